@@ -12,7 +12,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 2  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
+VERSION = 3  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -23,7 +23,10 @@ cdef enum:
     VARINT = 0  # wire types of protobuf
     BYTES = 2
     NOTHING_THERE = 2  # kvstore.mvcc.txn
+    RECENT_MAX = 4096  # kvstore.mvcc.known_keys
+    RECENT_BYTES_MAX = 2048
 
+cdef object _new_tuple = tuple.__new__  # makes a named tuple without a call of Python code
 cdef bytes INDEX_PUT = b""
 cdef bytes INDEX_TOMBSTONE = b"\x01"
 
@@ -256,6 +259,7 @@ cdef class KnownKeys:
     cdef size_t size_max
     cdef size_t room  # how many records may be added before there are more words
     cdef public bint is_complete
+    cdef dict recent  # what LevelDB has of the records that were last read or written; None if it has nothing
 
     def __cinit__(self, size_t size, size_t size_max, *, bint is_complete):
         self.words = <uint64_t*>calloc(size, sizeof(uint64_t))
@@ -264,6 +268,7 @@ cdef class KnownKeys:
         self.size = self.room = size
         self.size_max = size_max
         self.is_complete = is_complete
+        self.recent = {}
 
     def __dealloc__(self):
         free(self.words)
@@ -279,7 +284,34 @@ cdef class KnownKeys:
         cdef uint64_t bits
         return not self.is_complete or self._find(record, &bits)[0] & bits == bits
 
-    def add(self, bytes record not None):
+    cpdef bytes read(self, object db, bytes record):
+        cdef PyObject* found = PyDict_GetItem(self.recent, record)
+        if found is not NULL:
+            return <bytes>found
+        if not self.may_have(record):
+            return None
+        cdef bytes stored = db.get(record, verify_checksums=True)
+        self._remember(record, stored)
+        return stored
+
+    cpdef note_write(self, bytes record, bytes stored):
+        if stored is not None:
+            self.add(record)
+        self._remember(record, stored)
+
+    def forget_values(self):
+        self.recent.clear()
+
+    cdef int _remember(self, bytes record, bytes stored) except -1:
+        if len(self.recent) >= RECENT_MAX:
+            self.recent.clear()
+        if len(record) + (0 if stored is None else len(stored)) <= RECENT_BYTES_MAX:
+            self.recent[record] = stored
+        else:
+            self.recent.pop(record, None)
+        return 0
+
+    cpdef add(self, bytes record):
         cdef uint64_t bits
         cdef uint64_t* word = self._find(record, &bits)
         if word[0] & bits != bits:
@@ -308,7 +340,8 @@ cdef class Group:
 
     cdef object overlay
     cdef dict pending
-    cdef KnownKeys known_keys  # None: LevelDB may have any key
+    cdef object db
+    cdef KnownKeys known_keys  # None: only the overlay knows what is stored
     cdef uint64_t revision  # before the present command
     cdef uint64_t sub  # how many changes that has made
     cdef Py_ssize_t value_bytes
@@ -316,7 +349,8 @@ cdef class Group:
     def __cinit__(self, overlay):
         self.overlay = overlay
         self.pending = overlay.pending
-        self.known_keys = overlay.known_keys
+        self.db = overlay.db
+        self.known_keys = None if overlay.range_tombstones else overlay.known_keys
         self.revision = overlay.base_revision
 
     cdef bytes get(self, bytes latest):
@@ -324,8 +358,8 @@ cdef class Group:
         cdef PyObject* found = PyDict_GetItem(self.pending, latest)
         if found is not NULL:
             return <bytes>found
-        if self.known_keys is not None and not self.known_keys.may_have(latest):
-            return None
+        if self.known_keys is not None:
+            return self.known_keys.read(self.db, latest)
         return self.overlay.get(latest)
 
     cdef int change(self, Text key, bytes latest, bytes stored) except -1:
@@ -491,10 +525,10 @@ def txn(object overlay, bytes command):
     return became
 
 
-def txns(object overlay, bytes command):
+def txns(object overlay, bytes command, type outcome):
     """Apply the txns that are in `command`, behind its first byte, each with a revision of its own. Returns for
-    each the revision before it, and what `txn` returns. Returns None if one of them is not a plain one: then
-    nothing has changed."""
+    each the revision before it, and what `txn` returns, as the named tuple `outcome`. Returns None if one of
+    them is not a plain one: then nothing has changed."""
     cdef Text body = _body(command), rest = body
     cdef Field field
     cdef Txn plain
@@ -508,14 +542,31 @@ def txns(object overlay, bytes command):
         _field(&body, &field)
         _read_txn(field.text, &plain)
         before = group.revision
-        outcomes.append((before, _run(group, &plain)))
+        outcomes.append(_new_tuple(outcome, (before, _run(group, &plain))))
     group.leave()
     return outcomes
 
 
-def changes(dict records, bytes prefix, tuple ignored):
+def fill_batch(object batch, dict records, KnownKeys known_keys not None):
+    """See kvstore.store."""
+    cdef object put = batch.put
+    cdef Py_ssize_t size = 0
+    cdef bytes record, value
+    for record, value in records.items():
+        size += len(record)
+        if value is None:
+            batch.delete(record)
+        else:
+            put(record, value)
+            size += len(value)
+        if PyBytes_AS_STRING(record)[0] == 99:  # c
+            known_keys.note_write(record, value)
+    return size
+
+
+def changes(dict records, bytes prefix, tuple ignored, type change):
     """Return key, value and revision of each change among `records` whose key begins with `prefix`, and with none
-    of the prefixes `ignored`. The value is None if the key was deleted."""
+    of the prefixes `ignored`, as the named tuple `change`. The value is None if the key was deleted."""
     cdef list found = []
     cdef const uint8_t* data
     cdef Py_ssize_t size, key_size, prefix_size = PyBytes_GET_SIZE(prefix)
@@ -535,11 +586,11 @@ def changes(dict records, bytes prefix, tuple ignored):
                 break
         else:
             key = event[EVENT_HEAD_BYTES:EVENT_HEAD_BYTES + key_size]
-            found.append((
+            found.append(_new_tuple(change, (
                 key,
                 None if data[0] else event[EVENT_HEAD_BYTES + key_size + HEADER_BYTES:],
                 _unpack(<uint8_t*>PyBytes_AS_STRING(record) + 1),
-            ))
+            )))
     return found
 
 

@@ -105,7 +105,7 @@ def _changes(group: AppliedGroup, prefix: bytes, ignored: tuple[bytes, ...]) -> 
     A busy coordinator makes many thousands a second, so compiled code finds them where it can.
     """
     if compiled is not None:
-        return list(map(KeyChange._make, compiled.changes(group.records, prefix, ignored)))
+        return compiled.changes(group.records, prefix, ignored, KeyChange)  # type: ignore[no-any-return]
     return [
         _change(record, event)
         for record, event in group.events()

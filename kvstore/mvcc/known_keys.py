@@ -1,4 +1,4 @@
-"""Knows in memory which keys a state has, so that a put of a new key need not ask LevelDB.
+"""Knows in memory which keys a state has, and the values of a few, so that a command need not ask LevelDB.
 
 LevelDB counts the reads that look into a table in vain. After a few hundred, it merges that table with all
 below it. Each put of a new key would be such a read, so LevelDB would rewrite a large part of the state after
@@ -7,11 +7,14 @@ each flush.
 This is a Bloom filter. It may take a missing key for a known one, and then LevelDB answers. It never misses a
 key, or the members' states would differ: each write of the store is added, and until the keys that the state
 had before are read as well (`learn`), every key may be there.
+
+It also keeps the last 4,096 records that were read or written, if they have at most 2 KiB. A txn compares a
+key and then changes it, and a distributed transaction does so again a moment later.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from kvstore.mvcc.keys import LATEST, LATEST_END
 from kvstore.mvcc.txn import compiled
@@ -33,8 +36,15 @@ class _Uncompiled:
     def add(self, record: bytes) -> None:
         pass
 
-    def may_have(self, record: bytes) -> bool:
-        return True
+    def read(self, db: Any, record: bytes) -> bytes | None:
+        stored: bytes | None = db.get(record, verify_checksums=True)
+        return stored
+
+    def note_write(self, record: bytes, stored: bytes | None) -> None:
+        pass
+
+    def forget_values(self) -> None:
+        pass
 
 
 def known_keys(*, is_complete: bool) -> KnownKeys:

@@ -64,7 +64,7 @@ PUTS_AT_ONCE = 64
 PUT, DELETED, NOTHING_THERE = range(3)
 """What became of an op of a plain txn. Compiled code has the same numbers."""
 
-_COMPILED_VERSION = 2
+_COMPILED_VERSION = 3
 
 compiled: Any
 """What kvstore/_apply.pyx has; None where it was not built from these sources."""
@@ -134,7 +134,7 @@ class PlainOutcome(NamedTuple):
     @property
     def revision(self) -> int:
         """The revision after it."""
-        return self.before + any(became != NOTHING_THERE for became in self.became[1:])
+        return self.before + (self.became.count(NOTHING_THERE, 1) < len(self.became) - 1)
 
     def response(self) -> TxnResponse:
         """Return the answer for a client."""
@@ -182,9 +182,9 @@ def compiled_txn(state: Overlay, command: bytes) -> PlainOutcome | None:
 def txns(state: Overlay, command: bytes) -> Sequence[PlainOutcome | ApiError]:
     """Apply the plain txns of a TXNS command, each as a command of its own. One that is not plain changes
     nothing. Raises DecodeError."""
-    outcomes = None if compiled is None else compiled.txns(state, command)
+    outcomes: list[PlainOutcome] | None = compiled and compiled.txns(state, command, PlainOutcome)
     if outcomes is not None:
-        return [PlainOutcome(*outcome) for outcome in outcomes]
+        return outcomes
     found: list[PlainOutcome | ApiError] = []
     for txn in TxnsRequest.FromString(command[KIND_BYTES:]).txns:
         try:

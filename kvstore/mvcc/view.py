@@ -41,10 +41,6 @@ from kvstore.mvcc.range_tombstones import (
 DELETED_AT_ONCE_MAX = 256
 """Deleted records that a scan skips before it offers a pause."""
 
-KNOWN_VALUE_BYTES_MAX = 4096
-KNOWN_RECORDS_MAX = 1024
-"""What an overlay caches of its reads. The txns of one group may compare many thousands of keys."""
-
 
 class View(Protocol):
     """Raw records of one state. For their keys see kvstore.mvcc.keys."""
@@ -94,7 +90,17 @@ class KnownKeys(Protocol):
 
     def add(self, record: bytes) -> None: ...
 
-    def may_have(self, record: bytes) -> bool: ...
+    def read(self, db: Any, record: bytes) -> bytes | None:
+        """Return what `db` has of a `c` record, if possible without asking it."""
+        ...
+
+    def note_write(self, record: bytes, stored: bytes | None) -> None:
+        """Learn of a change of a `c` record. None: it is deleted."""
+        ...
+
+    def forget_values(self) -> None:
+        """Call this after changes that were not noted, which may only be deletions."""
+        ...
 
 
 class SnapshotView:
@@ -225,13 +231,12 @@ class Overlay:
     """
 
     __slots__ = (
-        "_db",
         "_journal",
-        "_known",
         "_new_range_tombstones_before",
         "_order",
         "base_revision",
         "compact_revision",
+        "db",
         "known_keys",
         "lease_records",
         "new_range_tombstones",
@@ -249,8 +254,8 @@ class Overlay:
         range_tombstones: Sequence[RangeTombstone] = (),
         known_keys: KnownKeys | None = None,
     ) -> None:
-        """`known_keys`: None if LevelDB may have any key."""
-        self._db = db
+        """`known_keys`: None if only LevelDB knows."""
+        self.db = db
         self.known_keys = known_keys
         self.range_tombstones = range_tombstones
         """Large deletes, including those of this group: what LevelDB holds under them is deleted."""
@@ -268,8 +273,6 @@ class Overlay:
         """Size of the values that were set: at least what `pending` holds."""
         self.lease_records: set[bytes] = set()
         """The pending records that `kvstore.mvcc.lease_table` follows."""
-        self._known: dict[bytes, bytes | None] = {}
-        """Small values that `get` has read from LevelDB: groups often compare a key and then change it."""
         self._order: list[bytes] | None = None
         """Keys of `pending`, which each scan sorts. Made at the first one: most groups never scan. To insert
         each key at its place would take quadratic time, and a lease may end with very many keys."""
@@ -284,21 +287,13 @@ class Overlay:
     def get(self, record: bytes) -> bytes | None:
         if record in self.pending:
             return self.pending[record]
-        if record in self._known:
-            return self._known[record]
-        if record[:1] == LATEST and self.known_keys is not None and not self.known_keys.may_have(record):
-            return None
-        value: bytes | None = self._db.get(record, verify_checksums=True)
-        if (
-            self.range_tombstones
-            and value is not None
-            and record[:1] == LATEST
-            and is_deleted(self.range_tombstones, record, value)
-        ):
-            value = None
-        is_small = value is None or len(value) <= KNOWN_VALUE_BYTES_MAX
-        if is_small and len(self._known) < KNOWN_RECORDS_MAX:
-            self._known[record] = value
+        is_latest = record[:1] == LATEST
+        if is_latest and self.known_keys is not None:
+            value = self.known_keys.read(self.db, record)
+        else:
+            value = self.db.get(record, verify_checksums=True)
+        if self.range_tombstones and is_latest and value is not None:
+            return None if is_deleted(self.range_tombstones, record, value) else value
         return value
 
     def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
@@ -313,7 +308,7 @@ class Overlay:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        stored = self._db.iterator(start=start, stop=stop, verify_checksums=True)
+        stored = self.db.iterator(start=start, stop=stop, verify_checksums=True)
         changed = self._changed(start, stop)
         if not changed:
             return stored  # type: ignore[no-any-return]
@@ -324,7 +319,7 @@ class Overlay:
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
         changed = self._changed(start, stop)
-        with self._db.raw_iterator(verify_checksums=True) as iterator:
+        with self.db.raw_iterator(verify_checksums=True) as iterator:
             for record, value in _backwards(iterator, start, stop):
                 while changed and changed[-1] > record:
                     newest = changed.pop()
@@ -414,7 +409,6 @@ class Overlay:
 
     def delete_range(self, tombstone: RangeTombstone) -> None:
         """From now on, treat what LevelDB holds in a range as deleted."""
-        self._known.clear()
         self.new_range_tombstones.append(tombstone)
         self.range_tombstones = (*self.range_tombstones, tombstone)
 
@@ -440,7 +434,6 @@ class Overlay:
                 del self.pending[record]
         undone = len(self.new_range_tombstones) - self._new_range_tombstones_before
         if undone:
-            self._known.clear()
             del self.new_range_tombstones[-undone:]
             self.range_tombstones = self.range_tombstones[:-undone]
         self._order = None

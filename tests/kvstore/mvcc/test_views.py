@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 import kvstore
 from kvstore.mvcc import view as view_module
 from kvstore.mvcc.keys import INDEX, LATEST, LATEST_END, split_stored
-from kvstore.mvcc.view import KNOWN_RECORDS_MAX, KNOWN_VALUE_BYTES_MAX, Overlay, SnapshotView
+from kvstore.mvcc.view import Overlay, SnapshotView
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.storage import plyvel
 from kvstore.storage.leveldb import compact_range
@@ -73,30 +73,6 @@ def test_overlay_against_a_dict(
         overlay.rollback()
         assert (overlay.sub, overlay.revision) == (0, 1)
         assert_reads(overlay, expected)
-
-
-class Asked:
-    """A database in which each record has a value of `size` bytes. It notes which records are read."""
-
-    def __init__(self, size: int) -> None:
-        self.value = bytes(size)
-        self.records: list[bytes] = []
-
-    def get(self, record: bytes, *, verify_checksums: bool) -> bytes:
-        self.records.append(record)
-        return self.value
-
-
-@pytest.mark.parametrize(
-    ("size", "remembered"), [(KNOWN_VALUE_BYTES_MAX, KNOWN_RECORDS_MAX), (KNOWN_VALUE_BYTES_MAX + 1, 0)]
-)
-def test_the_cache_of_an_overlay_is_limited(size: int, remembered: int) -> None:
-    db = Asked(size)
-    overlay = Overlay(db, revision=1)
-    records = [b"%d" % number for number in range(KNOWN_RECORDS_MAX + 10)]
-    for _ in range(2):
-        assert all(overlay.get(record) == db.value for record in records)
-    assert db.records == records + records[remembered:]
 
 
 async def test_merges_keep_one_version_of_a_key_whoever_reads(store: Store) -> None:
