@@ -17,6 +17,7 @@ from contextlib import aclosing
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
+from math import inf
 from time import time
 from typing import Final, TypeAlias, cast
 
@@ -87,8 +88,12 @@ class _Connection(asyncio.Protocol):
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
         self._remote = ""
+        self._silence: tuple[float, Callable[[], None]] | None = None
+        """Until when the client may be silent, and what happens then."""
         self._timer: asyncio.TimerHandle | None = None
-        """Limits the time for which the client may be silent."""
+        self._timer_s = inf
+        """When the timer ends: never after that time, but often before it. A timer for each request would
+        cost as much as parsing it."""
         self._is_last = False
         """Whether no more requests are read."""
         self._waiting: deque[tuple[Request, Handler]] = deque()
@@ -121,13 +126,25 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     def _limit(self, seconds: float, then: Callable[[], None]) -> None:
-        self._unlimit()
-        self._timer = self._loop.call_later(seconds, then)
+        ends_s = self._loop.time() + seconds
+        self._silence = ends_s, then
+        if ends_s < self._timer_s:
+            self._set_timer(ends_s)
 
-    def _unlimit(self) -> None:
+    def _set_timer(self, ends_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None
+        self._timer, self._timer_s = self._loop.call_at(ends_s, self._end_silence), ends_s
+
+    def _end_silence(self) -> None:
+        now_s, self._timer, self._timer_s = self._timer_s, None, inf
+        if self._silence is None:
+            return
+        ends_s, then = self._silence
+        if ends_s > now_s:
+            self._set_timer(ends_s)
+        else:
+            then()
 
     # What the event loop calls --------------------------------------------------------------------------
 
@@ -149,7 +166,7 @@ class _Connection(asyncio.Protocol):
             return
         if self._other_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * self._body_bytes:
             self._refuse_rest(BadRequest(f"the headers have more than {HEAD_BYTES_MAX} bytes"))
-        elif self._handler is not None and self._timer is None:
+        elif self._handler is not None and self._silence is None:
             late = BadRequest(f"the body did not arrive within {BODY_S_MAX:g} s")
             self._limit(BODY_S_MAX, lambda: self._refuse_rest(late))
 
@@ -163,7 +180,9 @@ class _Connection(asyncio.Protocol):
         """Requests that have arrived are still carried out."""
         self._transport = None
         self._server.connections.discard(self)
-        self._unlimit()
+        self._silence = None
+        if self._timer is not None:
+            self._timer.cancel()
         self._drop_body()
         self.resume_writing()
 
@@ -206,8 +225,7 @@ class _Connection(asyncio.Protocol):
         url = httptools.parse_url(self._url)
         path, query = (url.path or b"/").decode(), (url.query or b"").decode()
         request = Request(parser.get_method().decode(), path, query, headers, self._remote, version)
-        self._request = request
-        self._unlimit()
+        self._request, self._silence = request, None
         try:
             self._handler = self._server.begin(request)
         except Exception as error:
@@ -261,7 +279,7 @@ class _Connection(asyncio.Protocol):
     # Answers --------------------------------------------------------------------------------------------
 
     def _queue(self, request: Request, handler: Handler) -> None:
-        self._unlimit()
+        self._silence = None
         self._waiting.append((request, handler))
         if self.answering is None:
             self.answering = self._loop.create_task(self._answer())
@@ -286,7 +304,7 @@ class _Connection(asyncio.Protocol):
         if self._is_paused:
             self._transport.resume_reading()
             self._is_paused = False
-        if self._timer is None:
+        if self._silence is None:
             self._limit(IDLE_CONNECTION_S_MAX, self._abort)
 
     async def _send(self, request: Request, response: Response) -> None:
@@ -343,21 +361,27 @@ async def _respond(request: Request, handler: Handler) -> Response:
 
 
 def _head(request: Request, response: Response, *, is_last: bool) -> bytes:
-    lines = [
-        f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}",
-        f"Content-Type: {response.media_type}",
-        f"Date: {_date(int(time()))}",
-        *(f"{name}: {value}" for name, value in response.headers.items()),
-    ]
+    head = _first_lines(response.status, response.media_type, int(time()))
+    for name, value in response.headers.items():
+        head += f"{name}: {value}\r\n"
     if isinstance(response.body, bytes):
-        lines.append(f"Content-Length: {len(response.body)}")
+        head += f"Content-Length: {len(response.body)}\r\n"
     elif request.version != "1.0":
-        lines.append("Transfer-Encoding: chunked")
+        head += "Transfer-Encoding: chunked\r\n"
     if is_last:
-        lines.append("Connection: close")
+        head += "Connection: close\r\n"
     elif request.version == "1.0":
-        lines.append("Connection: keep-alive")
-    return "\r\n".join([*lines, "", ""]).encode()
+        head += "Connection: keep-alive\r\n"
+    return f"{head}\r\n".encode()
+
+
+@lru_cache(maxsize=16)
+def _first_lines(status: int, media_type: str, unix_s: int) -> str:
+    return (
+        f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n"
+        f"Content-Type: {media_type}\r\n"
+        f"Date: {formatdate(unix_s, usegmt=True)}\r\n"
+    )
 
 
 def _raising(error: Exception) -> Handler:
@@ -371,8 +395,3 @@ def _meaning(error: Exception) -> CoordinatorError:
     """Return what is wrong with a request that cannot be parsed."""
     cause = error.__context__
     return cause if isinstance(cause, BadRequest) else BadRequest(f"this is not HTTP/1.1: {error}")
-
-
-@lru_cache(maxsize=1)
-def _date(unix_s: int) -> str:
-    return formatdate(unix_s, usegmt=True)

@@ -241,19 +241,44 @@ async def test_clients_that_are_silent(monkeypatch) -> None:
     assert ends(await said_to(GET)) == ["GET /a  |"]
 
 
+class Abortable(asyncio.Transport):
+    is_open = True
+
+    def write(self, data: bytes) -> None:
+        pass
+
+    def is_closing(self) -> bool:
+        return not self.is_open
+
+    def abort(self) -> None:
+        self.is_open = False
+
+
+@pytest.mark.parametrize("requests", [0, 3])
 @virtually
-async def test_a_client_may_end_its_idle_connection_first() -> None:
-    """Go's does after 90 s."""
-
-    class Transport(asyncio.Transport):
-        is_open = True
-
-        def abort(self) -> None:
-            self.is_open = False
-
-    transport = Transport()
-    Server(begin)().connection_made(transport)
+async def test_a_client_may_end_its_idle_connection_first(requests: int) -> None:
+    """Go's does so 90 s after the last answer."""
+    transport, connection = Abortable(), Server(begin)()
+    connection.connection_made(transport)
+    for _ in range(requests):
+        await asyncio.sleep(60)
+        connection.data_received(GET)
     await asyncio.sleep(91)
+    assert transport.is_open
+    await asyncio.sleep(60)
+    assert not transport.is_open
+
+
+@virtually
+async def test_a_client_that_waits_for_its_answer_is_not_idle() -> None:
+    async def slowly(request: Request) -> Response:
+        await asyncio.sleep(300)
+        return await echo(request)
+
+    transport, connection = Abortable(), Server(lambda _: slowly)()
+    connection.connection_made(transport)
+    connection.data_received(GET)
+    await asyncio.sleep(391)
     assert transport.is_open
     await asyncio.sleep(60)
     assert not transport.is_open
