@@ -27,7 +27,8 @@ class Clock:
         self._seen_s = monotonic_s()
 
     def now(self) -> int:
-        return self._last + min(self.silence_ms(), ALONE_MS_MAX)
+        silence_ms = int((self._monotonic_s() - self._seen_s) * 1000)  # in place: a saga asks eight times
+        return self._last + (silence_ms if silence_ms < ALONE_MS_MAX else ALONE_MS_MAX)
 
     def silence_ms(self) -> int:
         """Return the time since the last value from the store."""

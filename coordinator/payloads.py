@@ -67,7 +67,7 @@ def is_referenced(transaction: Transaction, branch_id: str) -> bool:
 
 def has_reference(payload: str) -> bool:
     """Return whether a payload refers to a result, for transactions that pass them on."""
-    return next(_references(payload), None) is not None
+    return MARK in payload and next(_references(payload), None) is not None
 
 
 def fill_in_results(

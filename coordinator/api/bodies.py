@@ -132,10 +132,10 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
     branches: list[Branch] = []
     for position, step in enumerate(steps):
         fields = Fields(step, f"steps[{position}]")
-        ops = _ops_of(fields, model)
+        ops, names = _ops_of(fields, model), fields.names
         known = {*ops, "data", "check_back"}
-        if not fields.names <= known:  # misspelt, it would be a step that is never undone
-            raise BadRequest(f"steps[{position}]: {min(fields.names - known)} is not one of {', '.join(ops)}")
+        if not names <= known:  # misspelt, it would be a step that is never undone
+            raise BadRequest(f"steps[{position}]: {min(names - known)} is not one of {', '.join(ops)}")
         if branches and "then" in branches[-1].urls and "then" not in ops:
             raise BadRequest(f"steps[{position}] comes after a step with `then`, and these follow all others")
         branch_id = f"{position + 1:02d}"
@@ -150,7 +150,7 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
         if protocol and any(is_json_rpc(protocol, url) for url in urls.values()):
             where = f"payloads[{position}]"
             Fields(parse(payload or "{}", where), where)  # the parameters of the call
-        check_back = read_url(fields, "check_back", check_url, own)
+        check_back = read_url(fields, "check_back", check_url, own) if "check_back" in names else ""
         branches.append(Branch(branch_id, urls, payload, check_back))
     return branches
 
@@ -173,7 +173,8 @@ def read_url(fields: Fields, name: str, check_url: CheckUrl, call: Mapping[str, 
         raise BadRequest(f"{fields.path(name)} is longer than {URL_CHARACTERS_MAX} characters")
     try:
         check_url(url)
-        check_query(url, call)
+        if "?" in url:
+            check_query(url, call)
     except ValueError as error:
         raise BadRequest(f"{fields.path(name)}: {error}") from None
     return url
@@ -220,6 +221,8 @@ def _orders(custom: Fields, steps: int) -> Mapping[int, tuple[int, ...]]:
 
 
 def _headers(body: Fields) -> Mapping[str, str]:
+    if "branch_headers" not in body.names:
+        return {}
     headers = body.text_mapping("branch_headers")
     if len(headers) > HEADERS_MAX:
         raise BadRequest(f"branch_headers: {len(headers)} are more than {HEADERS_MAX}")
@@ -231,6 +234,8 @@ def _headers(body: Fields) -> Mapping[str, str]:
 
 
 def _tags(body: Fields) -> tuple[str, ...]:
+    if "tags" not in body.names:
+        return ()
     tags = tuple(dict.fromkeys(body.texts("tags")))
     if len(tags) > TAGS_MAX:
         raise BadRequest(f"tags: {len(tags)} are more than {TAGS_MAX}")

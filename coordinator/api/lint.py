@@ -10,7 +10,8 @@ from coordinator.transaction import Options, Transaction
 
 def probable_mistakes(body: Fields, transaction: Transaction) -> list[str]:
     """Return a warning for each, in words. `transaction` is what the request asks for."""
-    return late_refusals(body, transaction.options) + literal_results(transaction)
+    can_undo_all = all([branch.urls.get("compensate") for branch in transaction.branches])
+    return ([] if can_undo_all else late_refusals(body, transaction.options)) + literal_results(transaction)
 
 
 def literal_results(transaction: Transaction) -> list[str]:

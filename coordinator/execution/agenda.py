@@ -11,7 +11,8 @@ import asyncio
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from coordinator.storage import records
 from coordinator.storage.kv import KV, Change, prefix_end
@@ -21,7 +22,8 @@ BATCH: Final = 64
 """Transactions to read before others get a turn."""
 
 
-class _Entry(NamedTuple):
+@dataclass(slots=True)
+class _Entry:
     """What the store says about a transaction."""
 
     key: str
@@ -184,5 +186,5 @@ class Agenda:
         """
         revision = max(revision, self._taken.pop(gid))
         if gid in self._stored:
-            _, due, changed = self._stored[gid]
-            self._set(gid, due if changed > revision else max(due, at))
+            entry = self._stored[gid]
+            self._set(gid, entry.due if entry.revision > revision else max(entry.due, at))

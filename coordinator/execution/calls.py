@@ -125,9 +125,12 @@ class Calls:
 
     async def make(self, transaction: Transaction, key: CallKey, slot: Slot) -> Ended:
         """Make a call, and return how it ended."""
-        number, started_unix_ms = transaction.call(key).number, self._tools.unix_ms()
-        with slot:
+        number, started_unix_ms = transaction.calls[key].number, self._tools.unix_ms()
+        try:
             return Ended(key, number, started_unix_ms, await self._call(transaction, key, slot))
+        except BaseException:
+            slot.release()
+            raise
 
     def collect(self, unsaved: Sequence[Ended]) -> list[Ended]:
         """Return the calls that have ended since the last time, as far as one write can store them together
@@ -165,9 +168,10 @@ class Calls:
         try:
             request = self._request(transaction, key, timeout_s)
         except MissingResult as error:
+            slot.release()
             return Answer(Result.REFUSED, None, str(error), 0, "")
         answer, is_from_elsewhere = None, False
-        if (check_back := _check_back(transaction, key)) is not None:
+        if request.attempt > 1 and (check_back := _check_back(transaction, key)) is not None:
             answer = await self._ask(request, check_back)
             is_from_elsewhere = address_of(check_back) != address_of(request.url)
             if (answer.status, answer.detail) == (404, NEVER_CAME):
@@ -200,17 +204,16 @@ class Calls:
             headers=transaction.options.branch_headers,
             timeout_s=timeout_s,
             epoch=self._epoch.number,
-            attempt=transaction.call(key).attempts,
+            attempt=transaction.calls[key].attempts,
             protocol=transaction.protocol,
         )
 
 
 def _check_back(transaction: Transaction, key: CallKey) -> str | None:
-    """Return where to ask what became of the earlier attempts of a call; None if there are none, if the last
-    one was refused, or if nobody can be asked."""
-    branch, call = transaction.branch(key.branch_id), transaction.call(key)
-    is_unclear = call.attempts > 1 and call.last_result is not Result.REFUSED
-    if branch is None or not branch.check_back or not is_unclear:
+    """Return where to ask what became of the earlier attempts of a call; None if the last one was refused, or
+    if nobody can be asked."""
+    branch = transaction.branch(key.branch_id)
+    if branch is None or not branch.check_back or transaction.call(key).last_result is Result.REFUSED:
         return None
     if key in transaction.moved:  # the service has moved, and its check-back with it
         asked, old = parse_url(branch.check_back).url, address_of(branch.urls[key.op])

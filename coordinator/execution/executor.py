@@ -98,11 +98,14 @@ class Executor:
         self._start(runner, epoch)
         return await runner.created
 
-    def decision(self, gid: str) -> asyncio.Future[Outcome | None] | None:
-        """Return the future outcome of a transaction that is executed here now. If the work ends first, that
-        is None."""
+    async def outcome(self, gid: str) -> Outcome | None:
+        """Wait for the outcome of a transaction that is executed here now. Return None if it is not, or if
+        the work ends first."""
         runner = self._runners.get(gid)
-        return None if runner is None else runner.decision
+        if runner is None:
+            return None
+        await runner.is_settled.wait()
+        return runner.outcome
 
     async def _work(self, epoch: HeldEpoch) -> None:
         """Run due transactions until the epoch is lost."""
@@ -147,9 +150,9 @@ class Executor:
             self._agenda.changed.set()
 
     def _start(self, runner: Runner, epoch: HeldEpoch) -> None:
-        gid = runner.gid
+        gid, loop = runner.gid, asyncio.get_running_loop()
         self._runners[gid] = runner
-        self._tasks[gid] = asyncio.create_task(self._run(runner, epoch), name=f"transaction {gid}")
+        self._tasks[gid] = loop.create_task(self._run(runner, epoch), name=f"transaction {gid}")
 
     async def _run(self, runner: Runner, epoch: HeldEpoch) -> None:
         gid = runner.gid
@@ -189,8 +192,7 @@ class Executor:
     def _dismiss(self, runner: Runner, again_at: int) -> None:
         del self._runners[runner.gid], self._tasks[runner.gid]
         runner.end_creation(None)
-        if not runner.decision.done():
-            runner.decision.set_result(None)
+        runner.is_settled.set()
         if runner.was_interrupted:
             self._interrupted.add(runner.gid)
         self._agenda.give_back(runner.gid, runner.revision, again_at)

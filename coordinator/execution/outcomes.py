@@ -9,7 +9,7 @@ the current ones succeed. The executor then makes them at once, and stores all o
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from random import Random
 from typing import Final
 
@@ -39,14 +39,23 @@ def begin_calls(
 
 
 def note_ahead(
-    transaction: Transaction, model: Model, keys: Collection[CallKey], now: int, executor: tuple[str, int]
+    transaction: Transaction,
+    model: Model,
+    keys: Collection[CallKey],
+    turn: Collection[CallKey],
+    now: int,
+    executor: tuple[str, int],
 ) -> list[CallKey]:
     """Record ahead of time the calls that `executor` will make if the calls `keys`, which are about to
     begin, succeed. Return them. There are none if they might need an answer, or if something has failed
-    already."""
+    already. `turn`: all calls whose turn has come."""
     if transaction.options.passes_results or any(map(_has_failed, transaction.calls.values())):
         return []
-    ahead = _next_if_done(transaction, model, keys, now)
+    earlier = {*transaction.calls, *turn}
+    ahead = [key for key in _next_if_done(transaction, model, keys, now) if key not in earlier]
+    for key in ahead:
+        if key.op == "then" or not transaction.url(key):  # a decision must be stored first
+            return []
     begin_calls(transaction, ahead, now, executor)
     for key in ahead:
         transaction.calls[key].is_ahead = True
@@ -59,17 +68,14 @@ def _has_failed(call: Call) -> bool:
 
 def _next_if_done(
     transaction: Transaction, model: Model, keys: Collection[CallKey], now: int
-) -> list[CallKey]:
-    """Return the calls that become possible once `keys` have succeeded."""
-    earlier = {*transaction.calls, *model.next_calls(transaction, now)}
+) -> Sequence[CallKey]:
+    """Return the calls whose turn has come once `keys` have succeeded."""
     for key in keys:
         transaction.calls[key].status = CallStatus.SUCCEED
-    following = [key for key in model.next_calls(transaction, now) if key not in earlier]
-    if any(key.op == "then" for key in following):  # the decision must be stored first
-        following = []
+    following = model.next_calls(transaction, now)
     for key in keys:
         transaction.calls[key].status = CallStatus.PREPARED
-    return following if all(map(transaction.url, following)) else []
+    return following
 
 
 def record(
@@ -87,8 +93,8 @@ def record(
 
     `detail` is the answer of the participant in words.
     """
-    call = transaction.call(key)
-    if not call.is_running:
+    call = transaction.calls.get(key)
+    if call is None or call.running_since is None:
         return
     call.running_since = None
     call.is_ahead = False

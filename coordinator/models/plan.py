@@ -23,7 +23,7 @@ class Plan(NamedTuple):
     """Never change it: transactions share it."""
 
     calls: dict[int, CallKey]
-    """The calls by step, in an order in which they can be made."""
+    """The calls by step. Each comes after those that it waits for."""
     before: Orders
     """The steps that must be done before a step, if there are any."""
 
@@ -54,27 +54,24 @@ def _one_by_one(branch_ids: tuple[str, ...], op: str) -> Plan:
 
 def ready(transaction: Transaction, plan: Plan) -> Sequence[CallKey]:
     """Return the unfinished calls that wait for no other call."""
-    done = _done(transaction, plan)
-    before = plan.before
-    return [
-        key for step, key in plan.calls.items() if step not in done and done.issuperset(before.get(step, ()))
-    ]
+    calls, before = transaction.calls, plan.before
+    done, found = set(), []
+    for step, key in plan.calls.items():
+        if key in calls and calls[key].status is CallStatus.SUCCEED:
+            done.add(step)
+        elif step not in before or done.issuperset(before[step]):
+            found.append(key)
+    return found
 
 
 def complete(transaction: Transaction, plan: Plan) -> bool:
     """Mark the operations that are done without a call. Return whether the whole plan is done."""
-    done = _done(transaction, plan)
+    calls, before = transaction.calls, plan.before
+    done = set()
     for step, key in plan.calls.items():
-        if step not in done and done.issuperset(plan.before.get(step, ())) and not transaction.url(key):
-            transaction.calls[key] = Call(status=CallStatus.SUCCEED)
+        if key in calls and calls[key].status is CallStatus.SUCCEED:
+            done.add(step)
+        elif (step not in before or done.issuperset(before[step])) and not transaction.url(key):
+            calls[key] = Call(status=CallStatus.SUCCEED)
             done.add(step)
     return len(done) == len(plan.calls)
-
-
-def _done(transaction: Transaction, plan: Plan) -> set[int]:
-    calls = transaction.calls
-    return {
-        step
-        for step, key in plan.calls.items()
-        if (call := calls.get(key)) is not None and call.status is CallStatus.SUCCEED
-    }

@@ -30,8 +30,8 @@ UNDER_WAY: Final = -1
 def advance(transaction: Transaction, now: int) -> None:
     if transaction.status is Status.SUBMITTED:
         if complete(transaction, _actions(transaction)):
-            _replace_failing(transaction)
-            if complete(transaction, _what_follows(transaction)):
+            is_followed = transaction.is_decided
+            if not is_followed or _complete_what_follows(transaction):
                 transaction.status = Status.SUCCEED
         elif reason := _reason_to_abort(transaction, now):
             transaction.status = Status.ABORTING
@@ -86,13 +86,15 @@ def _what_follows(transaction: Transaction) -> Plan:
     return Plan(calls, {})
 
 
-def _replace_failing(transaction: Transaction) -> None:
-    """Give up calls that have a substitute, and were refused or have failed too often."""
+def _complete_what_follows(transaction: Transaction) -> bool:
+    """Give up calls that have a substitute, and were refused or have failed too often. Return whether all
+    calls that follow are done."""
     for branch in transaction.branches:
         if "instead" in branch.urls:
             call = transaction.call(CallKey(branch.branch_id, "then"))
             if call.last_result is Result.REFUSED or call.failures >= TRIES_BEFORE_SUBSTITUTE:
                 call.status = CallStatus.FAILED
+    return complete(transaction, _what_follows(transaction))
 
 
 def _compensations(transaction: Transaction) -> Plan:

@@ -32,7 +32,7 @@ from coordinator.participants.target import (
 
 FLAG: Final = "--participant-allow"
 PLACES_MAX: Final = 4096
-"""The number of hosts and ports to remember. If there are more, the list begins anew."""
+"""The number of hosts and ports to remember, and of URLs. If there are more, the list begins anew."""
 
 MEMBER_LOOKUP_S_MAX: Final = 0.5
 """Calls to participants with the same port as a member wait for the member's address."""
@@ -70,6 +70,8 @@ class AllowList:
         self._last: dict[tuple[str, int], tuple[tuple[Address, ...], list[Address]]] = {}
         """The latest addresses of each host and port, and those that the rules allow. Comparing them with new
         ones takes less time than checking each."""
+        self._passed: set[str] = set()
+        """URLs that the rules allow, and whose port the cluster does not use."""
         self._look_up = look_up or Names().look_up
         self._is_local = is_local
         self._own: dict[int, frozenset[str]] = {}
@@ -87,11 +89,15 @@ class AllowList:
         for host, port in places:
             with suppress(ValueError):  # nobody can call it there, or listen
                 own[port] = own.get(port, frozenset()) | {_member_host(host)}
-        self._own = own
+        if own != self._own:
+            self._own = own
+            self._passed.clear()
 
     def check(self, url: str) -> None:
         """Raise ValueError if `url` can never be called, as far as that is clear without resolving its
         name."""
+        if url in self._passed:
+            return
         target = parse_url(url)
         if target.service is not None:
             self._check_service(target)
@@ -101,6 +107,9 @@ class AllowList:
             raise _not_covered(target.host, target.port, address)
         own = self._own.get(target.port)
         if own is None:
+            if len(self._passed) >= PLACES_MAX:
+                self._passed.clear()
+            self._passed.add(url)
             return
         listeners = {listener for host in own if (listener := parse_address(host)) is not None}
         if target.host in own or (address is not None and self._is_own(address, listeners)):

@@ -14,7 +14,7 @@ from coordinator.participants.connections import Connections, NoConnection, NotH
 from coordinator.participants.protocol import Answer, Request, compose, is_json_rpc, judge, reason, redirect
 from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Target, parse_url
-from coordinator.participants.time_limits import TimeLimit, TimeLimits
+from coordinator.time_limits import TimeLimit, TimeLimits
 from coordinator.transaction import Result
 
 ANSWER_BYTES_MAX: Final = 64 << 10

@@ -29,7 +29,7 @@ class Change(NamedTuple):
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # `frozen` would take three times as long to make one
 class Write:
     """Several changes that happen together or not at all."""
 

@@ -32,10 +32,12 @@ Every member writes every key, so a transaction has few. A saga of two quick ste
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from functools import lru_cache
+from functools import cache, lru_cache
 from hashlib import sha256
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -100,7 +102,11 @@ DIGEST_CHARACTERS: Final = 16
 """Enough that nobody reuses an id with other content by accident and is not told."""
 
 _DEFAULTS: Final = Options()
-_OWNED: Final = b'{"owner":'
+_OPTION_NAMES: Final = tuple(Options.__dataclass_fields__)
+_option_values: Final = attrgetter(*_OPTION_NAMES)
+_DEFAULT_VALUES: Final = _option_values(_DEFAULTS)
+_OWNER: Final = re.compile(rb'\{"owner":([0-9]{1,14}),')
+_number: Final = attrgetter("number")
 _MS_DIGITS: Final = 13
 NEWEST_MS: Final = 10**_MS_DIGITS - 1
 
@@ -115,7 +121,7 @@ class UnknownVersion(Exception):
 @lru_cache(maxsize=16_384)
 def escape(text: str) -> str:
     """Escape `text` so that it can be one part of a key."""
-    return quote(text, safe=" !$&'()*+,:;=@[]{}<>|^")
+    return text if text.isascii() and text.isalnum() else quote(text, safe=" !$&'()*+,:;=@[]{}<>|^")
 
 
 GROUP: Final = PREFIX + "g/"
@@ -133,7 +139,7 @@ def state_key(gid: str) -> str:
 
 def gid_of_state(key: str) -> str:
     """Return the transaction id in the key of its state."""
-    return unquote(key[len(GROUP) : -len(STATE_END)])
+    return unescape(key[len(GROUP) : -len(STATE_END)])
 
 
 def request_key(gid: str) -> str:
@@ -153,7 +159,7 @@ def attempt_key(gid: str, number: int) -> str:
 
 
 def unescape(part: str) -> str:
-    return unquote(part)
+    return unquote(part) if "%" in part else part
 
 
 def timed(prefix: str, time_ms: int, gid: str) -> str:
@@ -173,17 +179,19 @@ def created_unix_ms(place: str) -> int:
 
 def gid_of(place: str) -> str:
     """Return the transaction id at the end of an index key."""
-    return unquote(place.rsplit("/", 1)[1])
+    return unescape(place.rpartition("/")[2])
 
 
 def tag_prefix(tag: str) -> str:
     return f"{TAG}{escape(tag)}/"
 
 
+@cache
 def status_prefix(status: Status) -> str:
     return f"{STATUS}{status}/"
 
 
+@lru_cache(maxsize=64)
 def model_prefix(model: str) -> str:
     return f"{MODEL}{escape(model)}/"
 
@@ -213,7 +221,7 @@ def indexes(transaction: Transaction) -> dict[str, bytes]:
     found = {status_prefix(transaction.status) + at: b"%d" % time, model_prefix(transaction.model) + at: b""}
     for tag in transaction.tags:
         found[tag_prefix(tag) + at] = b""
-    if is_final and any(transaction.running()):
+    if is_final and transaction.running():
         found[LATE + at] = b"%d" % transaction.due
     if transaction.attention():
         found[ATTENTION + at] = b""
@@ -250,7 +258,7 @@ def _state(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
         "updated": transaction.updated_unix_ms,
         "due": transaction.due,
         "attempts": transaction.attempts,
-        "calls": {str(key): _call_fields(call) for key, call in transaction.calls.items()},
+        "calls": {"/".join(key): _call_fields(call) for key, call in transaction.calls.items()},
     }
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
@@ -275,17 +283,15 @@ def _state(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
 
 def owner_of(state: bytes) -> int:
     """Return the owner of a transaction without decoding the rest: it is the first field, if there is one."""
-    if not state.startswith(_OWNED):
-        return 0
-    owner, _, _ = state[len(_OWNED) : len(_OWNED) + _MS_DIGITS + 1].partition(b",")
-    return int(owner) if owner.isdigit() else 0
+    found = _OWNER.match(state)
+    return int(found[1]) if found else 0
 
 
 def _version(transaction: Transaction) -> int:
     if transaction.model == "workflow":
         return OF_WORKFLOWS
-    is_over = transaction.status.is_final and not any(transaction.running())
-    return WITH_NEW_CALLS if _has_new_calls(transaction) and not is_over else WHOLE
+    is_over = transaction.status.is_final and not transaction.running()
+    return WHOLE if is_over or not _has_new_calls(transaction) else WITH_NEW_CALLS
 
 
 def _has_new_calls(transaction: Transaction) -> bool:
@@ -364,10 +370,8 @@ def _encode_request(transaction: Transaction) -> bytes:
 
 def _option_fields(options: Options) -> dict[str, Any]:
     """Return the options that differ from their defaults."""
-    names = Options.__dataclass_fields__
-    fields = {
-        name: getattr(options, name) for name in names if getattr(options, name) != getattr(_DEFAULTS, name)
-    }
+    named = zip(_OPTION_NAMES, _option_values(options), _DEFAULT_VALUES, strict=True)
+    fields = {name: value for name, value, default in named if value != default}
     if options.orders:
         fields["orders"] = {str(step): earlier for step, earlier in options.orders.items()}
     return fields
@@ -382,7 +386,7 @@ def _options(fields: Mapping[str, Any]) -> Options:
 
 def _branch_fields(branch: Branch) -> dict[str, Any]:
     fields = {"id": branch.branch_id, "urls": dict(branch.urls), "payload": branch.payload}
-    return fields | ({"check_back": branch.check_back} if branch.check_back else {})
+    return fields | {"check_back": branch.check_back} if branch.check_back else fields
 
 
 def _branch(fields: Mapping[str, Any]) -> Branch:
@@ -416,8 +420,8 @@ class Stored:
     """The calls, if they are stored as a log."""
     head: Any = None
     """With a log: what the state has of other transactions, but seldom changes."""
-    _next: Mapping[str, Any] = field(default_factory=dict)
-    """The fields that change with the write of the last `update`."""
+    _next: tuple[Mapping[str, bytes], Sequence[Any], CallLog | None, Any] = ({}, (), None, None)
+    """Indexes, timeline, log and head after the write of the last `update`."""
 
     def update(self, attempts: Iterable[Attempt] = (), *, executor: int = 0) -> Write:
         """Return the write that stores the transaction in its current state, unless somebody else has
@@ -431,7 +435,7 @@ class Stored:
         timeline = [*self.timeline]
         puts: dict[str, bytes] = {}
         deletes = []
-        for attempt in sorted(attempts, key=lambda attempt: attempt.number):
+        for attempt in sorted(attempts, key=_number):
             if attempt.number <= ATTEMPTS_IN_STATE:
                 timeline.append(attempt)
                 continue
@@ -459,19 +463,23 @@ class Stored:
         puts[key] = encode(state)
         if not self.revision:
             puts[request_key(gid)] = _encode_request(transaction)
-        now = indexes(transaction)
-        puts.update((index, value) for index, value in now.items() if self.indexes.get(index) != value)
-        deletes += [index for index in self.indexes if index not in now]
-        for branch_id in transaction.results.keys() - self.results:
-            puts[result_key(gid, branch_id)] = transaction.results[branch_id].encode()
-        self._next = {"indexes": now, "timeline": timeline, "log": log, "head": head}
+        before, now = self.indexes, indexes(transaction)
+        for index, value in now.items():
+            if before.get(index) != value:
+                puts[index] = value
+        for index in before:
+            if index not in now:
+                deletes.append(index)
+        for branch_id, result in transaction.results.items():
+            if branch_id not in self.results:
+                puts[result_key(gid, branch_id)] = result.encode()
+        self._next = now, timeline, log, head
         return Write(_conditions(key, self.revision, executor), puts, deletes, deleted_ranges)
 
     def written(self, revision: int) -> None:
         """Call this when the write of the last `update` was carried out."""
         self.revision = revision
-        for name, value in self._next.items():
-            setattr(self, name, value)
+        self.indexes, self.timeline, self.log, self.head = self._next
         self.results = frozenset(self.transaction.results)
 
 
@@ -533,7 +541,7 @@ async def timeline(kv: KV, gid: str) -> list[Attempt]:
     if state.get("attempts", 0) > ATTEMPTS_IN_STATE:
         prefix = group(gid) + "attempt/"
         attempts += [_attempt(decode(item.value)) for item in await kv.range(prefix, prefix_end(prefix))]
-    return sorted(attempts, key=lambda attempt: attempt.number)
+    return sorted(attempts, key=_number)
 
 
 def _has_log(state: Mapping[str, Any]) -> bool:

@@ -124,6 +124,14 @@ async def test_a_member_may_have_a_host_that_no_participant_may_have(own):
     assert await addresses(allowed, "fd00::6", 80) == ["fd00::6"]
 
 
+def test_a_url_that_has_passed_is_refused_when_a_member_moves_there():
+    allowed = allow("10.0.0.0/8")
+    allowed.check("http://10.0.0.2/pay")
+    allowed.deny_own([("10.0.0.2", 80)])
+    with pytest.raises(Forbidden, match="belongs to this cluster"):
+        allowed.check("http://10.0.0.2/pay")
+
+
 async def test_the_cluster_can_change():
     allowed = allow("10.0.0.0/8", own=[("10.0.0.1", 80)])
     allowed.deny_own([("10.0.0.2", 80)])

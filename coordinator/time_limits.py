@@ -1,4 +1,4 @@
-"""Time limits for thousands of calls, with one timer for all of them.
+"""Time limits for thousands of calls and requests, with one timer for all of them.
 
 `asyncio.timeout` starts and cancels a timer each time. That takes more processor time than sending a request,
 and hardly any call reaches its limit.

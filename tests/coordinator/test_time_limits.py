@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from coordinator.participants.time_limits import LATE_S_MAX, TimeLimits
+from coordinator.time_limits import LATE_S_MAX, TimeLimits
 from tests.bench.virtual_loop import run_virtually
 
 
