@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
 from hmac import compare_digest
 from ipaddress import ip_address
@@ -108,7 +108,7 @@ class Access:
         """Without `tokens`, everybody who can reach the port may do everything; it is on loopback unless
         `--insecure` is given. `names` are additional host names of this server."""
         self._tokens = tuple(tokens)
-        self._names = frozenset(name.lower() for name in names)
+        self._is_own = lru_cache(maxsize=64)(partial(_is_own, frozenset(name.lower() for name in names)))
 
     def admit(self, request: Request, role: Role | None) -> str:
         """Return the name of the sender. Raises Unauthenticated, Forbidden. With the role None everybody is
@@ -145,15 +145,16 @@ class Access:
             raise Forbidden(f"the token of {found.name} lacks the role {role}")
         return found.name
 
-    def _is_own(self, host: str) -> bool:
-        found = _HOST.fullmatch(host)
-        if found is None:
-            return not host  # browsers always send it
-        name = (found["ipv6"] or found["name"]).lower().removesuffix(".")
-        return name == "localhost" or name in self._names or _is_address(name)
+
+def _is_own(names: frozenset[str], host: str) -> bool:
+    """Return whether a Host header has an address, or one of the names of this server."""
+    found = _HOST.fullmatch(host)
+    if found is None:
+        return not host  # browsers always send it
+    name = (found["ipv6"] or found["name"]).lower().removesuffix(".")
+    return name == "localhost" or name in names or _is_address(name)
 
 
-@lru_cache(maxsize=1024)
 def _is_address(text: str) -> bool:
     try:
         ip_address(text)

@@ -72,12 +72,13 @@ class Transactions:
     async def _submit(self, body: Fields) -> Sequence[str]:
         if body.text("trans_type") == "workflow":
             return await self._workflows.submit(body)
-        began_s = _now_s()
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
         transaction = bodies.read_transaction(body, self._check_url)
         await self._complete(transaction)
         await self._coordinator.submit(transaction)
         if transaction.options.wait_result:
-            await self._wait(transaction, began_s)
+            await self._wait(transaction, now_s() - began_s)
         return probable_mistakes(body, transaction)
 
     async def _abort(self, body: Fields) -> Sequence[str]:
@@ -112,12 +113,11 @@ class Transactions:
         transaction.branches = topics.resolve(branches, known)
         bodies.check_limits(transaction.branches)
 
-    async def _wait(self, transaction: Transaction, began_s: float) -> None:
+    async def _wait(self, transaction: Transaction, spent_s: float) -> None:
         """Return once the transaction has succeeded, though calls may still follow. Raises RolledBack, or
-        Ongoing before the client gives up."""
+        Ongoing before the client gives up, who has waited for `spent_s` already."""
         wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))
-        left_s = max(0.0, began_s + wait_s - _now_s())
-        found = await self._coordinator.wait(transaction.gid, left_s)
+        found = await self._coordinator.wait(transaction.gid, max(0.0, wait_s - spent_s))
         if found.status is Status.FAILED:
             reason = found.rollback_reason or "the transaction was rolled back"
             raise RolledBack(reason, found.status, reason, is_stopped=found.is_stopped)
@@ -133,10 +133,6 @@ class Transactions:
         urls = {branch.branch_id: branch.urls for branch in transaction.branches}
         where = urls.get(last.branch_id, {}).get(last.op, f"{last.branch_id}/{last.op}")
         return f", and will call {where} again ({last.result}: {last.detail[:TROUBLE_CHARACTERS_MAX]})"
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()
 
 
 def _over_http(operation: Operation) -> Handler:

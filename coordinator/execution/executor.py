@@ -150,7 +150,7 @@ class Executor:
             self._agenda.changed.set()
 
     def _start(self, runner: Runner, epoch: HeldEpoch) -> None:
-        gid, loop = runner.gid, asyncio.get_running_loop()
+        gid, loop = runner.gid, runner.loop
         self._runners[gid] = runner
         self._tasks[gid] = loop.create_task(self._run(runner, epoch), name=f"transaction {gid}")
 

@@ -51,6 +51,8 @@ _DEFAULT_HEADERS: Final = {
 _DEFAULT_LINES: Final = "".join(_DEFAULT_HEADERS.values())
 
 _RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": Result.ONGOING}
+_USUAL_ANSWERS: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
+"""Most participants answer one of these, which need no search."""
 _STATUSES: Final = {409: Result.REFUSED, 425: Result.ONGOING}
 _JSON_RPC_CODES: Final = {-32901: Result.REFUSED, -32902: Result.ONGOING}
 
@@ -192,7 +194,8 @@ def _call_parameters(trans_type: str, branch_id: str, op: str) -> str:
 
 
 def _quote(text: str) -> str:
-    return text if _UNRESERVED.fullmatch(text) else quote(text, safe="")
+    is_plain = (text.isascii() and text.isalnum()) or _UNRESERVED.fullmatch(text)
+    return text if is_plain else quote(text, safe="")
 
 
 def _json_rpc_call(request: Request, target: Target) -> bytes:
@@ -231,6 +234,8 @@ def judge(status: int, body: str, *, is_json_rpc: bool = False) -> Result:
 
 
 def _judge_text(text: str) -> Result:
+    if text in _USUAL_ANSWERS:
+        return Result.DONE
     return _RESULTS.get(result_in(text), Result.BAD_ANSWER)
 
 

@@ -102,10 +102,8 @@ DIGEST_CHARACTERS: Final = 16
 """Enough that nobody reuses an id with other content by accident and is not told."""
 
 _DEFAULTS: Final = Options()
-_OPTION_NAMES: Final = tuple(Options.__dataclass_fields__)
-_option_values: Final = attrgetter(*_OPTION_NAMES)
-_DEFAULT_VALUES: Final = _option_values(_DEFAULTS)
 _OWNER: Final = re.compile(rb'\{"owner":([0-9]{1,14}),')
+_OWNER_BYTES_MAX: Final = 24
 _number: Final = attrgetter("number")
 _MS_DIGITS: Final = 13
 NEWEST_MS: Final = 10**_MS_DIGITS - 1
@@ -169,7 +167,7 @@ def timed(prefix: str, time_ms: int, gid: str) -> str:
 
 def age(created_unix_ms: int) -> str:
     """Format a time for an index that begins with the newest."""
-    return f"{NEWEST_MS - created_unix_ms:0{_MS_DIGITS}}"
+    return str(NEWEST_MS - created_unix_ms).zfill(_MS_DIGITS)
 
 
 def created_unix_ms(place: str) -> int:
@@ -248,8 +246,8 @@ def decode(value: bytes) -> Any:
 
 
 def _state(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
-    state: dict[str, Any] = {"owner": transaction.owner} if transaction.owner else {}
-    state |= {
+    state: dict[str, Any] = {
+        "owner": transaction.owner,
         "v": _version(transaction),
         "model": transaction.model,
         "status": transaction.status,
@@ -260,6 +258,8 @@ def _state(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
         "attempts": transaction.attempts,
         "calls": {"/".join(key): _call_fields(call) for key, call in transaction.calls.items()},
     }
+    if not transaction.owner:
+        del state["owner"]
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
     if transaction.tags:
@@ -283,7 +283,12 @@ def _state(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
 
 def owner_of(state: bytes) -> int:
     """Return the owner of a transaction without decoding the rest: it is the first field, if there is one."""
-    found = _OWNER.match(state)
+    return _owner_in(state[:_OWNER_BYTES_MAX])
+
+
+@lru_cache(maxsize=64)
+def _owner_in(beginning: bytes) -> int:
+    found = _OWNER.match(beginning)
     return int(found[1]) if found else 0
 
 
@@ -295,11 +300,10 @@ def _version(transaction: Transaction) -> int:
 
 
 def _has_new_calls(transaction: Transaction) -> bool:
-    return (
-        bool(transaction.moved)
-        or transaction.model == "xa"
-        or any(branch.check_back or "then" in branch.urls for branch in transaction.branches)
-    )
+    for branch in transaction.branches:
+        if branch.check_back or "then" in branch.urls:
+            return True
+    return bool(transaction.moved) or transaction.model == "xa"
 
 
 class Outcome(NamedTuple):
@@ -360,18 +364,16 @@ def _call(fields: Mapping[str, Any]) -> Call:
 
 
 def _encode_request(transaction: Transaction) -> bytes:
-    branches = [_branch_fields(branch) for branch in transaction.branches]
-    request: dict[str, Any] = {"branches": branches, "listed": True}
+    request: dict[str, Any] = {"branches": [*map(_branch_fields, transaction.branches)], "listed": True}
     for name in ("query_prepared", "custom_data", "protocol", "digest"):
-        if getattr(transaction, name):
-            request[name] = getattr(transaction, name)
+        if value := getattr(transaction, name):
+            request[name] = value
     return encode(request)
 
 
 def _option_fields(options: Options) -> dict[str, Any]:
-    """Return the options that differ from their defaults."""
-    named = zip(_OPTION_NAMES, _option_values(options), _DEFAULT_VALUES, strict=True)
-    fields = {name: value for name, value, default in named if value != default}
+    """Return the options that differ from their defaults, all of which are false."""
+    fields = {name: value for name in Options.__dataclass_fields__ if (value := getattr(options, name))}
     if options.orders:
         fields["orders"] = {str(step): earlier for step, earlier in options.orders.items()}
     return fields
