@@ -219,6 +219,8 @@ class Propose(_Message):
     """Number of the batch: the sender counts from 1 in each run."""
     run_id: int
     payloads: Sequence[bytes]
+    patience_us: int = 0
+    """How long the leader's driver may hold the batch back, so that others can share its round."""
 
 
 @message

@@ -933,7 +933,7 @@ class Raft:
     # The core reports no third outcome. A forwarded batch that is lost shows by an entry of a higher term
     # that is applied (messages.py, Propose).
 
-    def propose(self, payloads: Sequence[bytes]) -> Proposed:
+    def propose(self, payloads: Sequence[bytes], patience_us: int = 0) -> Proposed:
         """Append commands if this member leads, else forward them to the leader, all or none.
 
         Raises NotLeader if no leader is known, Transferring while this member hands leadership over,
@@ -960,6 +960,7 @@ class Raft:
                 ticket=self._ticket,
                 run_id=self.run_id,
                 payloads=payloads,
+                patience_us=patience_us,
             )
         )
         return Proposed(self.term, 0, self._ticket)

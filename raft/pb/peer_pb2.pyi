@@ -280,14 +280,16 @@ class ReadIndexReply(_message.Message):
     def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class Propose(_message.Message):
-    __slots__ = ("ticket", "run_id", "payloads")
+    __slots__ = ("ticket", "run_id", "payloads", "patience_us")
     TICKET_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     PAYLOADS_FIELD_NUMBER: _ClassVar[int]
+    PATIENCE_US_FIELD_NUMBER: _ClassVar[int]
     ticket: int
     run_id: int
     payloads: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, ticket: _Optional[int] = ..., run_id: _Optional[int] = ..., payloads: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    patience_us: int
+    def __init__(self, ticket: _Optional[int] = ..., run_id: _Optional[int] = ..., payloads: _Optional[_Iterable[bytes]] = ..., patience_us: _Optional[int] = ...) -> None: ...
 
 class ProposeReply(_message.Message):
     __slots__ = ("ticket", "run_id", "reason")

@@ -43,6 +43,7 @@ from raft.runtime.membership.group import Group
 from raft.runtime.parts import Parts
 from raft.runtime.proposals import Proposals
 from raft.runtime.reads import Barrier, Reads
+from raft.runtime.shared_rounds import SharedRounds
 from raft.runtime.snapshots.installer import Installer, Phase
 from raft.runtime.snapshots.snapshots import Snapshots
 from raft.runtime.state_machine import SnapshotMachine, StateMachine, can_snapshot
@@ -91,6 +92,7 @@ class Driver:
         self.acks = self._make_ack_waits()
         self.leader_acks = self._make_leader_acks() if config.allows_leader_ack else None
         self.proposals = self._make_proposals()
+        self._rounds = SharedRounds(self.wake)
         self.reads = self._make_reads()
         self.writer = LogWriter(
             log, parts.log_worker, stats, self._on_written, self._on_compacted, self._fail
@@ -250,6 +252,7 @@ class Driver:
             if timer is not None:
                 timer.cancel()
         self._tick_timer = self._commit_timer = None
+        self._rounds.stop()
         self._messages.clear()
 
     # What arrives
@@ -455,11 +458,14 @@ class Driver:
             # While a write is under way, proposals gather. They could not be written earlier, and to send
             # them in ones and twos costs every member more than one sync takes. After each write they go
             # in any case, so that a follower whose disk is never idle forwards them too.
-            if is_after_write or not self.writer.is_busy:
-                if self.leader_acks is not None:
-                    self.leader_acks.feed()
-                if self.proposals.fresh:
-                    self.proposals.feed()
+            is_writable = is_after_write or not self.writer.is_busy
+            if is_writable and self.leader_acks is not None:
+                self.leader_acks.feed()
+            proposals = self.proposals
+            if self._rounds.present or (proposals.fresh and proposals.patience_s and core.leadership):
+                self._share_round()
+            elif is_writable and proposals.fresh:
+                proposals.feed()
             if self.reads.fresh:
                 self.reads.asked(core.read_index())
             if core.has_ready():
@@ -482,6 +488,16 @@ class Driver:
         self.stats.turns += 1
         if self._messages or (self.applier.is_busy and self.applier.has_work) or core.has_ready():
             self.wake()
+
+    def _share_round(self) -> None:
+        """Give the core the proposals of all members together, unless they still wait for another one."""
+        core, rounds = self._core, self._rounds
+        if self.proposals.fresh:
+            rounds.note(core.node_id, self.proposals.patience_s)
+        if core.leadership is None or not rounds.is_waiting:
+            for batch in rounds.begin():
+                core.step(batch)
+            self.proposals.feed()
 
     def _tell_commits_later(self) -> None:
         self._commit_timer = self._loop.call_later(
@@ -537,6 +553,8 @@ class Driver:
                 if isinstance(message, StateRequest):
                     if self.snapshots is not None:
                         self.snapshots.state_requested(message)
+                elif isinstance(message, Propose) and (message.patience_us or self._rounds.present):
+                    self._rounds.hold(message)
                 else:
                     self._core.step(message)
                 self.stats.messages_stepped += 1

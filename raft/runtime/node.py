@@ -53,6 +53,7 @@ from raft.runtime.membership.members import (
     encode_details,
 )
 from raft.runtime.parts import Closing, Parts, open_parts
+from raft.runtime.shared_rounds import PATIENCE_S_MAX
 from raft.runtime.state_machine import StateMachine, check_machine
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import ThreadWorker, Worker
@@ -193,25 +194,34 @@ class Node:
 
     # Writes
 
-    async def propose(self, command: CommandData, *, timeout_s: float = TIMEOUT_S) -> object:
+    async def propose(
+        self, command: CommandData, *, timeout_s: float = TIMEOUT_S, patience_s: float = 0.0
+    ) -> object:
         """Replicate `command` and return what this node's state machine made of it. A list or a dict goes
         into the log as JSON.
+
+        `patience_s`, up to 0.05: the leader may hold the command back for this long, so that it shares one
+        sync with commands of other members. That pays if each member proposes batch after batch.
 
         Raises ProposalTooLarge, Overloaded, NotLeader (no leader was found in time), AcksMissing, Stopping:
         the command was certainly not applied. Raises OutcomeUnknown if it may have been, or may yet be, and
         PolicyUnmet if it was, but the cluster's ack policy was not met in time.
         An Exception that the state machine returned as the result is raised as it is.
         """
-        return await self.propose_nowait(command, timeout_s=timeout_s)
+        return await self.propose_nowait(command, timeout_s=timeout_s, patience_s=patience_s)
 
-    def propose_nowait(self, command: CommandData, *, timeout_s: float = TIMEOUT_S) -> asyncio.Future[object]:
+    def propose_nowait(
+        self, command: CommandData, *, timeout_s: float = TIMEOUT_S, patience_s: float = 0.0
+    ) -> asyncio.Future[object]:
         """Like `propose`, but returns a future, so that a command needs no coroutine. Raises
         ProposalTooLarge, Overloaded and Stopping at once."""
         driver = self._running()
         data = command if type(command) is bytes else encode_command(command)
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
-        return driver.proposals.submit(data, self._loop.time() + timeout_s, self._loop)
+        if not 0 <= patience_s <= PATIENCE_S_MAX:
+            raise ValueError(f"patience_s must be from 0 to {PATIENCE_S_MAX}, not {patience_s}")
+        return driver.proposals.submit(data, self._loop.time() + timeout_s, self._loop, None, patience_s)
 
     async def propose_acked(
         self, command: CommandData, *, timeout_s: float = TIMEOUT_S, ack: AckRequest | None = None

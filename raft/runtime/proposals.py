@@ -104,7 +104,7 @@ class Proposals:
         deadlines: Deadlines[int],
         acks: AckWaits,
         stats: NodeStats,
-        propose: Callable[[Sequence[bytes]], Proposed],
+        propose: Callable[[Sequence[bytes], int], Proposed],
         wake: Callable[[], None],
         why_leaderless: Callable[[], str] = str,
     ) -> None:
@@ -127,6 +127,8 @@ class Proposals:
         self._bytes = 0
         self.fresh: list[int] = []
         """What the core was not offered yet."""
+        self.patience_s = 0.0
+        """How long all of that may wait for commands of other members (shared_rounds.py)."""
         self._backlog: deque[int] = deque()
         self._batches: dict[_Batch, None] = {}
         """In the order in which they were handed over, which is also the order of retries."""
@@ -149,6 +151,7 @@ class Proposals:
         due_s: float,
         loop: asyncio.AbstractEventLoop,
         ack: AckRequest | None = None,
+        patience_s: float = 0.0,
     ) -> asyncio.Future[Any]:
         """Take a command. The future ends with its result, with an AckedResult if `ack` is given, or with a
         RaftError. Raises Overloaded."""
@@ -167,6 +170,8 @@ class Proposals:
         future: asyncio.Future[object] = loop.create_future()
         self._waiters[sequence] = _Waiter(future, payload, due_s, ack)
         self._bytes += size
+        if patience_s < self.patience_s or not self.fresh:
+            self.patience_s = patience_s
         self.fresh.append(sequence)
         if len(self.fresh) > 2 * self._count_max:
             # While a write hangs in the disk nothing is taken from here, and expired proposals pile up.
@@ -183,7 +188,7 @@ class Proposals:
     def retry_backlog(self) -> None:
         """Offer waiting proposals to the core once more, before new ones."""
         if self._backlog:
-            self.fresh = [*self._backlog, *self.fresh]
+            self.fresh, self.patience_s = [*self._backlog, *self.fresh], 0.0
             self._backlog.clear()
 
     def feed(self) -> None:
@@ -213,7 +218,7 @@ class Proposals:
     def _offer(self, batch: _Batch) -> None:
         sequences = batch.sequences
         try:
-            batch.term, _, batch.ticket = self._propose(batch.payloads)
+            batch.term, _, batch.ticket = self._propose(batch.payloads, int(self.patience_s * 1e6))
         except (AcksMissing, Overloaded, ProposalTooLarge) as error:
             self.refuse(sequences, partial(type(error), str(error)))
             return

@@ -187,8 +187,12 @@ def _varint(value: int) -> bytes:
     return bytes(out)
 
 
-def _append_entries(message: m.AppendEntries, blocks: BlockCache) -> pb.AppendEntries:
-    return pb.AppendEntries(
+_Fields = dict[str, Any]
+"""The body of a frequent message. If it was a protobuf object, the envelope would encode and decode it."""
+
+
+def _append_entries(message: m.AppendEntries, blocks: BlockCache) -> _Fields:
+    return dict(
         prev_index=message.prev_index,
         prev_term=message.prev_term,
         commit_index=message.commit_index,
@@ -198,8 +202,8 @@ def _append_entries(message: m.AppendEntries, blocks: BlockCache) -> pb.AppendEn
     )
 
 
-def _append_entries_reply(message: m.AppendEntriesReply, _: BlockCache) -> pb.AppendEntriesReply:
-    return pb.AppendEntriesReply(
+def _append_entries_reply(message: m.AppendEntriesReply, _: BlockCache) -> _Fields:
+    return dict(
         rejected=message.rejected,
         match_index=message.match_index,
         reject_index=message.reject_index,
@@ -271,11 +275,11 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.AppendEntriesReply: ("append_entries_reply", _append_entries_reply),
     m.Heartbeat: (
         "heartbeat",
-        lambda x, _: pb.Heartbeat(commit_index=x.commit_index, read_position=x.read_position),
+        lambda x, _: dict(commit_index=x.commit_index, read_position=x.read_position),
     ),
     m.HeartbeatReply: (
         "heartbeat_reply",
-        lambda x, _: pb.HeartbeatReply(read_position=x.read_position, recovering=x.recovering),
+        lambda x, _: dict(read_position=x.read_position, recovering=x.recovering),
     ),
     m.RecoveryGoal: ("recovery_goal", lambda x, _: pb.RecoveryGoal(run_id=x.run_id, index=x.index)),
     m.Acks: ("acks", _acks),
@@ -285,15 +289,15 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow()),
     m.ReadIndex: (
         "read_index",
-        lambda x, _: pb.ReadIndex(position=x.position, run_id=x.run_id),
+        lambda x, _: dict(position=x.position, run_id=x.run_id),
     ),
     m.ReadIndexReply: (
         "read_index_reply",
-        lambda x, _: pb.ReadIndexReply(position=x.position, run_id=x.run_id, index=x.index),
+        lambda x, _: dict(position=x.position, run_id=x.run_id, index=x.index),
     ),
     m.Propose: (
         "propose",
-        lambda x, _: pb.Propose(ticket=x.ticket, run_id=x.run_id, payloads=x.payloads),
+        lambda x, _: dict(ticket=x.ticket, run_id=x.run_id, payloads=x.payloads, patience_us=x.patience_us),
     ),
     m.ProposeReply: (
         "propose_reply",
@@ -315,12 +319,13 @@ def decode_frame(data: bytes) -> Frame:
         frame = pb.PeerFrame.FromString(data)
     except DecodeError as error:
         raise CodecError("not a frame of this protocol") from error
-    if len(frame.messages) > FRAME_MESSAGES_MAX:
-        raise CodecError(f"{len(frame.messages)} messages in a frame; the limit is {FRAME_MESSAGES_MAX}")
+    envelopes = frame.messages
+    if len(envelopes) > FRAME_MESSAGES_MAX:
+        raise CodecError(f"{len(envelopes)} messages in a frame; the limit is {FRAME_MESSAGES_MAX}")
     handshake = _handshake(frame.handshake) if frame.HasField("handshake") else None
     messages: list[m.Message] = []
     unknown_count = 0
-    for envelope in frame.messages:
+    for envelope in envelopes[:]:  # a slice: protobuf ends an iteration with a costly IndexError
         kind = envelope.WhichOneof("body")
         if kind is None:
             unknown_count += 1
@@ -382,9 +387,10 @@ def configuration_of(data: bytes) -> Membership:
 
 
 def _decode_append_entries(e: pb.PeerMessage, body: pb.AppendEntries) -> m.AppendEntries:
-    if len(body.checksums) > min(CHECKSUMS_MAX, body.prev_index):
-        raise CodecError(f"{len(body.checksums)} checksums of entries up to {body.prev_index}")
-    entries: Sequence[Entry] = entry_codec.decode_entries(body.entries) if body.entries else ()
+    block, checksums = body.entries, body.checksums  # protobuf copies bytes each time that they are read
+    if len(checksums) > min(CHECKSUMS_MAX, body.prev_index):
+        raise CodecError(f"{len(checksums)} checksums of entries up to {body.prev_index}")
+    entries: Sequence[Entry] = entry_codec.decode_entries(block) if block else ()
     if entries:
         # decode_entries has checked the block itself: no gaps, and no decreasing terms.
         first, last = entries[0], entries[-1]
@@ -409,7 +415,7 @@ def _decode_append_entries(e: pb.PeerMessage, body: pb.AppendEntries) -> m.Appen
         entries=entries,
         commit_index=body.commit_index,
         needs_no_reply=body.needs_no_reply,
-        checksums=tuple(body.checksums),
+        checksums=tuple(checksums) if checksums else (),
     )
 
 
@@ -432,7 +438,7 @@ def _decode_propose(e: pb.PeerMessage, body: pb.Propose) -> m.Propose:
         raise CodecError("no payload")
     if len(body.payloads) > PAYLOADS_MAX:
         raise CodecError(f"{len(body.payloads)} payloads; the limit is {PAYLOADS_MAX}")
-    return m.Propose(e.sender, e.to, e.term, body.ticket, body.run_id, list(body.payloads))
+    return m.Propose(e.sender, e.to, e.term, body.ticket, body.run_id, body.payloads[:], body.patience_us)
 
 
 def _decode_change_request(e: pb.PeerMessage, body: pb.ChangeRequest) -> m.ChangeRequest:

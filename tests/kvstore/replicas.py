@@ -137,7 +137,7 @@ class LocalReplica:
     cluster_id = LocalStatus().cluster_id
     term = LocalStatus().term
 
-    async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
+    async def propose(self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0) -> object:
         self.timeouts_s.append(timeout_s)
         self.proposed.set()
         if self.failure is not None:

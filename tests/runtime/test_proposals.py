@@ -62,13 +62,16 @@ class Table:
         self._offered: list[tuple[list[int], Sequence[bytes]]] = []
         self._answer: Answer = self.not_now
 
-    def submit(self, command: bytes = b"x", due_s: float = 5.0) -> asyncio.Future[object]:
-        return self.table.submit(command, due_s, asyncio.get_running_loop())
+    def submit(
+        self, command: bytes = b"x", due_s: float = 5.0, patience_s: float = 0.0
+    ) -> asyncio.Future[object]:
+        return self.table.submit(command, due_s, asyncio.get_running_loop(), None, patience_s)
 
-    def _propose(self, payloads: Sequence[bytes]) -> Proposed:
+    def _propose(self, payloads: Sequence[bytes], patience_us: int) -> Proposed:
         """Stand for the core."""
         sequences = [ORIGIN.unpack_from(payload)[1] for payload in payloads]
         self._offered.append((sequences, payloads))
+        self.patience_us = patience_us
         return self._answer(sequences)
 
     @staticmethod
@@ -343,3 +346,14 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
     for future in futures.values():
         assert future.done()
         future.exception()
+
+
+async def test_a_batch_has_the_least_patience_of_its_commands_and_none_when_it_is_repeated() -> None:
+    table = Table()
+    for patience_s in (0.03, 0.01, 0.02):
+        table.submit(patience_s=patience_s)
+    table.offer()
+    assert table.patience_us == 10_000
+    table.table.retry_backlog()
+    table.offer()
+    assert table.patience_us == 0

@@ -7,11 +7,13 @@ from random import Random
 
 from raft.core.errors import InvariantViolation
 from raft.core.types import LogIndex
+from raft.runtime import node, shared_rounds
 from raft.runtime.driver import Driver
 from raft.runtime.node import Node
 from raft.testing.faults.profile import grows_from_one
 from raft.testing.planted_bugs.runtime import disks_are_old
 from raft.testing.runtime_simulator import RuntimeSimulation, run_runtime_seed, runtime_profile
+from raft.testing.world.event_loop import TICK_S
 
 STEPS = 2000
 
@@ -40,6 +42,29 @@ def test_the_first_member_of_a_grown_cluster_may_found_it_anew() -> None:
         counts += result.counts
     assert counts["disks_set_back"] and counts["disks_emptied"] and counts["members_recovered"]
     assert counts["answers_of_a_second_history"] and counts["second_histories_ended"]
+
+
+class _PatientNode(Node):
+    def propose_nowait(self, command, *, timeout_s):
+        return super().propose_nowait(command, timeout_s=timeout_s, patience_s=2 * TICK_S)
+
+
+def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> None:
+    monkeypatch.setattr(node, "PATIENCE_S_MAX", 2 * TICK_S)
+    monkeypatch.setattr(shared_rounds, "PATIENCE_S_MAX", 2 * TICK_S)
+    monkeypatch.setattr(shared_rounds, "FORGOTTEN_S", 10 * TICK_S)
+    sizes: Counter[int] = Counter()
+    begin = shared_rounds.SharedRounds.begin
+
+    def counted(rounds):
+        sizes[len(rounds.present)] += 1
+        return begin(rounds)
+
+    monkeypatch.setattr(shared_rounds.SharedRounds, "begin", counted)
+    for seed in (2, 3):
+        result = run_runtime_seed(seed, steps=STEPS, node_class=_PatientNode)
+        assert not result.violation, f"seed {seed}: {result.violation}: {result.detail}"
+    assert sizes[1] and sizes[2]
 
 
 class _Stumbles(Driver):

@@ -103,6 +103,7 @@ MESSAGES = st.one_of(
         ticket=NUMBERS,
         run_id=IDS,
         payloads=st.lists(st.binary(max_size=30), min_size=1, max_size=5),
+        patience_us=st.integers(0, 2**32 - 1),
     ),
     st.builds(m.ProposeReply, **ENVELOPE, ticket=NUMBERS, run_id=IDS, reason=st.sampled_from(DropReason)),
     st.builds(m.ChangeRequest, **ENVELOPE, ticket=NUMBERS, run_id=IDS, change=CHANGES),

@@ -34,10 +34,10 @@ def watched(make: type[Raft], node: RuntimeNode) -> type[Raft]:
             node.world.counts["ticks"] += 1
             super().tick()
 
-        def propose(self, payloads: Sequence[bytes]) -> Proposed:
+        def propose(self, payloads: Sequence[bytes], patience_us: int = 0) -> Proposed:
             counts = node.world.counts
             try:
-                proposed: Proposed = super().propose(payloads)
+                proposed: Proposed = super().propose(payloads, patience_us)
             except ProposalDropped:
                 counts["proposals_refused"] += 1
                 raise

@@ -31,7 +31,8 @@ class Log:
         self.faults: list[Exception] = []
         self.came_at: list[float] = []
 
-    async def propose(self, command: bytes, *, timeout_s: float) -> TxnResponse:
+    async def propose(self, command: bytes, *, timeout_s: float, patience_s: float) -> TxnResponse:
+        self.patience_s = patience_s
         self.came_at.append(round(asyncio.get_running_loop().time(), 3))
         if self.faults:
             raise self.faults.pop()
@@ -65,6 +66,16 @@ def test_a_group_leaves_when_it_is_as_large_as_the_last_one_or_has_waited_as_lon
 
         await asyncio.gather(*(write(at_s) for at_s in (0, 0, 0, 0.011, 0.012, 0.013, 0.024)))
         assert log.came_at == [0, 0, 0, 0.013, 0.013, 0.013, 0.033]
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize(("writes", "patience_s"), [(1, 0), (2, 0), (5, 0.01), (500, 0.02)])
+def test_only_a_group_of_several_writes_waits_for_other_nodes(writes: int, patience_s: float) -> None:
+    async def main() -> None:
+        log = Log()
+        await asyncio.gather(*map(StoreKV(None, log).write, [Write()] * writes))
+        assert log.patience_s == patience_s
 
     run_virtually(main())
 
@@ -108,7 +119,7 @@ class Replica(LocalReplica):
         self.entries: list[bytes] = []
         self.is_policy_unmet = False
 
-    async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
+    async def propose(self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0) -> object:
         self.entries.append(command)
         result = await super().propose(command, timeout_s=timeout_s)
         if self.is_policy_unmet:

@@ -1,0 +1,90 @@
+"""Lets commands of several members share one round through the log, if their callers can wait.
+
+A round costs every member a sync and several messages, however much is in it. Members that each propose a
+batch, wait for it, and then propose the next one would take turns: three members, three rounds. So the leader
+holds a batch back until the members of the last round have proposed again, but no longer than its
+*patience*. They then get their results together, and come back together.
+
+    no batch --one arrives--> gathering --all have come, or a patience ends--> the core gets all, in order
+
+Most batches have no patience. Such a batch waits for nothing, and takes those along that are held. After a
+wait in vain the next round waits for nobody. Otherwise two members could wait for each other for ever, and
+miss each other by the same time.
+
+For Raft this is only a slow network: what is held is in no log, and is lost with this process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from raft.core.messages import Propose
+from raft.core.types import NodeId
+
+PATIENCE_S_MAX: Final = 0.05
+"""No batch waits longer, whatever its sender allows: callers notice more."""
+HELD_MAX: Final = 64
+"""Forwarded batches. So many are worth a round."""
+FORGOTTEN_S: Final = 0.1
+"""If the last round is older, rounds are so few that there is nothing to save."""
+
+
+class SharedRounds:
+    """The batches that wait for the next round. The driver of a leader owns it."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        """`wake` is called when a patience has ended."""
+        self._loop = asyncio.get_running_loop()
+        self._wake = wake
+        self.present: set[NodeId] = set()
+        """The members that have proposed something for the next round."""
+        self._expected: set[NodeId] = set()
+        self._last_round_s = -inf
+        self._held: list[Propose] = []
+        self._ends_s = inf
+        """When the first patience ends."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_due = False
+
+    def hold(self, batch: Propose) -> None:
+        """Keep a forwarded batch for the next round."""
+        self._held.append(batch)
+        self.note(batch.sender, batch.patience_us / 1e6)
+
+    def note(self, member: NodeId, patience_s: float) -> None:
+        """Learn that a member has something for the next round, which may wait that long."""
+        self.present.add(member)
+        if not patience_s or len(self._held) >= HELD_MAX:
+            self._is_due = True
+        ends_s = self._loop.time() + min(patience_s, PATIENCE_S_MAX)
+        if ends_s < self._ends_s and self.is_waiting:
+            self.stop()
+            self._timer, self._ends_s = self._loop.call_at(ends_s, self._end_patience), ends_s
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the next round waits for a member."""
+        if self._is_due or self._expected <= self.present:
+            return False
+        return self._timer is not None or self._loop.time() < self._last_round_s + FORGOTTEN_S
+
+    def begin(self) -> list[Propose]:
+        """Begin the round. Return the batches that were held."""
+        held, self._held = self._held, []
+        self._expected = self.present if self._expected <= self.present else set()
+        self.present, self._is_due, self._last_round_s = set(), False, self._loop.time()
+        self.stop()
+        return held
+
+    def stop(self) -> None:
+        """Wake nobody any more for what is held now."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._ends_s = None, inf
+
+    def _end_patience(self) -> None:
+        self._is_due = True
+        self._wake()
