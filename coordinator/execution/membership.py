@@ -218,7 +218,8 @@ class Membership:
         if epoch.is_keeper.is_set():
             puts |= {records.CLOCK: records.encode(now), records.CLOCK_UNIX: records.encode(unix_ms)}
         while not epoch.is_lost:
-            if await self._tools.kv.write(Write({records.EXECUTOR: epoch.revision}, puts)) is not None:
+            sign = Write({records.EXECUTOR: epoch.revision}, puts, is_periodic=True)
+            if await self._tools.kv.write(sign) is not None:
                 return True
         return False
 

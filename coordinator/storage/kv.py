@@ -39,6 +39,8 @@ class Write:
     deletes: Sequence[str] = ()
     deleted_ranges: Sequence[tuple[str, str]] = ()
     """All keys in [start, end)."""
+    is_periodic: bool = False
+    """A hint: a timer causes this write, so no other one follows as soon as it is done."""
 
     @property
     def operations(self) -> int:

@@ -70,6 +70,29 @@ def test_a_group_leaves_when_it_is_as_large_as_the_last_one_or_has_waited_as_lon
     run_virtually(main())
 
 
+def test_the_next_group_does_not_wait_for_another_periodic_write() -> None:
+    async def main() -> None:
+        log = Log()
+        kv = StoreKV(None, log)
+        await asyncio.gather(*map(kv.write, [Write(), Write(), Write(is_periodic=True)]))
+        await asyncio.sleep(0.001)
+        await asyncio.gather(*map(kv.write, [Write(), Write()]))
+        assert log.came_at == [0, 0, 0, 0.011, 0.011]
+
+    run_virtually(main())
+
+
+def test_a_large_group_gets_time_to_gather_although_the_log_is_quick() -> None:
+    async def main() -> None:
+        log = Log(takes_s=0.001)
+        kv = StoreKV(None, log)
+        await asyncio.gather(*map(kv.write, [Write()] * 5))
+        await kv.write(Write())
+        assert log.came_at[5:] == [0.011]
+
+    run_virtually(main())
+
+
 @pytest.mark.parametrize(("writes", "patience_s"), [(1, 0), (2, 0), (5, 0.01), (500, 0.02)])
 def test_only_a_group_of_several_writes_waits_for_other_nodes(writes: int, patience_s: float) -> None:
     async def main() -> None:
