@@ -92,7 +92,7 @@ class _Connection(asyncio.Protocol):
         """Until when the client may be silent, and what happens then."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
-        """When the timer ends: never after that time, but often before it. A timer for each request would
+        """When the timer ends: never after the silence, but often before it. A timer for each request would
         cost as much as parsing it."""
         self._is_last = False
         """Whether no more requests are read."""
@@ -137,11 +137,11 @@ class _Connection(asyncio.Protocol):
         self._timer, self._timer_s = self._loop.call_at(ends_s, self._end_silence), ends_s
 
     def _end_silence(self) -> None:
-        now_s, self._timer, self._timer_s = self._timer_s, None, inf
+        reached_s, self._timer, self._timer_s = self._timer_s, None, inf
         if self._silence is None:
             return
         ends_s, then = self._silence
-        if ends_s > now_s:
+        if ends_s > reached_s:
             self._set_timer(ends_s)
         else:
             then()

@@ -30,7 +30,7 @@ UNDER_WAY: Final = -1
 def advance(transaction: Transaction, now: int) -> None:
     if transaction.status is Status.SUBMITTED:
         if complete(transaction, _actions(transaction)):
-            is_followed = transaction.is_decided
+            is_followed = transaction.is_decided  # false if no call follows the steps
             if not is_followed or _complete_what_follows(transaction):
                 transaction.status = Status.SUCCEED
         elif reason := _reason_to_abort(transaction, now):

@@ -258,7 +258,7 @@ class _Route:
 
 
 class Slot:
-    """The right to make one call, until `release` or the end of the `with` block."""
+    """The right to make one call, until `release`."""
 
     __slots__ = ("_owner", "_periods", "_route")
 
@@ -289,12 +289,6 @@ class Slot:
                 elif route_counts:
                     route.gate.answered(answer.duration_ms / 1000, timeout_s)
         owner.ended(route)
-
-    def __enter__(self) -> Slot:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
 
 
 class Admission:

@@ -8,8 +8,10 @@ This is a Bloom filter. It may take a missing key for a known one, and then Leve
 key, or the members' states would differ: each write of the store is added, and until the keys that the state
 had before are read as well (`learn`), every key may be there.
 
-It also keeps the last 4,096 records that were read or written, if they have at most 2 KiB. A txn compares a
-key and then changes it, and a distributed transaction does so again a moment later.
+It also keeps the records that were last read or written: up to 4,096 of at most 2 KiB, then it begins anew. A
+txn compares a key and then changes it, and a distributed transaction does so again a moment later. An old
+value would let the members' states differ, too. So whoever changes a `c` record calls `note_write`, or else
+`forget_values`.
 """
 
 from __future__ import annotations

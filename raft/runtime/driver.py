@@ -252,7 +252,7 @@ class Driver:
             if timer is not None:
                 timer.cancel()
         self._tick_timer = self._commit_timer = None
-        self._rounds.stop()
+        self._rounds.cancel_timer()
         self._messages.clear()
 
     # What arrives
@@ -461,11 +461,11 @@ class Driver:
             is_writable = is_after_write or not self.writer.is_busy
             if is_writable and self.leader_acks is not None:
                 self.leader_acks.feed()
-            proposals = self.proposals
-            if self._rounds.present or (proposals.fresh and proposals.patience_s and core.leadership):
-                self._share_round()
-            elif is_writable and proposals.fresh:
-                proposals.feed()
+            has_own = is_writable and bool(self.proposals.fresh)
+            if self._rounds.present or (has_own and self.proposals.patience_s and core.leadership):
+                self._share_round(has_own=has_own)
+            elif has_own:
+                self.proposals.feed()
             if self.reads.fresh:
                 self.reads.asked(core.read_index())
             if core.has_ready():
@@ -489,15 +489,16 @@ class Driver:
         if self._messages or (self.applier.is_busy and self.applier.has_work) or core.has_ready():
             self.wake()
 
-    def _share_round(self) -> None:
+    def _share_round(self, *, has_own: bool) -> None:
         """Give the core the proposals of all members together, unless they still wait for another one."""
         core, rounds = self._core, self._rounds
-        if self.proposals.fresh:
+        if has_own:
             rounds.note(core.node_id, self.proposals.patience_s)
         if core.leadership is None or not rounds.is_waiting:
             for batch in rounds.begin():
                 core.step(batch)
-            self.proposals.feed()
+            if has_own:
+                self.proposals.feed()
 
     def _tell_commits_later(self) -> None:
         self._commit_timer = self._loop.call_later(

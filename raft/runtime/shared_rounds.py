@@ -61,7 +61,7 @@ class SharedRounds:
             self._is_due = True
         ends_s = self._loop.time() + min(patience_s, PATIENCE_S_MAX)
         if ends_s < self._ends_s and self.is_waiting:
-            self.stop()
+            self.cancel_timer()
             self._timer, self._ends_s = self._loop.call_at(ends_s, self._end_patience), ends_s
 
     @property
@@ -76,11 +76,10 @@ class SharedRounds:
         held, self._held = self._held, []
         self._expected = self.present if self._expected <= self.present else set()
         self.present, self._is_due, self._last_round_s = set(), False, self._loop.time()
-        self.stop()
+        self.cancel_timer()
         return held
 
-    def stop(self) -> None:
-        """Wake nobody any more for what is held now."""
+    def cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._ends_s = None, inf

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from pathlib import Path
 
 import pytest
 
-from coordinator.client.testing.virtual_loop import run_virtually
 from raft.core.messages import Propose
 from raft.runtime import node as node_module
 from raft.runtime import shared_rounds
 from raft.runtime.shared_rounds import HELD_MAX, PATIENCE_S_MAX, SharedRounds
+from tests.bench.virtual_loop import run_virtually
 
 from .cluster import Cluster, until
 
@@ -140,6 +141,22 @@ async def test_what_a_former_leader_has_held_is_applied_once(tmp_path: Path, hou
         assert sorted(await asyncio.gather(*results)) == [2, 3]
         await cluster.applied_everywhere()
         assert [machine.sums for machine in cluster.machines.values()] == [{"x": 3}] * 3
+
+
+async def test_patient_commands_gather_during_a_write_like_all_others(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        node = cluster.nodes[await cluster.leader()]
+        await node.propose(b"add x 1", timeout_s=60)
+        disk_goes_on = threading.Event()
+        node._parts.log_worker.submit(disk_goes_on.wait, lambda *_: None)
+        stats = node._driver.stats
+        batches, results = stats.proposal_batches, []
+        for _ in range(4):
+            results.append(node.propose_nowait(b"add x 1", timeout_s=60, patience_s=0.01))
+            await asyncio.sleep(0)
+        disk_goes_on.set()
+        await asyncio.gather(*results)
+        assert stats.proposal_batches == batches + 2
 
 
 @pytest.mark.parametrize("patience_s", [-1.0, 1.0, float("nan")])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import asdict
 from random import Random
 
 import pytest
@@ -12,7 +13,7 @@ from coordinator.storage import records
 from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import Write
 from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST, Stored, timeline
-from coordinator.transaction import Attempt, CallKey, Result, Status
+from coordinator.transaction import Attempt, CallKey, Options, Result, Status
 from tests.bench.virtual_loop import run_virtually
 from tests.coordinator.world import World, saga, virtually, xa, xa_branch
 
@@ -156,3 +157,7 @@ async def test_a_long_saga_survives_its_executor_and_an_operator() -> None:
         assert state["v"] == records.WHOLE
         left = {key.split("/")[4] for key in world.disk.items if key.startswith(records.group("g"))}
         assert left == {"attempt", "request", "state"}
+
+
+def test_all_defaults_of_options_are_false_since_only_true_values_are_stored() -> None:
+    assert not any(asdict(Options()).values())

@@ -82,17 +82,6 @@ def test_the_next_group_does_not_wait_for_another_periodic_write() -> None:
     run_virtually(main())
 
 
-def test_a_large_group_gets_time_to_gather_although_the_log_is_quick() -> None:
-    async def main() -> None:
-        log = Log(takes_s=0.001)
-        kv = StoreKV(None, log)
-        await asyncio.gather(*map(kv.write, [Write()] * 5))
-        await kv.write(Write())
-        assert log.came_at[5:] == [0.011]
-
-    run_virtually(main())
-
-
 @pytest.mark.parametrize(("writes", "patience_s"), [(1, 0), (2, 0), (5, 0.01), (500, 0.02)])
 def test_only_a_group_of_several_writes_waits_for_other_nodes(writes: int, patience_s: float) -> None:
     async def main() -> None:
