@@ -135,6 +135,11 @@ class NodeConfig:
     transport: TransportOptions = field(default_factory=TransportOptions)
 
     def __post_init__(self) -> None:
+        members: object = self.members
+        if not isinstance(members, Mapping) or not all(
+            hasattr(each, "peer_urls") for each in members.values()
+        ):
+            raise ConfigError(["members must map ids to InitialMember, as members_at(*addresses) does"])
         faults = []
         if NO_NODE in self.members:
             faults.append("0 is not a node id")

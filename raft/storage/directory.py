@@ -33,7 +33,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
-from raft.core.errors import StorageError
+from raft.core.errors import ConfigError, StorageError
 from raft.core.membership_codec import decode_membership, encode_membership
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
 from raft.storage.disk import Disk, OsDisk
@@ -79,8 +79,10 @@ class InitialMember(NamedTuple):
 
 def members_at(*addresses: str) -> dict[NodeId, InitialMember]:
     """Return a member for each address (host:port, or a URL), with the ids 1, 2, 3 and so on. All members
-    must be given the same addresses in the same order."""
+    must be given the same addresses in the same order. Raises ConfigError."""
     urls = [address if "://" in address else f"http://{address}" for address in addresses]
+    if twice := sorted({url for url in urls if urls.count(url) > 1}):
+        raise ConfigError([f"{url} is given twice: each member needs an address of its own" for url in twice])
     return {i: InitialMember(url.partition("://")[2], (url,)) for i, url in enumerate(urls, 1)}
 
 

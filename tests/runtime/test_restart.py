@@ -77,6 +77,8 @@ async def test_a_member_that_joined_restarts_too(tmp_path: Path) -> None:
         ({"node_id": 2, "members": members_at("a:1")}, ConfigError, "not among the members"),
         ({"node_id": "1", "members": members_at("a:1")}, ConfigError, "'1' is not among the members 1,"),
         ({"node_id": 1, "members": members_at("a")}, ConfigError, "http://host:port"),
+        ({"node_id": 1, "members": ("a:1",)}, ConfigError, "as members_at"),
+        ({"node_id": 1, "members": {1: "a:1"}}, ConfigError, "as members_at"),
     ],
 )
 async def test_a_first_start_with_too_little(tmp_path: Path, settings: dict, error: type, text: str) -> None:
@@ -121,3 +123,8 @@ async def test_the_error_names_who_is_missing(tmp_path: Path) -> None:
     ):
         await node.propose(b"add x 1", timeout_s=0.1)
     await node.stop()
+
+
+def test_two_members_cannot_have_one_address() -> None:
+    with pytest.raises(ConfigError, match="http://a:1 is given twice"):
+        members_at("a:1", "b:1", "http://a:1")
