@@ -233,9 +233,10 @@ class Membership:
                 silent[number] = sign.revision
         if silent:
             names = ", ".join(self.roll.executors[number] for number in silent)
-            logger.warning("%s executes no transactions any more; others continue them", names)
             unchanged = {records.sign_key(number): revision for number, revision in silent.items()}
             await self._strike_off(silent, unchanged)
+            if self.roll.executors.keys().isdisjoint(silent):  # else a late sign has come first
+                logger.warning("%s executes no transactions any more; others continue them", names)
 
     async def _wall_clock_ahead_ms(self) -> int:
         """Return how far the wall clock was ahead of the coordinator's at the last renewal."""

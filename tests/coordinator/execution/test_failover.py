@@ -10,7 +10,8 @@ import asyncio
 
 import pytest
 
-from coordinator.storage.kv import Item
+from coordinator.storage import records
+from coordinator.storage.kv import Item, Write
 from coordinator.transaction import Result, Status
 from tests.bench.virtual_loop import run_virtually
 from tests.coordinator.world import World, followed_saga, message, saga, tcc, tcc_branch, xa, xa_branch
@@ -188,3 +189,29 @@ def test_the_transactions_of_a_dead_executor_go_on_within_two_seconds() -> None:
         assert (lost.result, done.result) == (Result.LOST, Result.DONE)
 
     run_virtually(main())
+
+
+@pytest.mark.parametrize("is_only_late", [False, True])
+def test_an_executor_is_reported_as_gone_only_if_it_was_struck_off(caplog, is_only_late: bool) -> None:
+    async def main() -> None:
+        async with World(nodes=2) as world:
+            await world.client.submit(saga())
+            await world.finished("g")
+            first, second = world.nodes
+            write, has_tried = first.write, asyncio.Event()
+
+            async def racing(wanted: Write) -> int | None:
+                signs = [key for key in wanted.conditions if key.startswith(records.SIGN)]
+                if signs and is_only_late:
+                    world.disk.write(Write(puts={signs[0]: b'{"participants":[]}'}))
+                revision = await write(wanted)
+                if signs:
+                    has_tried.set()
+                return revision
+
+            first.write = racing
+            second.kill()
+            await has_tried.wait()
+
+    run_virtually(main())
+    assert ("n2 executes no transactions any more" in caplog.text) is not is_only_late
