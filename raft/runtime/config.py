@@ -135,10 +135,7 @@ class NodeConfig:
     transport: TransportOptions = field(default_factory=TransportOptions)
 
     def __post_init__(self) -> None:
-        members: object = self.members
-        if not isinstance(members, Mapping) or not all(
-            hasattr(each, "peer_urls") for each in members.values()
-        ):
+        if not _are_members(self.members):
             raise ConfigError(["members must map ids to InitialMember, as members_at(*addresses) does"])
         faults = []
         if NO_NODE in self.members:
@@ -239,3 +236,7 @@ class NodeConfig:
             tick_ms=max(round(self.tick_interval_s * 1000), 1),
             delays_commits=True,
         )
+
+
+def _are_members(given: object) -> bool:
+    return isinstance(given, Mapping) and all(hasattr(each, "peer_urls") for each in given.values())
