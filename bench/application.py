@@ -64,6 +64,10 @@ class Application:
         figures: dict[str, Any] = json.loads(answer)
         return figures
 
+    def wait_ready(self) -> None:
+        """Return when it has started: until then it would take processor time from whatever is measured."""
+        self.run(Load("", in_flight=1, transactions=0, seconds=0.0))
+
     def pause(self) -> None:
         self._process.send_signal(signal.SIGSTOP)
 

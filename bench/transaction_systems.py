@@ -201,6 +201,7 @@ class DurableFunctions(Nodes):
         module, port = "bench.workflows_application", str(self._participant.port)
         self._application = Application(Path(sys.executable), module, port, environment=environment)
         self._opened.callback(self._application.close)
+        self._application.wait_ready()
 
     def pause(self) -> None:
         self._application.pause()
@@ -267,6 +268,7 @@ class Dbos(System):
         words = "bench.dbos_application", url, str(self._participant.port)
         self._application = Application(self._python, *words, environment=os.environ)
         self._opened.callback(self._application.close)
+        self._application.wait_ready()
 
     def _run(self, load: Load) -> dict[str, Any]:
         return self._application.run(load)
