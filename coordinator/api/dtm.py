@@ -115,7 +115,7 @@ class Transactions:
 
     async def _wait(self, transaction: Transaction, spent_s: float) -> None:
         """Return once the transaction has succeeded, though calls may still follow. Raises RolledBack, or
-        Ongoing before the client gives up, who has waited for `spent_s` already."""
+        Ongoing before the client gives up. `spent_s`: how long it has waited already."""
         wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))
         found = await self._coordinator.wait(transaction.gid, max(0.0, wait_s - spent_s))
         if found.status is Status.FAILED:

@@ -92,8 +92,8 @@ class _Connection(asyncio.Protocol):
         """Until when the client may be silent, and what happens then."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
-        """When the timer ends: never after the silence, but often before it. A timer for each request would
-        cost as much as parsing it."""
+        """When the timer ends: never after the silence, but often before it. So a request need not start
+        and cancel one."""
         self._is_last = False
         """Whether no more requests are read."""
         self._waiting: deque[tuple[Request, Handler]] = deque()
