@@ -48,6 +48,9 @@ async def test_it_serves_reads_and_goes_on_by_itself(tmp_path: Path, monkeypatch
     async with running(config), Client(config.listen_client_urls) as client:
         await served(client)
         await client.put("k", "1")
+        async with asyncio.timeout(20):  # with a full disk, it could not publish its name any more
+            while not (await client.member_list()).members[0].client_urls:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
     disk.is_full = True
     async with running(config), Client(config.listen_client_urls) as client:
         await served(client)

@@ -56,11 +56,12 @@ class Machine:
     ids=["order_of_a_set", "local_time", "time", "process"],
 )
 def test_what_is_the_same_within_one_process(function: Callable[[], object]) -> None:
-    runs = {7: [Applied(1, 1, None, "", "None"), Applied(2, 1, "00", describe(function()), "None")]}
+    first = describe(function())  # only once: the hour may end during this test
+    runs = {7: [Applied(1, 1, None, "", "None"), Applied(2, 1, "00", first, "None")]}
     found = repeat(lambda _: Machine(function), None, runs)
     assert found is not None
     assert (found.seed, found.what, found.index) == (7, "results", 2)
-    assert found.first == describe(function()) != found.second
+    assert found.first == first != found.second
 
 
 def apply(words: list[str], word: list[str]) -> None:
