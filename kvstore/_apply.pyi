@@ -16,7 +16,11 @@ def txns(overlay: Overlay, command: bytes, outcome: type[T]) -> list[T] | None: 
 def encode_txn(revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes: Iterable[str]) -> bytes: ...
 def fill_batch(batch: Any, records: dict[bytes, bytes | None], known_keys: KnownKeys) -> int: ...
 def changes(
-    records: dict[bytes, bytes | None], prefix: bytes, ignored: tuple[bytes, ...], change: type[T]
+    records: dict[bytes, bytes | None],
+    prefix: bytes,
+    ignored: tuple[bytes, ...],
+    change: type[T],
+    as_text: bool,
 ) -> list[T]: ...
 
 class KnownKeys:

@@ -7,12 +7,12 @@ nothing, and is one for kvstore.mvcc.txn. kvstore.mvcc.keys describes the record
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem
 from cpython.object cimport PyObject
-from cpython.unicode cimport PyUnicode_AsUTF8AndSize
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 3  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
+VERSION = 4  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -564,14 +564,23 @@ def fill_batch(object batch, dict records, KnownKeys known_keys not None):
     return size
 
 
-def changes(dict records, bytes prefix, tuple ignored, type change):
+cdef bint _is_ascii(const uint8_t* data, Py_ssize_t size) noexcept:
+    cdef uint8_t bits = 0
+    cdef Py_ssize_t i
+    for i in range(size):
+        bits |= data[i]
+    return bits < 128
+
+
+def changes(dict records, bytes prefix, tuple ignored, type change, bint as_text):
     """Return key, value and revision of each change among `records` whose key begins with `prefix`, and with none
-    of the prefixes `ignored`, as the named tuple `change`. The value is None if the key was deleted."""
+    of the prefixes `ignored`, as the named tuple `change`. The value is None if the key was deleted. `as_text`:
+    return keys as texts, and leave out those that are not ASCII."""
     cdef list found = []
     cdef const uint8_t* data
     cdef Py_ssize_t size, key_size, prefix_size = PyBytes_GET_SIZE(prefix)
     cdef const char* wanted = PyBytes_AS_STRING(prefix)
-    cdef bytes record, event, key, other
+    cdef bytes record, event, other
     for record, event in records.items():
         if event is None or PyBytes_AS_STRING(record)[0] != 114:  # r
             continue
@@ -585,7 +594,12 @@ def changes(dict records, bytes prefix, tuple ignored, type change):
             ):
                 break
         else:
-            key = event[EVENT_HEAD_BYTES:EVENT_HEAD_BYTES + key_size]
+            if not as_text:
+                key = event[EVENT_HEAD_BYTES:EVENT_HEAD_BYTES + key_size]
+            elif _is_ascii(data + EVENT_HEAD_BYTES, key_size):
+                key = PyUnicode_DecodeASCII(<const char*>data + EVENT_HEAD_BYTES, key_size, NULL)
+            else:
+                continue
             found.append(_new_tuple(change, (
                 key,
                 None if data[0] else event[EVENT_HEAD_BYTES + key_size + HEADER_BYTES:],

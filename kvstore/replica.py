@@ -141,9 +141,8 @@ class Replica(Protocol):
     @property
     def ack_stats(self) -> AckStats: ...
 
-    async def propose(self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0) -> object:
-        """Have `command` committed and applied; return the state machine's result. `patience_s`: how long it
-        may wait for commands of other members.
+    async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
+        """Have `command` committed and applied; return the state machine's result.
 
         Raises the result if it is an exception, and RaftError if the command did not get that far in time.
         """

@@ -104,6 +104,21 @@ class State:
         self.base = facts.base
         self.leases = database.leases
         self._pages = PageCounts()
+        self._delayed_write: Callable[[], None] | None = None
+        """Writes the last group of commands, if LevelDB does not have it yet (`Store.delays_writes`)."""
+        self._written_index = facts.applied_index
+        """The applied index that LevelDB has."""
+
+    def finish_write(self) -> None:
+        """Let LevelDB have all that is applied. Whatever uses LevelDB calls this first. Raises StateError."""
+        if self._delayed_write is None:
+            return
+        self._check_open()
+        try:
+            self._delayed_write()
+        except plyvel.Error as error:
+            raise self._failed(error, self._database) from error
+        self._delayed_write = None
 
     @property
     def events_begin(self) -> int:
@@ -134,6 +149,8 @@ class State:
         """Return header and value of a key's newest version (see kvstore.mvcc.keys), or None."""
         if self._failure is not None or self._closed or self.is_lost:  # in place: most requests come here
             self._check_usable()
+        if self._delayed_write is not None:
+            self.finish_write()
         try:
             stored: bytes | None = self._db.get(LATEST + key, verify_checksums=True)
         except plyvel.Error as error:
@@ -337,6 +354,7 @@ class State:
             return await run_sliced(work(view))
 
     def _view(self) -> SnapshotView:
+        self.finish_write()
         # View and revision are taken in one turn of the loop: apply cannot come between.
         return self._database.view(
             self.revision,

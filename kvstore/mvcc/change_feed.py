@@ -13,7 +13,7 @@ follower, a group costs one comparison.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, AnyStr, Generic, NamedTuple, TypeAlias
 
 from kvstore.key_ranges import prefix_range
 from kvstore.mvcc.keys import (
@@ -30,10 +30,10 @@ from kvstore.mvcc.range_tombstones import RangeTombstone, overlapping
 from kvstore.mvcc.txn import compiled
 
 
-class KeyChange(NamedTuple):
+class KeyChange(NamedTuple, Generic[AnyStr]):
     """What a command did to a key."""
 
-    key: bytes
+    key: AnyStr
     value: bytes | None
     """None: it was deleted."""
     revision: int
@@ -60,7 +60,7 @@ class AppliedGroup(NamedTuple):
                 yield record, event
 
 
-Receiver: TypeAlias = Callable[[Sequence[KeyChange] | None], None]
+Receiver: TypeAlias = Callable[[Sequence[KeyChange[AnyStr]] | None], None]
 """Takes changes in order. None stands for changes below the prefix that cannot be listed: a large delete, or
 a switch to another state. The follower must read everything again."""
 
@@ -74,16 +74,22 @@ class Feed:
     def __init__(self) -> None:
         self.followers: list[GroupReceiver] = []
 
-    def follow(self, prefix: bytes, receive: Receiver, ignored: tuple[bytes, ...] = ()) -> Callable[[], None]:
+    def follow(
+        self, prefix: AnyStr, receive: Receiver[AnyStr], ignored: Sequence[AnyStr] = ()
+    ) -> Callable[[], None]:
         """Tell `receive` of all changes of keys that begin with `prefix`, but with none of the prefixes
-        `ignored`. Call the result to end that."""
-        start, stop = request_span(*prefix_range(prefix)).latest()
+        `ignored`. Call the result to end that.
+
+        If `prefix` is a text, the keys are texts too, and those that are not ASCII are left out.
+        """
+        as_text, wanted, unwanted = isinstance(prefix, str), _bytes(prefix), tuple(map(_bytes, ignored))
+        start, stop = request_span(*prefix_range(wanted)).latest()
 
         def select(group: AppliedGroup | None) -> None:
             if group is None or overlapping(group.range_tombstones, start, stop):
                 receive(None)
                 return
-            if changes := _changes(group, prefix, ignored):
+            if changes := _changes(group, wanted, unwanted, as_text=as_text):
                 receive(changes)
 
         return self.follow_groups(select)
@@ -99,21 +105,30 @@ class Feed:
             receive(group)
 
 
-def _changes(group: AppliedGroup, prefix: bytes, ignored: tuple[bytes, ...]) -> list[KeyChange]:
+def _bytes(key: str | bytes) -> bytes:
+    return key.encode() if isinstance(key, str) else key
+
+
+def _changes(
+    group: AppliedGroup, prefix: bytes, ignored: tuple[bytes, ...], *, as_text: bool
+) -> list[KeyChange[Any]]:
     """Return the changes of keys that begin with `prefix`, but with none of the prefixes `ignored`.
 
     A busy coordinator makes many thousands a second, so compiled code finds them where it can.
     """
     if compiled is not None:
-        return compiled.changes(group.records, prefix, ignored, KeyChange)  # type: ignore[no-any-return]
-    return [
+        return compiled.changes(group.records, prefix, ignored, KeyChange, as_text)  # type: ignore[no-any-return]
+    changes = [
         _change(record, event)
         for record, event in group.events()
         if event.startswith(prefix, EVENT_HEAD_BYTES) and not event.startswith(ignored, EVENT_HEAD_BYTES)
     ]
+    if as_text:
+        return [KeyChange(key.decode(), value, revision) for key, value, revision in changes if key.isascii()]
+    return changes
 
 
-def _change(record: bytes, event: bytes) -> KeyChange:
+def _change(record: bytes, event: bytes) -> KeyChange[bytes]:
     key = key_of_event(event)
     value = stored_of_event(event, key)[HEADER_BYTES:] if event[0] == EVENT_PUT else None
     return KeyChange(key, value, unpack_revision(record, len(EVENT))[0])

@@ -137,7 +137,7 @@ class LocalReplica:
     cluster_id = LocalStatus().cluster_id
     term = LocalStatus().term
 
-    async def propose(self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0) -> object:
+    async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
         self.timeouts_s.append(timeout_s)
         self.proposed.set()
         if self.failure is not None:
@@ -153,6 +153,11 @@ class LocalReplica:
     @property
     def is_ack_policy_on(self) -> bool:
         return self.acks.settings.policy.is_on
+
+    def propose_nowait(
+        self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0
+    ) -> asyncio.Future[object]:
+        return asyncio.ensure_future(self.propose(command, timeout_s=timeout_s))
 
     async def propose_acked(
         self, command: bytes, /, *, timeout_s: float, ack: AckRequest | None = None

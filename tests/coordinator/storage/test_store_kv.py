@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -31,19 +32,19 @@ class Log:
         self.faults: list[Exception] = []
         self.came_at: list[float] = []
 
-    async def propose(self, command: bytes, *, timeout_s: float, patience_s: float) -> TxnResponse:
+    def propose_nowait(self, command: bytes, *, timeout_s: float, patience_s: float) -> asyncio.Future:
         self.patience_s = patience_s
         self.came_at.append(round(asyncio.get_running_loop().time(), 3))
         if self.faults:
             raise self.faults.pop()
-        await asyncio.sleep(self.takes_s.pop() if len(self.takes_s) > 1 else self.takes_s[0])
-        return DONE
+        takes_s = self.takes_s.pop() if len(self.takes_s) > 1 else self.takes_s[0]
+        return asyncio.ensure_future(asyncio.sleep(takes_s, DONE))
 
 
 def test_writes_during_a_group_form_the_next_group() -> None:
     async def main() -> None:
         log = Log()
-        kv = StoreKV(None, log)
+        kv = StoreKV(Mock(Store), log)
 
         async def write(at_s: float) -> None:
             await asyncio.sleep(at_s)
@@ -58,7 +59,7 @@ def test_writes_during_a_group_form_the_next_group() -> None:
 def test_a_group_leaves_when_it_is_as_large_as_the_last_one_or_has_waited_as_long() -> None:
     async def main() -> None:
         log = Log()
-        kv = StoreKV(None, log)
+        kv = StoreKV(Mock(Store), log)
 
         async def write(at_s: float) -> None:
             await asyncio.sleep(at_s)
@@ -73,7 +74,7 @@ def test_a_group_leaves_when_it_is_as_large_as_the_last_one_or_has_waited_as_lon
 def test_the_next_group_does_not_wait_for_another_periodic_write() -> None:
     async def main() -> None:
         log = Log()
-        kv = StoreKV(None, log)
+        kv = StoreKV(Mock(Store), log)
         await asyncio.gather(*map(kv.write, [Write(), Write(), Write(is_periodic=True)]))
         await asyncio.sleep(0.001)
         await asyncio.gather(*map(kv.write, [Write(), Write()]))
@@ -86,7 +87,7 @@ def test_the_next_group_does_not_wait_for_another_periodic_write() -> None:
 def test_only_a_group_of_several_writes_waits_for_other_nodes(writes: int, patience_s: float) -> None:
     async def main() -> None:
         log = Log()
-        await asyncio.gather(*map(StoreKV(None, log).write, [Write()] * writes))
+        await asyncio.gather(*map(StoreKV(Mock(Store), log).write, [Write()] * writes))
         assert log.patience_s == patience_s
 
     run_virtually(main())
@@ -96,7 +97,7 @@ def test_a_write_that_got_lost_holds_up_nobody_for_long() -> None:
     async def main() -> None:
         log = Log()
         log.takes_s.append(4.0)
-        kv = StoreKV(None, log)
+        kv = StoreKV(Mock(Store), log)
         lost = asyncio.create_task(kv.write(Write()))
         await asyncio.sleep(0.001)
         await kv.write(Write())
@@ -110,7 +111,7 @@ def test_a_refusal_concerns_only_its_write_and_the_next_group_follows() -> None:
     async def main() -> None:
         log = Log()
         log.faults.append(Overloaded("too much"))
-        kv = StoreKV(None, log)
+        kv = StoreKV(Mock(Store), log)
         refused, *_ = await asyncio.gather(kv.write(Write()), kv.write(Write()), return_exceptions=True)
         assert isinstance(refused, KVUnavailable) and not refused.may_be_applied
         await kv.write(Write())
@@ -131,7 +132,7 @@ class Replica(LocalReplica):
         self.entries: list[bytes] = []
         self.is_policy_unmet = False
 
-    async def propose(self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0) -> object:
+    async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
         self.entries.append(command)
         result = await super().propose(command, timeout_s=timeout_s)
         if self.is_policy_unmet:
@@ -215,6 +216,25 @@ async def test_a_caller_that_leaves_takes_nobody_along(replica: Replica) -> None
     assert replica.store.get_nowait(b"a") is None
 
 
+@pytest.mark.parametrize(("writes", "batches"), [(2, 1), (3, 0)])
+async def test_a_busy_node_lets_leveldb_write_while_the_next_group_is_under_way(
+    replica: Replica, writes: int, batches: int
+) -> None:
+    kv, commits = StoreKV(replica.store, replica), replica.store.commits
+
+    async def late(command: bytes, *, timeout_s: float) -> object:
+        await asyncio.sleep(0)
+        written.append(sum(commits.counts))
+        return await Replica.propose(replica, command, timeout_s=timeout_s)
+
+    written: list[int] = []
+    replica.propose = late
+    await asyncio.gather(*(kv.write(put(f"a{number}")) for number in range(writes)))
+    assert sum(commits.counts) == batches
+    await asyncio.gather(*(kv.write(put(f"b{number}")) for number in range(writes)))
+    assert written == [0, 1]
+
+
 # -- reads -------------------------------------------------------------------------------------------------
 
 
@@ -226,7 +246,7 @@ async def test_a_key_that_is_no_text_disturbs_nobody(replica: Replica) -> None:
         command = encode_command(CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString())
         await replica.propose(command, timeout_s=1)
     assert await kv.range("a", "b") == [Item("a1", b"v", 3)]
-    assert told == [[], [Change("a1", b"v", 3)]]
+    assert told == [[Change("a1", b"v", 3)]]
 
 
 async def test_a_record_that_cannot_be_read_does_not_end_the_node(replica: Replica) -> None:

@@ -56,6 +56,13 @@ def test_ignored_keys_are_left_out(store: Store) -> None:
     assert [change.key for changes in found for change in changes] == [b"a/1", b"a/long"]
 
 
+def test_a_prefix_that_is_a_text_gives_the_keys_that_are_ascii_as_texts(store: Store) -> None:
+    found: list = []
+    store.feed.follow("a/", found.extend, ["a/x"])
+    apply(store, *(PutRequest(key=key) for key in (b"a/\xff", b"a/\0\x7f", "a/ä".encode(), b"a/x", b"b")))
+    assert found == [KeyChange("a/\0\x7f", b"", 3)]
+
+
 def test_a_failed_txn_is_not_reported(store: Store, told: list) -> None:
     ok = RequestOp(request_put=PutRequest(key=b"a/1", value=b"x"))
     bad = RequestOp(request_put=PutRequest(key=b"a/2", value=b"x", lease=7))

@@ -37,6 +37,12 @@ SETTINGS: Final = ApiSettings(election_timeout_s=1.0)
 """Allows short leases."""
 
 
+class _Store(Store):
+    def close(self) -> None:
+        self._delayed_write = None  # the simulator takes only that for durable which a flush has reported
+        super().close()
+
+
 class Stores:
     """An Application (raft/testing/world/interface.py): a store on each member."""
 
@@ -51,7 +57,8 @@ class Stores:
 
     def open_machine(self, node_id: NodeId) -> StateMachine:
         path = self._paths.setdefault(node_id, self._root / f"{node_id}-1")
-        store = self._open[node_id] = Store(str(path), flush_bytes=FLUSH_BYTES)
+        store = self._open[node_id] = _Store(str(path), flush_bytes=FLUSH_BYTES)
+        store.delays_writes = node_id % 2 == 1
         return store
 
     def crashed(self, node_id: NodeId) -> None:
