@@ -10,7 +10,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, TypeAlias
+from functools import lru_cache
+from typing import Final, NamedTuple, TypeAlias
+
+import orjson
 
 from coordinator.api import topics
 from coordinator.api.fields import Fields, parse
@@ -20,7 +23,7 @@ from coordinator.models import MODELS
 from coordinator.models.orders import Circle, simplified
 from coordinator.participants import check_headers
 from coordinator.participants.protocol import check_query, is_json_rpc
-from coordinator.transaction import TWO_PHASE, Branch, Options, Status, Transaction
+from coordinator.transaction import TWO_PHASE, USUAL_OPTIONS, Branch, Options, Status, Transaction
 from kvstore.text.words import plain
 
 GID_CHARACTERS_MAX: Final = 128
@@ -35,12 +38,30 @@ REQUEST_TIMEOUT_S_MAX: Final = 3_600
 """A new executor waits this long before it repeats a call with an unknown outcome."""
 SECONDS_MAX: Final = 10 * 366 * 86_400
 """Ten years. Anything longer was probably meant as milliseconds."""
+REMEMBERED_BYTES_MAX: Final = 4_096
+"""The most that the steps of a request may have as JSON, if they are to be remembered."""
 
 CheckUrl: TypeAlias = Callable[[str], None]
 """Raises ValueError if the coordinator may not call a URL."""
 
 _PROTOCOLS: Final = frozenset({"", "http", "grpc", "json-rpc"})
 _BRANCH_ID: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_NO_CUSTOM_DATA: Final = Fields({}, "custom_data")
+_RARE_OPTIONS: Final = (
+    "timeout_to_fail",
+    "request_timeout",
+    "retry_interval",
+    "retry_limit",
+    "branch_headers",
+)
+
+
+class _Step(NamedTuple):
+    """A branch without its payload."""
+
+    branch_id: str
+    urls: Mapping[str, str]
+    check_back: str
 
 
 def read_body(request: Request) -> Fields:
@@ -73,32 +94,28 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
     """Return the transaction, as prepared and without times. The coordinator sets both."""
     model = read_model(body)
     custom_data = body.text("custom_data")
-    custom = Fields({}, "custom_data")
+    custom = _NO_CUSTOM_DATA
     if custom_data and model not in TWO_PHASE:
         custom = Fields(parse(custom_data, "custom_data"), "custom_data")
     protocol = body.text("protocol")
     if protocol not in _PROTOCOLS:
         raise BadRequest("protocol must be http, json-rpc or grpc")
     gid = read_gid(body)
-    if body.texts("passthrough_headers"):
+    names = body.names
+    if "passthrough_headers" in names and body.texts("passthrough_headers"):
         raise BadRequest(
             "passthrough_headers is not supported: put the headers themselves into branch_headers"
         )
     call = {"gid": gid, "trans_type": model}
     branches = _branches(body, call, protocol, check_url)
-    return Transaction(
-        gid=gid,
-        model=model,
-        status=Status.PREPARED,
-        began=0,
-        created_unix_ms=0,
-        options=_options(body, custom, sum("then" not in branch.urls for branch in branches)),
-        branches=branches,
-        query_prepared=read_url(body, "query_prepared", check_url, call | {"branch_id": "00", "op": "msg"}),
-        custom_data=custom_data,
-        protocol=protocol,
-        tags=_tags(body),
-    )
+    transaction = Transaction(gid, model, Status.PREPARED, 0, 0, _options(body, custom, branches), branches)
+    transaction.custom_data, transaction.protocol = custom_data, protocol
+    if "query_prepared" in names:
+        check_back = call | {"branch_id": "00", "op": "msg"}
+        transaction.query_prepared = read_url(body, "query_prepared", check_url, check_back)
+    if "tags" in names:
+        transaction.tags = _tags(body)
+    return transaction
 
 
 def read_branch(body: Fields, model: str, check_url: CheckUrl) -> Branch:
@@ -129,14 +146,49 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
     payloads = body.texts("payloads")
     if payloads and len(payloads) != len(steps):
         raise BadRequest(f"payloads: there are {len(payloads)} for {len(steps)} steps")
-    branches: list[Branch] = []
-    for position, step in enumerate(steps):
-        fields = Fields(step, f"steps[{position}]")
+    found = _remembered_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
+    branches = []
+    for position, (branch_id, urls, check_back) in enumerate(found):
+        payload = payloads[position] if payloads else _step(steps, position).text("data")
+        if protocol and any(is_json_rpc(protocol, url) for url in urls.values()):
+            where = f"payloads[{position}]"
+            Fields(parse(payload or "{}", where), where)  # the parameters of the call
+        branches.append(Branch(branch_id, urls, payload, check_back))
+    return branches
+
+
+def _remembered_steps(steps: list[object], model: str, check_url: CheckUrl) -> Sequence[_Step]:
+    """Return what `_read_steps` does, in a fraction of the time if a service has sent these steps before.
+    Return none if they need a closer look."""
+    try:
+        text = orjson.dumps(steps)
+        if len(text) > REMEMBERED_BYTES_MAX or b"?" in text:  # a query is compared with the id
+            return ()
+        found, urls = _steps_in(text, model)
+        for url in urls:
+            check_url(url)
+    except (orjson.JSONEncodeError, BadRequest, ValueError):
+        return ()
+    return found
+
+
+@lru_cache(maxsize=256)
+def _steps_in(text: bytes, model: str) -> tuple[Sequence[_Step], Sequence[str]]:
+    """Return the steps, and the URLs that are still to be checked: what is allowed may change."""
+    urls: list[str] = []
+    return _read_steps(orjson.loads(text), {"trans_type": model}, urls.append), urls
+
+
+def _read_steps(steps: Sequence[object], call: Mapping[str, str], check_url: CheckUrl) -> Sequence[_Step]:
+    model = call["trans_type"]
+    found: list[_Step] = []
+    for position in range(len(steps)):
+        fields = _step(steps, position)
         ops, names = _ops_of(fields, model), fields.names
         known = {*ops, "data", "check_back"}
         if not names <= known:  # misspelt, it would be a step that is never undone
             raise BadRequest(f"steps[{position}]: {min(names - known)} is not one of {', '.join(ops)}")
-        if branches and "then" in branches[-1].urls and "then" not in ops:
+        if found and "then" in found[-1].urls and "then" not in ops:
             raise BadRequest(f"steps[{position}] comes after a step with `then`, and these follow all others")
         branch_id = f"{position + 1:02d}"
         own = {**call, "branch_id": branch_id}
@@ -146,13 +198,12 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
             urls = {op: read_url(fields, op, check_url, own | {"op": op}) for op in ops}
             if "check" in urls:
                 urls = {"compensate": "", "action": urls["check"]}
-        payload = payloads[position] if payloads else fields.text("data")
-        if protocol and any(is_json_rpc(protocol, url) for url in urls.values()):
-            where = f"payloads[{position}]"
-            Fields(parse(payload or "{}", where), where)  # the parameters of the call
-        check_back = read_url(fields, "check_back", check_url, own) if "check_back" in names else ""
-        branches.append(Branch(branch_id, urls, payload, check_back))
-    return branches
+        found.append(_Step(branch_id, urls, read_url(fields, "check_back", check_url, own)))
+    return found
+
+
+def _step(steps: Sequence[object], position: int) -> Fields:
+    return Fields(steps[position], f"steps[{position}]")
 
 
 def _ops_of(step: Fields, model: str) -> tuple[str, ...]:
@@ -182,11 +233,14 @@ def read_url(fields: Fields, name: str, check_url: CheckUrl, call: Mapping[str, 
 
 def read_options(body: Fields) -> Options:
     """Return the options that all kinds of transactions have."""
-    return _options(body, Fields({}, "custom_data"), 0)
+    return _options(body, _NO_CUSTOM_DATA, ())
 
 
-def _options(body: Fields, custom: Fields, steps: int) -> Options:
+def _options(body: Fields, custom: Fields, branches: Sequence[Branch]) -> Options:
+    if custom is _NO_CUSTOM_DATA and body.names.isdisjoint(_RARE_OPTIONS) and not body.flag("concurrent"):
+        return USUAL_OPTIONS[body.flag("wait_result")]
     is_concurrent = custom.flag("concurrent") or body.flag("concurrent")
+    steps = sum("then" not in branch.urls for branch in branches)
     return Options(
         wait_result=body.flag("wait_result"),
         timeout_to_fail_s=body.number("timeout_to_fail", SECONDS_MAX),
@@ -234,8 +288,6 @@ def _headers(body: Fields) -> Mapping[str, str]:
 
 
 def _tags(body: Fields) -> tuple[str, ...]:
-    if "tags" not in body.names:
-        return ()
     tags = tuple(dict.fromkeys(body.texts("tags")))
     if len(tags) > TAGS_MAX:
         raise BadRequest(f"tags: {len(tags)} are more than {TAGS_MAX}")

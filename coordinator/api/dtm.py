@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
+from functools import cached_property
 from typing import Final, TypeAlias
 
 from coordinator.api import bodies, topics
@@ -48,6 +49,10 @@ class Transactions:
             "registerBranch": self._register,
         }
 
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()  # which makes a system call
+
     def routes(self) -> list[Route]:
         aliases = {"registerXaBranch": self._register, "registerTccBranch": self._register}
         return [
@@ -72,13 +77,12 @@ class Transactions:
     async def _submit(self, body: Fields) -> Sequence[str]:
         if body.text("trans_type") == "workflow":
             return await self._workflows.submit(body)
-        now_s = asyncio.get_running_loop().time
-        began_s = now_s()
+        began_s = self._loop.time()
         transaction = bodies.read_transaction(body, self._check_url)
         await self._complete(transaction)
         await self._coordinator.submit(transaction)
         if transaction.options.wait_result:
-            await self._wait(transaction, now_s() - began_s)
+            await self._wait(transaction, self._loop.time() - began_s)
         return probable_mistakes(body, transaction)
 
     async def _abort(self, body: Fields) -> Sequence[str]:

@@ -322,7 +322,8 @@ class _Connection(asyncio.Protocol):
             is_last |= request.version == "1.0"
             transport.write(_head(request, response, is_last=is_last))
             await self._stream(request, response.body)
-        await self._has_room.wait()
+        if not self._has_room.is_set():
+            await self._has_room.wait()
         if is_last and is_whole:
             transport.close()
         elif is_last:

@@ -47,6 +47,7 @@ from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import KV, Item, Write, prefix_end
 from coordinator.transaction import (
     TWO_PHASE,
+    USUAL_OPTIONS,
     Attempt,
     Branch,
     Call,
@@ -101,7 +102,6 @@ STEPS_IN_STATE: Final = 64
 DIGEST_CHARACTERS: Final = 16
 """Enough that nobody reuses an id with other content by accident and is not told."""
 
-_DEFAULTS: Final = Options()
 _OWNER: Final = re.compile(rb'\{"owner":([0-9]{1,14}),')
 _OWNER_BYTES_MAX: Final = 24
 _number: Final = attrgetter("number")
@@ -373,6 +373,8 @@ def _encode_request(transaction: Transaction) -> bytes:
 
 def _option_fields(options: Options) -> dict[str, Any]:
     """Return the options that differ from their defaults, all of which are false."""
+    if options is USUAL_OPTIONS[options.wait_result]:
+        return {"wait_result": True} if options.wait_result else {}
     fields = {name: value for name in Options.__dataclass_fields__ if (value := getattr(options, name))}
     if options.orders:
         fields["orders"] = {str(step): earlier for step, earlier in options.orders.items()}
@@ -580,7 +582,7 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
         status=Status(state["status"]),
         began=state["began"],
         created_unix_ms=state["created"],
-        options=_options(state["options"]) if "options" in state else _DEFAULTS,
+        options=_options(state["options"]) if "options" in state else USUAL_OPTIONS[False],
         branches=branches,
         calls={CallKey(*key.rsplit("/", 1)): _call(fields) for key, fields in state["calls"].items()},
         query_prepared=request.get("query_prepared", ""),

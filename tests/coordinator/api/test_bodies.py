@@ -131,6 +131,27 @@ def test_a_body_is_the_same_however_its_file_was_saved(save) -> None:
     assert bodies.read_gid(Fields(parse(save(text), "the body"), "")) == "é"
 
 
+def test_steps_that_were_read_before_get_the_new_payloads() -> None:
+    saga()
+    assert [branch.payload for branch in saga(payloads=["1", "2"]).branches] == ["1", "2"]
+
+
+def test_steps_that_were_read_before_are_checked_again() -> None:
+    def refuse(url: str) -> None:
+        if url == IN:
+            raise ValueError("it belongs to this cluster now")
+
+    saga()
+    with pytest.raises(BadRequest, match=r"steps\[1\].action: it belongs"):
+        bodies.read_transaction(Fields({"gid": "g", "trans_type": "saga", "steps": STEPS}, ""), refuse)
+
+
+def test_a_query_is_compared_with_the_id_of_each_transaction() -> None:
+    steps = [{"action": f"{OUT}?gid=g"}] * 2
+    saga(steps=steps)
+    assert "has a parameter gid" in wrong(steps=steps, gid="another")
+
+
 def test_blanks_around_a_url_are_no_part_of_its_path() -> None:
     steps = [{"action": f"{OUT}\u00a0\n", "compensate": f" {BACK}"}]
     assert saga(steps=steps, payloads=["1"]).branches[0].urls == {"compensate": BACK, "action": OUT}
