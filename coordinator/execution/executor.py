@@ -42,6 +42,7 @@ FAULT_PAUSE_MS: Final = 30_000
 class Executor:
     def __init__(self, agenda: Agenda, tools: Tools, membership: Membership, retention_s: int) -> None:
         """`retention_s`: how long finished transactions are kept."""
+        self._loop = asyncio.get_running_loop()
         self._agenda = agenda
         self._tools = tools
         self._retention_s = retention_s
@@ -94,7 +95,7 @@ class Executor:
         if epoch is None or not (self._has_room(epoch) and self._agenda.begin(transaction.gid)):
             return None
         transaction.owner = epoch.owner
-        runner = Runner(transaction.gid, self._tools, epoch, Stored(transaction))
+        runner = Runner(transaction.gid, self._tools, epoch, self._loop, Stored(transaction))
         self._start(runner, epoch)
         return await runner.created
 
@@ -120,7 +121,9 @@ class Executor:
             while not epoch.is_lost:
                 agenda.changed.clear()
                 while self._has_room(epoch) and (gid := agenda.take(clock.now())) is not None:
-                    runner = Runner(gid, self._tools, epoch, is_first=gid not in self._interrupted)
+                    runner = Runner(
+                        gid, self._tools, epoch, self._loop, is_first=gid not in self._interrupted
+                    )
                     self._start(runner, epoch)
                     await asyncio.sleep(0)  # thousands may be due, and the log must go on meanwhile
                 next_at = agenda.next_at() if self._has_room(epoch) else None
@@ -150,9 +153,9 @@ class Executor:
             self._agenda.changed.set()
 
     def _start(self, runner: Runner, epoch: HeldEpoch) -> None:
-        gid, loop = runner.gid, runner.loop
+        gid = runner.gid
         self._runners[gid] = runner
-        self._tasks[gid] = loop.create_task(self._run(runner, epoch), name=f"transaction {gid}")
+        self._tasks[gid] = self._loop.create_task(self._run(runner, epoch), name=f"transaction {gid}")
 
     async def _run(self, runner: Runner, epoch: HeldEpoch) -> None:
         gid = runner.gid
@@ -187,7 +190,7 @@ class Executor:
 
     def _leave_lines(self, gid: str) -> None:
         if gid in self._tools.admission:
-            asyncio.get_running_loop().call_soon(self._tools.admission.admit, gid, ())
+            self._loop.call_soon(self._tools.admission.admit, gid, ())
 
     def _dismiss(self, runner: Runner, again_at: int) -> None:
         del self._runners[runner.gid], self._tasks[runner.gid]

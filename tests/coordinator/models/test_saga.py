@@ -1,9 +1,10 @@
 from collections import Counter
 
-from hypothesis import settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
+from coordinator.execution.outcomes import begin_calls, note_ahead
 from coordinator.models import saga
 from coordinator.transaction import Branch, CallKey, Result, Status
 from tests.coordinator.models.machine import FAILURES, TransactionMachine, transaction_of
@@ -55,6 +56,21 @@ def sagas(draw):
         timeout_to_fail_s=draw(st.sampled_from([0, 0, 10])),
         retry_limit=draw(st.sampled_from([0, 1, 2])),
     )
+
+
+@given(sagas(), st.booleans())
+def test_the_opening_has_the_first_call_and_the_one_that_is_noted_ahead(transaction, passes_results):
+    transaction.status, transaction.options.passes_results = Status.SUBMITTED, passes_results
+    opening = saga.opening(transaction)
+    saga.advance(transaction, 0)
+    first = saga.next_calls(transaction, 0)
+    begin_calls(transaction, first, 0, ("n1", 1))
+    ahead = note_ahead(transaction, saga, first, first, 0, ("n1", 1))
+    assert not opening or (opening[:1], opening[1:], [*transaction.calls]) == (first, ahead, opening)
+
+
+def test_a_plain_saga_has_an_opening():
+    assert saga.opening(transaction_of("saga", steps(3))) == [action(0), action(1)]
 
 
 class SagaMachine(TransactionMachine):

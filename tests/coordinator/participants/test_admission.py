@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from random import Random
 
 import pytest
 
@@ -429,3 +430,34 @@ async def test_executors_respect_the_pauses_of_others_until_these_end(admission,
     clock.now -= FIRST_PAUSE_S / 2
     admission.hear([told(other)])
     assert enter(admission)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_short_way_for_one_call_admits_the_same(seed):
+    async def history(ask):
+        random, now = Random(seed), asyncio.get_running_loop().time
+        admission = Admission(now=now, unix_ms=lambda: round(now() * 1000), jitter=lambda: 0, slots=24)
+        seen, slots, called, urls = [], [], [], {}
+        admission.call_up = called.append
+        for step in range(1500):
+            choice = random.random()
+            if choice < 0.55:
+                gid = called.pop(0) if called and choice < 0.3 else f"tx{random.randrange(60)}"
+                if gid not in urls or random.random() < 0.1:
+                    urls[gid] = random.choice([PAY, OTHER_ROUTE, ELSEWHERE])
+                slot = ask(admission, gid, urls[gid])
+                slots += [slot] if slot else []
+                seen.append((gid, slot is None))
+            elif choice < 0.58:
+                gid = f"tx{random.randrange(60)}"
+                slots += filter(None, admission.admit(gid, [PAY, ELSEWHERE], are_decisions=True))
+            elif choice < 0.6:
+                await asyncio.sleep(random.random())
+            elif slots:
+                fails = 900 < step < 1100
+                slots.pop(0).release(answer(Result.TIMEOUT if fails else Result.DONE), 3)
+            seen.append(([*called], admission.waiting, [*admission.participants()]))
+        return seen
+
+    expected = run_virtually(history(lambda admission, gid, url: admission.admit(gid, [url])[0]))
+    assert run_virtually(history(Admission.admit_one)) == expected
