@@ -30,6 +30,7 @@ class Connection(asyncio.Protocol):
     """A connection with one request under way at a time."""
 
     def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
         self._received = b""
         self._answer: asyncio.Future[bytes] | None = None
 
@@ -43,7 +44,7 @@ class Connection(asyncio.Protocol):
 
     def exchange(self, request: bytes) -> asyncio.Future[bytes]:
         """Send a request. The result is the whole answer, or a ConnectionError."""
-        self._answer = asyncio.get_running_loop().create_future()
+        self._answer = self._loop.create_future()
         if self._transport.is_closing():
             self._answer.set_exception(ConnectionError("the server has closed the connection"))
         else:
