@@ -92,6 +92,7 @@ class Room:
 
     def left_bytes(self) -> float:
         """Return what this member may add to every disk, requests under way included."""
+        self._store.finish_write()  # a delayed batch is not counted yet
         written_bytes = self._store.written_bytes
         left = min(each.left_bytes(written_bytes) for each in self._limits)
         return left / max(self._count_members(), 1)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.server.room import Limit, Room
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateFailed
 from kvstore.store import Store
@@ -34,6 +35,12 @@ async def test_a_range_finds_it(store: Store) -> None:
 async def test_the_next_group_finds_it(store: Store) -> None:
     store.apply([put(3, b"b")], 3)
     assert [item.version for item in (await ask(store, everything())).kvs] == [1, 2]
+
+
+def test_it_takes_its_room_on_a_disk_that_is_nearly_full(store: Store) -> None:
+    room = Room(store, count_members=lambda: 1)
+    room.update([Limit(10_000, store.written_bytes)], is_short=False)
+    assert room.left_bytes() < 10_000
 
 
 def test_a_flush_returns_the_index_that_a_crash_leaves(store: Store, tmp_path: Path) -> None:
