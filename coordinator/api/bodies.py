@@ -38,8 +38,9 @@ REQUEST_TIMEOUT_S_MAX: Final = 3_600
 """A new executor waits this long before it repeats a call with an unknown outcome."""
 SECONDS_MAX: Final = 10 * 366 * 86_400
 """Ten years. Anything longer was probably meant as milliseconds."""
+REMEMBERED_STEPS_MAX: Final = 16
 REMEMBERED_BYTES_MAX: Final = 4_096
-"""The most that the steps of a request may have as JSON, if they are to be remembered."""
+"""More steps, or larger ones, are read anew each time. So those that are remembered take a few megabytes."""
 
 CheckUrl: TypeAlias = Callable[[str], None]
 """Raises ValueError if the coordinator may not call a URL."""
@@ -160,9 +161,12 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
 def _remembered_steps(steps: list[object], model: str, check_url: CheckUrl) -> Sequence[_Step]:
     """Return what `_read_steps` does, in a fraction of the time if a service has sent these steps before.
     Return none if they need a closer look."""
+    if len(steps) > REMEMBERED_STEPS_MAX:
+        return ()
     try:
         text = orjson.dumps(steps)
-        if len(text) > REMEMBERED_BYTES_MAX or b"?" in text:  # a query is compared with the id
+        # A query is compared with the id, `data` is another each time, and orjson writes 1e999 as null.
+        if len(text) > REMEMBERED_BYTES_MAX or b"?" in text or b'"data"' in text or b"null" in text:
             return ()
         found, urls = _steps_in(text, model)
         for url in urls:

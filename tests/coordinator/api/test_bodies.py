@@ -146,6 +146,11 @@ def test_steps_that_were_read_before_are_checked_again() -> None:
         bodies.read_transaction(Fields({"gid": "g", "trans_type": "saga", "steps": STEPS}, ""), refuse)
 
 
+def test_a_number_that_is_too_large_is_no_empty_url() -> None:
+    steps = parse(f'[{{"action": "{OUT}", "compensate": 1e999}}]', "")
+    assert wrong(steps=steps, payloads=[]) == "steps[0].compensate must be a string, not a fraction"
+
+
 def test_a_query_is_compared_with_the_id_of_each_transaction() -> None:
     steps = [{"action": f"{OUT}?gid=g"}] * 2
     saga(steps=steps)
