@@ -387,11 +387,11 @@ class Admission:
             self._route(name)
         for base, address in self._addresses.items():
             sharers = 1 + callers[base]
-            address.gate.sharers = sharers
+            has_more_room, address.gate.sharers = sharers < address.gate.sharers, sharers
             is_open_again = address.gate.hear(failing.get(base))
             for route in address.routes.values():
                 route.gate.sharers = sharers
-                if route.gate.hear(failing.get(route.name)) or is_open_again:
+                if route.gate.hear(failing.get(route.name)) or is_open_again or has_more_room:
                     self._serve(route)
 
     def leave_all(self) -> list[str]:

@@ -432,6 +432,17 @@ async def test_executors_respect_the_pauses_of_others_until_these_end(admission,
     assert enter(admission)
 
 
+def test_a_line_goes_on_when_another_executor_calls_no_more(admission):
+    called = []
+    admission.call_up = called.append
+    enter(admission)
+    admission.hear([[*admission.participants()]])
+    take_all(admission)
+    assert admission.admit_one("waits", PAY) is None
+    admission.hear([])
+    assert called == ["waits"]
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_the_short_way_for_one_call_admits_the_same(seed):
     async def history(ask):
