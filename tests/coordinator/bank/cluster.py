@@ -17,6 +17,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, Answer, Request
 from coordinator.storage.kv import Change, Item, KVUnavailable, Receiver, Write
+from coordinator.storage.records import EXECUTOR, STATE_END
 
 from .network import Network
 
@@ -88,6 +89,8 @@ class Node:
         copy.followers.clear()
         self.awake = asyncio.Event()
         self.awake.set()
+        self.freezes: asyncio.Future[None] | None = None
+        """While it is pending, the node stands still as soon as it is about to write a transaction."""
         self.is_connected = True
         self.believes_to_lead = False
         self.clock_error_ms = 0
@@ -169,6 +172,10 @@ class Node:
 
     async def write(self, write: Write) -> int | None:
         await self.awake.wait()
+        if self.freezes and not self.freezes.done() and any(key.endswith(STATE_END) for key in write.puts):
+            self.freezes.set_result(None)
+            self.awake.clear()
+            await self.awake.wait()
         entry = _Entry(write, self, asyncio.get_running_loop().create_future())
         self.cluster.propose(entry)
         try:
@@ -205,6 +212,7 @@ class Cluster:
         self.unheard: set[str] = set()
         """The keys of writes that got no answer."""
         self.reads = 0
+        self.roll_written = asyncio.Event()
         self.nodes: list[Node] = []
         self.is_disturbed = False
         """Whether writes may be lost or late."""
@@ -253,6 +261,8 @@ class Cluster:
         if not self.reaches_majority(entry.writer):
             return
         self.log.append(entry)
+        if EXECUTOR in entry.write.puts:
+            self.roll_written.set()
         for node in self.nodes:
             lag_s = self.random.choice((0, 0.001, 0.005, 0.3)) if self.is_disturbed else 0.001
             asyncio.get_running_loop().call_later(lag_s, node.learn)

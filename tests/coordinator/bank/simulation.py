@@ -150,6 +150,7 @@ class Simulation:
 
     async def _disturb(self) -> None:
         faults = (self._kill, self._freeze, self._cut_off, self._mislead, self._set_clock, self._close_bank)
+        faults += (self._freeze_before_write,) * 2
         now = asyncio.get_running_loop().time
         async with asyncio.TaskGroup() as tasks:
             while now() < TROUBLE_S:
@@ -177,6 +178,19 @@ class Simulation:
     async def _freeze(self, node: Node) -> None:
         node.awake.clear()
         await self._pass()
+        node.awake.set()
+        node.learn()
+
+    async def _freeze_before_write(self, node: Node) -> None:
+        """Let the node stand still with a write in its hands, and go on just when it is struck off."""
+        node.freezes = frozen = asyncio.get_running_loop().create_future()
+        try:
+            await asyncio.wait_for(frozen, 10)
+        except TimeoutError:
+            return
+        self.cluster.roll_written.clear()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.cluster.roll_written.wait(), 10)
         node.awake.set()
         node.learn()
 

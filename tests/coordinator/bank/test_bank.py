@@ -87,7 +87,7 @@ def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
 )
 def test_a_planted_bug_is_found(plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    # Start at 12: this seed or the next one finds each bug. In seed 15, an executor may never rest.
+    # Start at 12: this seed or one of the next few finds each bug.
     seed, problems = next((seed, found) for seed in range(12, 42) if (found := simulate(seed)))
     # An exception may also mean that the planted code no longer fits the program.
     assert not [problem for problem in problems if "Traceback" in problem]
