@@ -49,12 +49,13 @@ async def test_every_second_is_noted_once(tmp_path: Path) -> None:
                 processes.append(await start())
             last = int((await coordinator.workflows.schedules.all())["tick"].due)
             # Those before it may come later: their processes have died.
-            await until(lambda: (found := noted())[-1:] >= [last] and len(found) > last - found[0])
+            await until(lambda: last in (found := noted()) and {*range(found[0], last)} <= {*found})
         finally:
             for process in processes:
                 process.kill()
                 await process.wait()
     store.close()
     seconds = noted()
-    assert seconds == [*range(seconds[0], seconds[-1] + 1)]
+    assert [second for second in seconds if second <= last] == [*range(seconds[0], last + 1)]
+    assert len(seconds) == len({*seconds})
     assert len(seconds) > KILLS / 2
