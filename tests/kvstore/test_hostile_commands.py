@@ -127,9 +127,9 @@ def test_a_group_that_writes_large_values_again_is_written_in_parts(
     sizes: list[int] = []
     write = store._write
 
-    def noted(pending: Any, position: bytes) -> None:
+    def noted(pending: Any, *position: Any) -> None:
         sizes.append(sum(len(value or b"") for value in pending.values()))
-        write(pending, position)
+        write(pending, *position)
 
     monkeypatch.setattr(store, "_write", noted)
     fill(store, *[TxnRequest(success=[a_put(key, ignore_value=True) for key in KEYS])] * 20)
