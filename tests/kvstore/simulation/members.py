@@ -39,7 +39,8 @@ SETTINGS: Final = ApiSettings(election_timeout_s=1.0)
 
 class _Store(Store):
     def close(self) -> None:
-        self._delayed_write = None  # the simulator takes only that for durable which a flush has reported
+        """Close without another flush: the simulator would not learn what that has made durable."""
+        self._flushed_index = self.applied_index
         super().close()
 
 
