@@ -182,7 +182,7 @@ async def test_the_leader_recognizes_a_disk_copied_from_a_running_member(
 ) -> None:
     """Snapshots of virtual machines are such copies. The other members remember a later start of this
     member."""
-    cluster: LocalCluster = make_cluster(**FAST)
+    cluster: LocalCluster = make_cluster()  # not FAST: only this leader knows what was acknowledged
     cluster.start()
     await cluster.wait_healthy()
     leader = await cluster.leader()
