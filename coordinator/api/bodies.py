@@ -159,7 +159,7 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
 
 
 def _remembered_steps(steps: list[object], model: str, check_url: CheckUrl) -> Sequence[_Step]:
-    """Return what `_read_steps` does, in a fraction of the time if a service has sent these steps before.
+    """Return what `_read_steps` does, without reading steps again that a service has sent before.
     Return none if they need a closer look."""
     if len(steps) > REMEMBERED_STEPS_MAX:
         return ()

@@ -50,7 +50,7 @@ def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
 
 def opening(transaction: Transaction) -> Sequence[CallKey]:
     """Return the first two calls of a new saga, if they are simply made one after the other; else none. The
-    other functions come to the same result, in five times the time."""
+    other functions come to the same result, but need four plans for it."""
     options, calls = transaction.options, []
     if options.concurrent or options.passes_results:
         return ()

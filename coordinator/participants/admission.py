@@ -354,7 +354,7 @@ class Admission:
         return slots
 
     def admit_one(self, gid: str, url: str) -> Slot | None:
-        """Do as `admit` for a single call. The usual cases take half of the time."""
+        """Do as `admit` for a single call, with short ways for the usual cases."""
         route, places = self._route(url), self._places.get(gid)
         if places is None:
             if route.is_busy:
