@@ -110,7 +110,8 @@ class State:
         """The applied index that LevelDB has."""
 
     def finish_write(self) -> None:
-        """Let LevelDB have all that is applied. Reads and writes call this first. Raises StateError."""
+        """Let LevelDB have all that is applied. Reads and writes call this first. Raises ApiError,
+        StateError."""
         if self._delayed_write is None:
             return
         self._check_open()
