@@ -55,6 +55,7 @@ _RARE_OPTIONS: Final = (
     "retry_limit",
     "branch_headers",
 )
+"""All fields that `_options` reads, except `wait_result` and `concurrent`."""
 
 
 class _Step(NamedTuple):

@@ -146,6 +146,20 @@ def test_steps_that_were_read_before_are_checked_again() -> None:
         bodies.read_transaction(Fields({"gid": "g", "trans_type": "saga", "steps": STEPS}, ""), refuse)
 
 
+def test_no_option_is_overlooked_when_it_is_the_only_one() -> None:
+    class Noting(dict):
+        def get(self, name):
+            asked.add(name)
+            return super().get(name)
+
+    asked: set[str] = set()
+    bodies.read_options(Fields(Noting(branch_headers={}), ""))
+    assert len(asked) > 5
+    for name in asked:
+        with pytest.raises(BadRequest, match=name):
+            bodies.read_options(Fields({name: "wrong"}, ""))
+
+
 def test_a_number_that_is_too_large_is_no_empty_url() -> None:
     steps = parse(f'[{{"action": "{OUT}", "compensate": 1e999}}]', "")
     assert wrong(steps=steps, payloads=[]) == "steps[0].compensate must be a string, not a fraction"
