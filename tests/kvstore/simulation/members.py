@@ -39,8 +39,9 @@ SETTINGS: Final = ApiSettings(election_timeout_s=1.0)
 
 class _Store(Store):
     def close(self) -> None:
-        """Close without another flush: the simulator would not learn what that has made durable."""
-        self._flushed_index = self.applied_index
+        """With delayed writes, flush no more: the simulator would not learn what that has made durable."""
+        if self.delays_writes:
+            self._flushed_index = self.applied_index
         super().close()
 
 
