@@ -7,12 +7,16 @@ older member could not work if each of them was an error.
 Encoding is cheap. Each message is encoded once, when it is sent, so that limits in bytes are exact. A frame
 joins the messages that have gathered. The entries of an append are one block of bytes, which is the same for
 every follower that gets the same entries; `BlockCache` keeps it.
+
+Compiled code (raft/_flat.pyx) writes and reads the frequent messages where it can. The bytes are the same as
+with protobuf.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
+from importlib import import_module
 from itertools import pairwise
 from operator import itemgetter
 from typing import Any, Final
@@ -53,6 +57,34 @@ TERM_MAX: Final = 1 << 62
 """Elections never reach this term. A corrupted term would be made durable and passed on by every member that
 sees it. If it was the largest one, the next term would not fit 64 bits, and every member would end, at each
 start."""
+
+
+_FLAT_VERSION: Final = 1
+_FLAT_KINDS: Final = frozenset(
+    (
+        "append_entries",
+        "append_entries_reply",
+        "heartbeat",
+        "heartbeat_reply",
+        "propose",
+        "read_index",
+        "read_index_reply",
+    )
+)
+"""The frequent messages. Their encoders return `_Fields`."""
+
+
+def _load_flat() -> Any:
+    """Return the compiled `FlatCodec`; None where it was not built from these sources."""
+    try:
+        module = import_module("raft._flat")
+    except ImportError:
+        return None
+    messages = pb.PeerFrame.DESCRIPTOR.fields_by_name["messages"]
+    return module.FlatCodec(messages, _FLAT_KINDS) if module.VERSION == _FLAT_VERSION else None
+
+
+_flat: Any = _load_flat()
 
 
 class CodecError(ValueError):
@@ -110,7 +142,7 @@ class HandshakeReply:
     """`start` and this are as in Handshake."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Frame:
     """A decoded frame of a stream."""
 
@@ -126,10 +158,12 @@ class Frame:
 def encode_message(message: m.Message, blocks: BlockCache) -> bytes:
     """Return `message` as a serialized pb.PeerMessage. Raises CodecError for a ChangeRequest that no member
     would accept."""
-    field, make = _ENCODERS[type(message)]
-    body = {field: make(message, blocks)}
-    out = pb.PeerMessage(sender=message.sender, to=message.to, term=message.term, **body)
-    return out.SerializeToString()
+    kind, make = _ENCODERS[type(message)]
+    envelope: _Fields = {"sender": message.sender, "to": message.to, "term": message.term}
+    body = make(message, blocks)
+    if _flat is not None and kind in _FLAT_KINDS and (data := _flat.encode(kind, envelope, body)):
+        return data  # type: ignore[no-any-return]
+    return pb.PeerMessage(**envelope, **{kind: body}).SerializeToString()
 
 
 def frame_of(messages: Sequence[bytes]) -> bytes:
@@ -138,12 +172,9 @@ def frame_of(messages: Sequence[bytes]) -> bytes:
     On the wire a repeated field is only a tag and a length before each element, so encoded messages need not
     be copied through another protobuf object.
     """
-    parts: list[bytes] = []
-    for data in messages:
-        parts.append(_MESSAGES_TAG)
-        parts.append(_varint(len(data)))
-        parts.append(data)
-    return b"".join(parts)
+    if _flat is not None:
+        return _flat.frame_of(messages)  # type: ignore[no-any-return]
+    return b"".join(part for data in messages for part in (_MESSAGES_TAG, _varint(len(data)), data))
 
 
 def encode_handshake(handshake: Handshake) -> bytes:
@@ -315,6 +346,8 @@ def decode_frame(data: bytes) -> Frame:
     """Decode a frame. Raises CodecError; then nothing of the frame may be used."""
     if len(data) > FRAME_BYTES_MAX:
         raise CodecError(f"a frame of {len(data)} bytes; the limit is {FRAME_BYTES_MAX}")
+    if _flat is not None and (found := _flat.decode(data)) is not None:
+        return Frame(None, [_message(kind, fields, fields) for kind, fields in found], 0)
     try:
         frame = pb.PeerFrame.FromString(data)
     except DecodeError as error:
@@ -329,14 +362,19 @@ def decode_frame(data: bytes) -> Frame:
         kind = envelope.WhichOneof("body")
         if kind is None:
             unknown_count += 1
-            continue
-        if envelope.term > TERM_MAX:
-            raise CodecError(f"a message of term {envelope.term}")
-        try:
-            messages.append(_DECODERS[kind](envelope, getattr(envelope, kind)))
-        except ValueError as error:
-            raise CodecError(f"bad {kind}: {error}") from error
+        else:
+            messages.append(_message(kind, envelope, getattr(envelope, kind)))
     return Frame(handshake, messages, unknown_count)
+
+
+def _message(kind: str, envelope: pb.PeerMessage, body: Any) -> m.Message:
+    """Check the fields of a message, and return it. Raises CodecError."""
+    if envelope.term > TERM_MAX:
+        raise CodecError(f"a message of term {envelope.term}")
+    try:
+        return _DECODERS[kind](envelope, body)
+    except ValueError as error:
+        raise CodecError(f"bad {kind}: {error}") from error
 
 
 def decode_handshake_reply(data: bytes) -> HandshakeReply:
@@ -407,29 +445,29 @@ def _decode_append_entries(e: pb.PeerMessage, body: pb.AppendEntries) -> m.Appen
                 if entry.kind == _MEMBERSHIP:
                     configuration_of(entry.data)
     return m.AppendEntries(
-        sender=e.sender,
-        to=e.to,
-        term=e.term,
-        prev_index=body.prev_index,
-        prev_term=body.prev_term,
-        entries=entries,
-        commit_index=body.commit_index,
-        needs_no_reply=body.needs_no_reply,
-        checksums=tuple(checksums) if checksums else (),
+        e.sender,
+        e.to,
+        e.term,
+        body.prev_index,
+        body.prev_term,
+        entries,
+        body.commit_index,
+        body.needs_no_reply,
+        tuple(checksums) if checksums else (),
     )
 
 
 def _decode_append_entries_reply(e: pb.PeerMessage, body: pb.AppendEntriesReply) -> m.AppendEntriesReply:
     return m.AppendEntriesReply(
-        sender=e.sender,
-        to=e.to,
-        term=e.term,
-        rejected=body.rejected,
-        match_index=body.match_index,
-        reject_index=body.reject_index,
-        hint_index=body.hint_index,
-        hint_term=body.hint_term,
-        recovering=body.recovering,
+        e.sender,
+        e.to,
+        e.term,
+        body.rejected,
+        body.match_index,
+        body.reject_index,
+        body.hint_index,
+        body.hint_term,
+        body.recovering,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 
 import pytest
 from hypothesis import given
@@ -132,6 +133,101 @@ def test_a_frame_comes_back_as_it_was(messages: list[m.Message]) -> None:
     assert frame.messages == messages
     assert [type(message) for message in frame.messages] == [type(message) for message in messages]
     assert frame.handshake is None and frame.unknown_count == 0
+
+
+compiled = pytest.mark.skipif(codec._flat is None, reason="raft._flat is not compiled")
+FLAT_MESSAGES = MESSAGES.filter(lambda message: codec._ENCODERS[type(message)][0] in codec._FLAT_KINDS)
+
+
+def outcomes(work):
+    """Return what comes of `work` with compiled code, and with protobuf alone."""
+    found = []
+    for flat in (codec._flat, None):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(codec, "_flat", flat)
+            try:
+                found.append(work())
+            except (ValueError, TypeError) as error:
+                found.append((type(error), str(error)))
+    return found
+
+
+@compiled
+@given(st.lists(MESSAGES, max_size=4))
+def test_compiled_code_writes_the_bytes_of_protobuf(messages: list[m.Message]) -> None:
+    by_compiled, by_protobuf = outcomes(lambda: encoded(*messages))
+    assert by_compiled == by_protobuf
+
+
+@compiled
+@pytest.mark.parametrize(
+    "message",
+    [
+        m.Heartbeat(1, 2, 3, commit_index=-1),
+        m.Heartbeat(1, 2**64, 3, commit_index=1),
+        m.Propose(1, 2, 3, 4, 5, [b"a"], patience_us=2**32),
+        m.Propose(1, 2, 3, 4, 5, [b"a", None]),
+        m.Propose(1, 2, 3, 4, 5, ["text"]),
+        m.Propose(1, 2, 3, 4, 5, [b"", bytearray(b"a")]),
+    ],
+)
+def test_compiled_code_leaves_odd_values_to_protobuf(message: m.Message) -> None:
+    by_compiled, by_protobuf = outcomes(lambda: encoded(message))
+    assert by_compiled == by_protobuf
+
+
+@compiled
+def test_frequent_messages_need_no_protobuf(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(codec, "pb", None)
+    messages = [
+        m.Propose(1, 2, 3, 4, 5, [bytes(20_000), b""], 6),
+        m.AppendEntries(1, 2, 3, 4, 3, [Entry(5, 3, 0, b"command")], 4, needs_no_reply=True),
+        m.AppendEntriesReply(1, 2, 3, rejected=False, match_index=2**63, recovering=2**64 - 1),
+        m.Heartbeat(1, 2, 0, 0),
+        m.HeartbeatReply(1, 2, 3, 4),
+        m.ReadIndex(1, 2, 3, 4, 5),
+        m.ReadIndexReply(1, 2, 3, 4, 5, 6),
+    ]
+    assert codec.decode_frame(encoded(*messages)).messages == messages
+
+
+@compiled
+@given(FLAT_MESSAGES, st.integers(0, 255))
+def test_compiled_code_reads_damaged_frames_as_protobuf_does(message: m.Message, byte: int) -> None:
+    whole = encoded(message)
+    for at in range(min(len(whole), 100)):
+        before, after = whole[:at], whole[at + 1 :]
+        for data in (
+            before,
+            before + after,
+            before + bytes([byte]) + after,
+            before + bytes([whole[at] ^ 128]) + after,
+        ):
+            by_compiled, by_protobuf = outcomes(partial(codec.decode_frame, data))
+            assert by_compiled == by_protobuf
+
+
+@compiled
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "8201 02 0801 8201 02 1002",  # a body in two parts
+        "8201 02 0801 8a01 02 0802",  # two bodies
+        "8201 02 0801 1807",  # the term comes last
+        "8201 04 0801 0802",  # a field comes twice
+        "8201 04 0801 1801",  # a field of a later version
+        "8201 02 0a00",  # another wire type
+        "8201 0b 08ffffffffffffffffff7f",  # more than 64 bits
+        "8201 07 888080808000 01",  # a tag that is longer than it needs to be
+        "ba01 08 1a00 20ffffffff7f",  # more than 32 bits
+        "72 02 2802",  # true, but not 1
+    ],
+)
+def test_compiled_code_reads_odd_messages_as_protobuf_does(rest: str) -> None:
+    envelope = pb.PeerMessage(sender=1, to=2, term=3).SerializeToString()
+    frame = codec.frame_of([envelope + bytes.fromhex(rest)])
+    by_compiled, by_protobuf = outcomes(lambda: codec.decode_frame(frame))
+    assert by_compiled == by_protobuf
 
 
 def test_every_kind_of_message_has_an_encoder_and_a_decoder() -> None:
