@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from kvstore.mvcc.change_feed import KeyChange as KeyChange
     from kvstore.mvcc.keys import split_stored as split_stored
     from kvstore.mvcc.txn import PlainOutcome as PlainOutcome
+    from kvstore.mvcc.txn import encode_batch as encode_batch
     from kvstore.mvcc.txn import encode_txn as encode_txn
     from kvstore.replica import Replica as Replica
     from kvstore.replica import ReplicaStatus as ReplicaStatus
@@ -92,7 +93,7 @@ else:
         ),
         "kvstore.mvcc.change_feed": ("KeyChange",),
         "kvstore.mvcc.keys": ("split_stored",),
-        "kvstore.mvcc.txn": ("PlainOutcome", "encode_txn"),
+        "kvstore.mvcc.txn": ("PlainOutcome", "encode_batch", "encode_txn"),
         "kvstore.replica": ("Replica", "ReplicaStatus"),
         "kvstore.tasks.publication": ("allow_put_batches", "publish_labels", "publish_member"),
         "kvstore.tasks.space": ("Space", "SpaceLimits", "SpaceWatch"),

@@ -12,7 +12,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 4  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
+VERSION = 5  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -679,3 +679,19 @@ def encode_txn(object revisions, object puts, object deletes):
     for key in deletes:
         fields.append(_change(key, None))
     return b"".join(fields)
+
+
+def encode_batch(uint8_t kind, object requests):
+    """See kvstore.mvcc.txn."""
+    cdef tuple parts = tuple(requests)
+    cdef Py_ssize_t size = 1
+    cdef bytes request
+    for request in parts:
+        size += _field_size(len(request))
+    cdef bytes command = PyBytes_FromStringAndSize(NULL, size)
+    cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(command)
+    out[0] = kind
+    out += 1
+    for request in parts:
+        out = _write_field(out, 1, PyBytes_AS_STRING(request), len(request))
+    return command

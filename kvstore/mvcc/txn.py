@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvstore.commands import KIND_BYTES
+from kvstore.commands import KIND_BYTES, CommandKind, encode_command
 from kvstore.errors import (
     COMPACTED,
     FUTURE_REVISION,
@@ -44,7 +44,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.ranges import ITEM_BYTES, Budget, RangeResult, fill_kv, fill_response, range_over
 from kvstore.mvcc.view import Overlay, View
-from kvstore.pb.command_pb2 import TxnsRequest
+from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
 from kvstore.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -64,7 +64,7 @@ PUTS_AT_ONCE = 64
 PUT, DELETED, NOTHING_THERE = range(3)
 """What became of an op of a plain txn. Compiled code has the same numbers."""
 
-_COMPILED_VERSION = 4
+_COMPILED_VERSION = 5
 
 compiled: Any
 """What kvstore/_apply.pyx has; None where it was not built from these sources."""
@@ -167,6 +167,14 @@ def encode_txn(revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes:
     for key in deletes:
         request.success.add(request_delete_range=DeleteRangeRequest(key=key.encode()))
     return request.SerializeToString()
+
+
+def encode_batch(kind: CommandKind, requests: Sequence[bytes]) -> bytes:
+    """Return the command of the kind PUTS or TXNS that carries these serialized requests."""
+    if compiled is not None:
+        return compiled.encode_batch(kind, requests)  # type: ignore[no-any-return]
+    batch = PutsRequest(puts=requests) if kind == CommandKind.PUTS else TxnsRequest(txns=requests)
+    return encode_command(kind, batch.SerializeToString())
 
 
 def compiled_txn(state: Overlay, command: bytes) -> PlainOutcome | None:

@@ -29,8 +29,7 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
-from kvstore.mvcc.txn import PUTS_AT_ONCE, PlainOutcome, is_plain
-from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
+from kvstore.mvcc.txn import PUTS_AT_ONCE, PlainOutcome, encode_batch, is_plain
 from kvstore.pb.rpc_pb2 import PutRequest, ResponseHeader, TxnRequest
 from kvstore.replica import Replica
 from kvstore.server import command_kinds
@@ -299,14 +298,11 @@ class _Batch:
 
     def command(self) -> bytes:
         """Return what goes into the log. A lone request goes as it came."""
-        is_lone = len(self.requests) == 1
-        if self.kind == CommandKind.PUTS:
-            if is_lone:
-                return PREFIXES[CommandKind.PUT] + self.requests[0]
-            return PREFIXES[CommandKind.PUTS] + PutsRequest(puts=self.requests).SerializeToString()
-        if is_lone:
-            return PREFIXES[CommandKind.TXN] + self.requests[0]
-        return PREFIXES[CommandKind.TXNS] + TxnsRequest(txns=self.requests).SerializeToString()
+        if len(self.requests) > 1:
+            return encode_batch(self.kind, self.requests)
+        return (
+            PREFIXES[CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN] + self.requests[0]
+        )
 
     def succeed(self, done: AckedResult) -> None:
         """Give each request its result. `done` is that of the command."""

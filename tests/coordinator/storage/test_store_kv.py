@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from unittest.mock import Mock
@@ -12,7 +13,13 @@ import pytest
 
 from coordinator.client.testing.virtual_loop import run_virtually
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write
-from coordinator.storage.store_kv import ENTRY_BYTES_MAX, GROUP_WAIT_S_MAX, SHARING_BYTES_MAX, StoreKV
+from coordinator.storage.store_kv import (
+    ENTRY_BYTES_MAX,
+    GROUP_WAIT_S_MAX,
+    JOINING_PAUSE_GROUPS,
+    SHARING_BYTES_MAX,
+    StoreKV,
+)
 from kvstore import CommandKind, Store, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest, TxnResponse
 from raft import AckState, OutcomeUnknown, Overloaded, PolicyUnmet
@@ -67,6 +74,44 @@ def test_a_group_leaves_when_it_is_as_large_as_the_last_one_or_has_waited_as_lon
 
         await asyncio.gather(*(write(at_s) for at_s in (0, 0, 0, 0.011, 0.012, 0.013, 0.024)))
         assert log.came_at == [0, 0, 0, 0.013, 0.013, 0.013, 0.033]
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize(("callers", "last_groups"), [(4, [2, 2]), (10, [10, 10]), (40, [20, 20])])
+def test_callers_that_take_turns_in_two_small_groups_come_together(callers, last_groups) -> None:
+    async def main() -> None:
+        log = Log()
+        kv = StoreKV(Mock(Store), log)
+
+        async def keep_writing(first_s: float) -> None:
+            await asyncio.sleep(first_s)
+            for _ in range(3 * JOINING_PAUSE_GROUPS):
+                await kv.write(Write())
+                await asyncio.sleep(0.002)
+
+        await asyncio.gather(*map(keep_writing, [0, 0.005] * (callers // 2)))
+        assert [*Counter(log.came_at).values()][2 * JOINING_PAUSE_GROUPS :][:2] == last_groups
+
+    run_virtually(main())
+
+
+def test_writes_seldom_wait_for_callers_that_do_not_come_back() -> None:
+    async def main() -> None:
+        log = Log()
+        kv = StoreKV(Mock(Store), log)
+        writes, delays = [], 0
+        for _ in range(4 * JOINING_PAUSE_GROUPS):
+            writes.append(asyncio.gather(*map(kv.write, [Write()] * 5)))
+            await asyncio.sleep(0.001)
+            if len(writes) > 1:
+                await writes[-2]
+                await asyncio.sleep(0.001)
+            while len(log.came_at) < 5 * len(writes):
+                delays += 1
+                await asyncio.sleep(0.01)
+        await writes[-1]
+        assert 0 < delays <= 4
 
     run_virtually(main())
 

@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.commands import CommandKind
 from kvstore.errors import ApiError
 from kvstore.mvcc import txn
 from kvstore.mvcc.keys import LATEST
@@ -245,3 +246,15 @@ def test_compiled_code_encodes_txns_as_protobuf_does(revisions, puts, deletes):
         patch.setattr(txn, "compiled", None)
         by_protobuf = txn.encode_txn(revisions, puts, deletes)
     assert TxnRequest.FromString(encoded) == TxnRequest.FromString(by_protobuf)
+
+
+@compiled
+@given(
+    st.sampled_from([CommandKind.PUTS, CommandKind.TXNS]),
+    st.lists(st.one_of(st.binary(max_size=200), st.just(bytes(20_000))), max_size=4),
+)
+def test_compiled_code_encodes_batches_as_protobuf_does(kind, requests):
+    encoded = txn.encode_batch(kind, requests)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(txn, "compiled", None)
+        assert encoded == txn.encode_batch(kind, requests)
