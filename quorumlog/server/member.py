@@ -106,6 +106,10 @@ message."""
 TIGHT_LOG_SHARE: Final = 8
 """While the disk is nearly full, the log keeps only this fraction of --log-bytes-max: one eighth."""
 
+FLUSH_PERCENTS: Final = (100, 90, 80)
+"""Members flush their states after these parts of --state-flush-bytes, by the order of their ids. All apply
+the same writes. With the same limit they would all flush at once, and no majority would have a free disk."""
+
 TRANSACTIONS_COMPACTION: Final = AutoCompaction("periodic", 3600)
 """Each step of a transaction is a write. Keeping the history of all of them would fill the disk."""
 
@@ -281,7 +285,7 @@ class Member:
         """Open the state, and start the node that changes it."""
         config, reserve, loop = self._config, self._reserve, asyncio.get_running_loop()
         base = read_base(config.data_dir)
-        store = await self._open_store(directory.state_path, base)
+        store = await self._open_store(directory, base)
 
         def state_failed(error: StateError) -> None:  # on whichever thread noticed it
             loop.call_soon_threadsafe(self._fail, error)
@@ -345,13 +349,13 @@ class Member:
         stack.enter_context(listening(probes, self._config.listen_metrics_urls, tls))
         return probes
 
-    async def _open_store(self, path: str, base: bytes) -> Store:
+    async def _open_store(self, directory: DataDirectory, base: bytes) -> Store:
         """Open the state, which may take minutes after an upgrade."""
         open_store = partial(
             open_or_rebuild,
-            path,
+            directory.state_path,
             base=base,
-            flush_bytes=self._config.state_flush_bytes,
+            flush_bytes=_own_flush_bytes(self._config.state_flush_bytes, directory),
             should_stop=self._ended.is_set,
         )
         try:
@@ -616,6 +620,12 @@ def _leave_now(status: int) -> None:
     """End without cleaning up, like a crash. Acknowledged writes are on disk."""
     logging.shutdown()
     os._exit(status)
+
+
+def _own_flush_bytes(bytes_max: int, directory: DataDirectory) -> int:
+    """Return after how many bytes this member flushes its state."""
+    rank = sum(node_id < directory.identity.node_id for node_id in directory.members)
+    return bytes_max * FLUSH_PERCENTS[rank % len(FLUSH_PERCENTS)] // 100
 
 
 def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:

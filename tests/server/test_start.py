@@ -6,7 +6,7 @@ import argparse
 import asyncio
 import os
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from time import monotonic, sleep
@@ -24,7 +24,7 @@ from kvstore.storage.leveldb import mark_corrupt
 from quorumlog.release import release
 from quorumlog.server import member as member_module
 from quorumlog.server import serve
-from raft import IdentityRefused, MemberRemoved
+from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved
 from raft.storage.errors import CorruptLog
 from tests.kvstore.files import active_slot
 from tests.ports import free_port
@@ -160,3 +160,16 @@ async def test_a_member_starts_on_a_disk_that_is_full_and_serves_reads(tmp_path:
             await client.put(b"k", b"w")
         assert (await client.get(b"k")).value == b"v"
         assert (await client.delete(b"k")).deleted == 1
+
+
+def test_members_flush_their_states_at_different_times(tmp_path: Path) -> None:
+    members = {
+        node_id: InitialMember(f"n{node_id}", (f"http://127.0.0.1:{node_id}",)) for node_id in (7, 3, 40)
+    }
+    limits = []
+    for node_id in members:
+        with closing(
+            DataDirectory.open(str(tmp_path / str(node_id)), node_id=node_id, members=members)
+        ) as directory:
+            limits.append(member_module._own_flush_bytes(1000, directory))
+    assert limits == [900, 1000, 800]
