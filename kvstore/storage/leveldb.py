@@ -40,6 +40,9 @@ CORRUPT_MARKER = "CORRUPT"
 BLOOM_BITS = 10
 """A put of a new key asks whether there is an old one. The filter answers that without reading a block."""
 
+BLOCK_BYTES = 8 * 1024
+"""Twice LevelDB's default. Tables are smaller and quicker to write, but a read unpacks a whole block."""
+
 BLOCK_CACHE_BYTES = 32 * 1024 * 1024
 
 MEMTABLE_BYTES_MAX = 512 * 1024 * 1024
@@ -87,6 +90,7 @@ def open_level_db(slot: str, *, create: bool = False, memtable_bytes_max: int = 
             paranoid_checks=True,
             write_buffer_size=memtable_bytes_max or MEMTABLE_BYTES_MAX,
             lru_cache_size=BLOCK_CACHE_BYTES,
+            block_size=BLOCK_BYTES,
             bloom_filter_bits=BLOOM_BITS,
         )
         _make_merges_nice(level_db)
