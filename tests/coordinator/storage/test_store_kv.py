@@ -7,6 +7,7 @@ import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from statistics import mean
 from unittest.mock import Mock
 
 import pytest
@@ -96,22 +97,17 @@ def test_callers_that_take_turns_in_two_small_groups_come_together(callers, last
     run_virtually(main())
 
 
-def test_writes_seldom_wait_for_callers_that_do_not_come_back() -> None:
+def test_writes_that_come_at_their_own_pace_lose_little_by_attempts_to_join() -> None:
     async def main() -> None:
-        log = Log()
-        kv = StoreKV(Mock(Store), log)
-        writes, delays = [], 0
-        for _ in range(4 * JOINING_PAUSE_GROUPS):
-            writes.append(asyncio.gather(*map(kv.write, [Write()] * 5)))
-            await asyncio.sleep(0.001)
-            if len(writes) > 1:
-                await writes[-2]
-                await asyncio.sleep(0.001)
-            while len(log.came_at) < 5 * len(writes):
-                delays += 1
-                await asyncio.sleep(0.01)
-        await writes[-1]
-        assert 0 < delays <= 4
+        kv = StoreKV(Mock(Store), Log(takes_s=0.01))
+
+        async def write(at_s: float) -> float:
+            await asyncio.sleep(at_s)
+            await kv.write(Write())
+            return asyncio.get_running_loop().time() - at_s
+
+        took_s = await asyncio.gather(*(write(0.0021 * number) for number in range(500)))
+        assert mean(took_s) < 0.017  # half a round to wait, and one to be carried out
 
     run_virtually(main())
 
