@@ -18,7 +18,7 @@ cdef enum:
     FIXED = 1
     BYTES = 2
     FIELDS_MAX = 15  # their tags have one byte
-    MESSAGES_MAX = 1024  # in a frame. Protobuf gets longer ones, and the codec checks its limit
+    ITEMS_MAX = 4096  # messages in a frame, or blocks in a list. Frames with more go to protobuf
 
 cdef enum Kind:
     OTHER, BOOL, UINT32, UINT64, FIXED64, BLOCK, BLOCKS
@@ -56,7 +56,7 @@ cdef int _varint(Text* rest, uint64_t* value) noexcept:
             return 0
         value[0] |= <uint64_t>(byte & 127) << shift
         if byte < 128:
-            return byte or not shift  # protobuf refuses some varints that are longer than they need to be
+            return byte or not shift  # decline padded varints: protobuf refuses some of them
         shift += 7
     return 0
 
@@ -137,6 +137,8 @@ cdef class _Layout:
         """`fields`: their descriptors."""
         if len(fields) > FIELDS_MAX or [field.number for field in fields] != [*range(1, len(fields) + 1)]:
             raise ValueError("fields must be few, and numbered without a gap")
+        if any([field.has_presence for field in fields]):
+            raise ValueError("a field that is 0 must count as missing")
         self.names = tuple([field.name for field in fields])
         self.defaults = tuple([() if field.is_repeated else field.default_value for field in fields])
         for position, field in enumerate(fields):
@@ -152,10 +154,12 @@ cdef class _Layout:
             data = PyBytes_FromStringAndSize(<const char*>field.text.data, field.text.size)
             if kind == BLOCK:
                 values[at] = data
-            elif values[at]:
+            elif not values[at]:
+                values[at] = [data]
+            elif len(values[at]) < ITEMS_MAX:
                 values[at].append(data)
             else:
-                values[at] = [data]
+                return False
         elif field.wire_type == VARINT and kind == BOOL:
             values[at] = field.value != 0
         elif field.wire_type == VARINT and (kind == UINT64 or (kind == UINT32 and field.value <= UINT32_MAX)):
@@ -167,8 +171,8 @@ cdef class _Layout:
         return True
 
     cdef list take(self, dict fields):
-        """Return the values in the order of their fields, and as types that cannot change: they are read twice.
-        Return None if one cannot be written here. Raises OverflowError, TypeError."""
+        """Return the values in the order of their fields; None if one cannot be written here. They are
+        immutable, because `write` reads them twice: to count, then to write. Raises OverflowError, TypeError."""
         cdef list values = []
         cdef Kind kind
         cdef uint64_t number
@@ -291,7 +295,7 @@ cdef class FlatCodec:
             if not _field(&rest, &field) or field.wire_type != BYTES or field.number != <uint64_t>self._number:
                 return None
             message = self._read(field.text)
-            if message is None or len(messages) == MESSAGES_MAX:
+            if message is None or len(messages) == ITEMS_MAX:
                 return None
             messages.append(message)
         return messages

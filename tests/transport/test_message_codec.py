@@ -230,6 +230,14 @@ def test_compiled_code_reads_odd_messages_as_protobuf_does(rest: str) -> None:
     assert by_compiled == by_protobuf
 
 
+@compiled
+def test_compiled_code_makes_no_objects_for_very_long_lists() -> None:
+    long = [m.Propose(1, 2, 3, 4, 5, [b"ab"] * 5_000)]
+    for messages in (long, [m.Heartbeat(1, 2, 3, 4)] * 5_000):
+        assert codec._flat.decode(encoded(*messages)) is None
+        assert codec.decode_frame(encoded(*messages)).messages == messages
+
+
 def test_every_kind_of_message_has_an_encoder_and_a_decoder() -> None:
     kinds = set(m.Message.__args__)  # type: ignore[attr-defined]
     assert set(codec._ENCODERS) == kinds
