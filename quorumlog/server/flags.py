@@ -253,8 +253,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "state-flush-bytes",
             "33554432",
-            "how much may be written to the state before it is made durable. A start after a crash replays "
-            "it",
+            "how much may be written to the state at most before it is made durable. A start after a crash "
+            "replays it",
             "BYTES",
         ),
         Option(

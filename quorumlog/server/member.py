@@ -107,8 +107,8 @@ TIGHT_LOG_SHARE: Final = 8
 """While the disk is nearly full, the log keeps only this fraction of --log-bytes-max: one eighth."""
 
 FLUSH_PERCENTS: Final = (100, 90, 80)
-"""Members flush their states after these parts of --state-flush-bytes, by the order of their ids. All apply
-the same writes. With the same limit they would all flush at once, and no majority would have a free disk."""
+"""Members flush their states at these percentages of --state-flush-bytes. All apply the same writes, so with
+the same limit all disks would be busy at the same time."""
 
 TRANSACTIONS_COMPACTION: Final = AutoCompaction("periodic", 3600)
 """Each step of a transaction is a write. Keeping the history of all of them would fill the disk."""
@@ -623,7 +623,8 @@ def _leave_now(status: int) -> None:
 
 
 def _own_flush_bytes(bytes_max: int, directory: DataDirectory) -> int:
-    """Return after how many bytes this member flushes its state."""
+    """Return after how many bytes this member flushes its state. One that joined later may get the same
+    number as another."""
     rank = sum(node_id < directory.identity.node_id for node_id in directory.members)
     return bytes_max * FLUSH_PERCENTS[rank % len(FLUSH_PERCENTS)] // 100
 
