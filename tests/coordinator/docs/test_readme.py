@@ -68,7 +68,7 @@ def cells(row: str, columns: str) -> list[str]:
 def test_the_figures() -> None:
     """The pages round them, and give seconds for milliseconds."""
     sagas = "| in flight | a second | p50"
-    etcd = "| in flight | quorumlog | etcd 3.5.1 | ratio | in a slow hour"
+    etcd = "| in flight | quorumlog | etcd 3.5.1 | ratio | on the Xeon"
     kills = "| median | least | most"
     many, one = cells("saga | 32", sagas), cells("saga | 1", sagas)
     measured = {
@@ -86,10 +86,7 @@ def test_the_figures() -> None:
             cells("put | 1", etcd)[2],
             cells("get, linearizable | 1", etcd)[2],
         ],
-        r"reads reached only (\S+) and (\S+) times": [
-            cells("get, linearizable | 256", etcd)[3],
-            cells("get, linearizable | 1", etcd)[3],
-        ],
+        r"a single read reached only (\S+) times": [cells("get, linearizable | 1", etcd)[3]],
         r"they reach (\S+) puts or (\S+) sagas a second": [
             cells("put | 256", etcd)[0].partition(" (")[0],
             many[0],
