@@ -9,7 +9,7 @@ joins the messages that have gathered. The entries of an append are one block of
 every follower that gets the same entries; `BlockCache` keeps it.
 
 Compiled code (raft/_flat.pyx) writes and reads the frequent messages where it can. The bytes are the same as
-with protobuf.
+with protobuf, whose objects take nearly twice as long in a busy member.
 """
 
 from __future__ import annotations
