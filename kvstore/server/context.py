@@ -300,9 +300,8 @@ class _Batch:
         """Return what goes into the log. A lone request goes as it came."""
         if len(self.requests) > 1:
             return encode_batch(self.kind, self.requests)
-        return (
-            PREFIXES[CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN] + self.requests[0]
-        )
+        lone_kind = CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN
+        return PREFIXES[lone_kind] + self.requests[0]
 
     def succeed(self, done: AckedResult) -> None:
         """Give each request its result. `done` is that of the command."""
