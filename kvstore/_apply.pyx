@@ -12,7 +12,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 5  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
+VERSION = 6  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -340,6 +340,7 @@ cdef class Group:
 
     cdef object overlay
     cdef dict pending
+    cdef dict delayed
     cdef object db
     cdef KnownKeys known_keys  # None: only the overlay knows what is stored
     cdef uint64_t revision  # before the present command
@@ -349,6 +350,7 @@ cdef class Group:
     def __cinit__(self, overlay):
         self.overlay = overlay
         self.pending = overlay.pending
+        self.delayed = overlay.delayed
         self.db = overlay.db
         self.known_keys = None if overlay.range_tombstones else overlay.known_keys
         self.revision = overlay.base_revision
@@ -358,9 +360,10 @@ cdef class Group:
         cdef PyObject* found = PyDict_GetItem(self.pending, latest)
         if found is not NULL:
             return <bytes>found
-        if self.known_keys is not None:
-            return self.known_keys.read(self.db, latest)
-        return self.overlay.get(latest)
+        if self.known_keys is None:
+            return self.overlay.get(latest)
+        found = PyDict_GetItem(self.delayed, latest)
+        return self.known_keys.read(self.db, latest) if found is NULL else <bytes>found
 
     cdef int change(self, Text key, bytes latest, bytes stored) except -1:
         """Store a value with its header, or delete a key, and note that event."""
@@ -552,14 +555,18 @@ def fill_batch(object batch, dict records, KnownKeys known_keys not None):
     cdef object put = batch.put
     cdef Py_ssize_t size = 0
     cdef bytes record, value
+    cdef bint is_latest
     for record, value in records.items():
+        is_latest = PyBytes_AS_STRING(record)[0] == 99  # c
+        if is_latest and value is None and not known_keys.may_have(record):
+            continue  # it has come and gone within this batch
         size += len(record)
         if value is None:
             batch.delete(record)
         else:
             put(record, value)
             size += len(value)
-        if PyBytes_AS_STRING(record)[0] == 99:  # c
+        if is_latest:
             known_keys.note_write(record, value)
     return size
 

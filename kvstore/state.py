@@ -105,13 +105,17 @@ class State:
         self.leases = database.leases
         self._pages = PageCounts()
         self._delayed_write: Callable[[], None] | None = None
-        """Writes the last group of commands, if LevelDB does not have it yet (`Store.delays_writes`)."""
+        """Writes the last groups of commands, if LevelDB does not have them yet (`Store.delays_writes`)."""
+        self._delayed: dict[bytes, bytes | None] = {}
+        """The records that they have changed; None where one was deleted."""
+        self._delayed_bytes = 0
         self._written_index = facts.applied_index
         """The applied index that LevelDB has."""
+        self._published: list[bytes] | None = None
+        """What members have published, if that was read since its last change. Tasks ask all the time."""
 
     def finish_write(self) -> None:
-        """Let LevelDB have all that is applied. Reads and writes call this first. Raises ApiError,
-        StateError."""
+        """Let LevelDB have all that is applied. Raises ApiError, StateError."""
         if self._delayed_write is None:
             return
         self._check_open()
@@ -119,7 +123,8 @@ class State:
             self._delayed_write()
         except plyvel.Error as error:
             raise self._failed(error, self._database) from error
-        self._delayed_write = None
+        self._delayed_write, self._delayed_bytes = None, 0
+        self._delayed.clear()  # in place, since the group under way looks into it
 
     @property
     def events_begin(self) -> int:
@@ -150,14 +155,13 @@ class State:
         """Return header and value of a key's newest version (see kvstore.mvcc.keys), or None."""
         if self._failure is not None or self._closed or self.is_lost:  # in place: most requests come here
             self._check_usable()
-        if self._delayed_write is not None:
-            self.finish_write()
+        record, delayed = LATEST + key, self._delayed
         try:
-            stored: bytes | None = self._db.get(LATEST + key, verify_checksums=True)
+            stored = delayed[record] if record in delayed else self._db.get(record, verify_checksums=True)
         except plyvel.Error as error:
             raise self._failed(error, self._database) from error
         if self._range_tombstones and stored is not None:
-            if is_deleted(self._range_tombstones, LATEST + key, stored):
+            if is_deleted(self._range_tombstones, record, stored):
                 return None
         return stored
 
@@ -246,9 +250,11 @@ class State:
 
     def published_members(self) -> Mapping[int, PublishRequest]:
         """Return what members have published, by member id."""
-        with _Reading(self) as view:
-            found = [PublishRequest.FromString(value) for _, value in view.items(*prefix_range(META_MEMBER))]
-        return {published.member_id: published for published in found}
+        self._check_usable()
+        if self._published is None:
+            with _Reading(self) as view:
+                self._published = [value for _, value in view.items(*prefix_range(META_MEMBER))]
+        return {each.member_id: each for each in map(PublishRequest.FromString, self._published)}
 
     async def hash_revisions(self, revision: int) -> tuple[int, int, int]:
         """Return (hash of the kept changes up to `revision`, revision of the store, compact revision).

@@ -237,6 +237,8 @@ class Overlay:
         "base_revision",
         "compact_revision",
         "db",
+        "delayed",
+        "has_published",
         "known_keys",
         "lease_records",
         "new_range_tombstones",
@@ -253,9 +255,12 @@ class Overlay:
         compact_revision: int = NO_COMPACTION,
         range_tombstones: Sequence[RangeTombstone] = (),
         known_keys: KnownKeys | None = None,
+        delayed: dict[bytes, bytes | None] | None = None,
     ) -> None:
         """`known_keys`: None if only LevelDB knows."""
         self.db = db
+        self.delayed = {} if delayed is None else delayed
+        """Changes of earlier groups that LevelDB does not have yet. There must be none during a scan."""
         self.known_keys = known_keys
         self.range_tombstones = range_tombstones
         """Large deletes, including those of this group: what LevelDB holds under them is deleted."""
@@ -273,6 +278,8 @@ class Overlay:
         """Size of the values that were set: at least what `pending` holds."""
         self.lease_records: set[bytes] = set()
         """The pending records that `kvstore.mvcc.lease_table` follows."""
+        self.has_published = False
+        """Whether the record of a member is pending."""
         self._order: list[bytes] | None = None
         """Keys of `pending`, which each scan sorts. Made at the first one: most groups never scan. To insert
         each key at its place would take quadratic time, and a lease may end with very many keys."""
@@ -288,7 +295,9 @@ class Overlay:
         if record in self.pending:
             return self.pending[record]
         is_latest = record[:1] == LATEST
-        if is_latest and self.known_keys is not None:
+        if record in self.delayed:
+            value = self.delayed[record]
+        elif is_latest and self.known_keys is not None:
             value = self.known_keys.read(self.db, record)
         else:
             value = self.db.get(record, verify_checksums=True)
@@ -308,6 +317,7 @@ class Overlay:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        assert not self.delayed, "LevelDB lacks a batch"
         stored = self.db.iterator(start=start, stop=stop, verify_checksums=True)
         changed = self._changed(start, stop)
         if not changed:
@@ -318,6 +328,7 @@ class Overlay:
         return (record for record, _ in self.items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
+        assert not self.delayed, "LevelDB lacks a batch"
         changed = self._changed(start, stop)
         with self.db.raw_iterator(verify_checksums=True) as iterator:
             for record, value in _backwards(iterator, start, stop):

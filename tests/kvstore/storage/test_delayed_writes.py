@@ -3,29 +3,46 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import pytest
 
+from kvstore import CommandKind, encode_command
+from kvstore.mvcc.keys import EVENT, LATEST
+from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.server.room import Limit, Room
+from kvstore.slices import RECORD_COST_BYTES
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateFailed
-from kvstore.store import Store
+from kvstore.store import DELAYED_BYTES_MAX, Store
+from raft import Command
 from tests.kvstore.files import copy_state
 from tests.kvstore.helpers import ask, compact_request, everything, fill, put, sweep_all
 from tests.kvstore.transfer import install
 
 
+def remove(key: bytes) -> TxnRequest:
+    return TxnRequest(success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key))])
+
+
 @pytest.fixture(autouse=True)
 def delayed(store: Store) -> None:
     """LevelDB has the key a, but not yet the key b."""
-    store.delays_writes = True
     store.apply([put(1, b"a")], 1)
+    store.delays_writes = True
     store.apply([put(2, b"b")], 2)
-    assert sum(store.commits.counts) == 1
+    assert batches(store) == 1
 
 
-def test_a_get_finds_it(store: Store) -> None:
-    assert store.get_nowait(b"b") is not None
+def batches(store: Store) -> int:
+    return sum(store.commits.counts)
+
+
+def test_a_get_finds_it_and_leaves_it_delayed(store: Store) -> None:
+    fill(store, remove(b"a"))
+    assert store.get_nowait(b"a") is None and store.get_nowait(b"b") is not None
+    assert batches(store) == 1
 
 
 async def test_a_range_finds_it(store: Store) -> None:
@@ -34,7 +51,53 @@ async def test_a_range_finds_it(store: Store) -> None:
 
 async def test_the_next_group_finds_it(store: Store) -> None:
     store.apply([put(3, b"b")], 3)
+    assert batches(store) == 1
     assert [item.version for item in (await ask(store, everything())).kvs] == [1, 2]
+
+
+async def test_a_command_that_scans_finds_it(store: Store) -> None:
+    fill(store, DeleteRangeRequest(key=b"a", range_end=b"c"))
+    assert (await ask(store, everything())).count == 0
+
+
+def test_a_key_that_comes_and_goes_leaves_only_its_history(store: Store) -> None:
+    fill(store, remove(b"b"), remove(b"a"))
+    written = Mock()
+    store._db = Mock(write_batch=lambda: written)
+    store.finish_write()
+    assert written.delete.call_args_list == [call(LATEST + b"a")]
+    assert sum(each.args[0].startswith(EVENT) for each in written.put.call_args_list) == 3
+
+
+@pytest.mark.parametrize("value", [b"", bytes(DELAYED_BYTES_MAX // 10)], ids=["small", "large"])
+def test_it_is_written_when_it_is_full(store: Store, value: bytes) -> None:
+    groups = DELAYED_BYTES_MAX // (len(value) + RECORD_COST_BYTES)
+    for index in range(3, 3 + groups):
+        store.apply([put(index, b"%d" % index, value)], index)
+    assert 1 < batches(store) < groups / 2
+
+
+def test_it_is_due_once_the_store_delays_no_more(store: Store) -> None:
+    store.write_if_due()
+    assert batches(store) == 1
+    store.delays_writes = False
+    store.write_if_due()
+    assert batches(store) == 2
+
+
+def test_members_are_read_again_only_after_one_has_published(store: Store) -> None:
+    assert not store.published_members()
+    fill(store, PutRequest(key=b"c"))
+    before = batches(store)
+    assert not store.published_members()
+    assert batches(store) == before
+    index = store.applied_index + 1
+    published = encode_command(
+        CommandKind.PUBLISH, PublishRequest(member_id=7, name="n7").SerializeToString()
+    )
+    store.apply([Command(index, 1, published)], index)
+    store.published_members()[7].name = "changed by the caller"
+    assert store.published_members()[7].name == "n7"
 
 
 def test_it_takes_its_room_on_a_disk_that_is_nearly_full(store: Store) -> None:
@@ -80,7 +143,7 @@ def test_a_write_that_fails_late_ends_the_store(store: Store) -> None:
 
     failures: list[Exception] = []
     store.on_failure, store._db = failures.append, Full()
-    for _ in range(2):
+    for use in (store.finish_write, lambda: store.get_nowait(b"b")):
         with pytest.raises(StateFailed):
-            store.get_nowait(b"b")
+            use()
     assert len(failures) == 1
