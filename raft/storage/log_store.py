@@ -483,15 +483,17 @@ class LogStore:
         """Fill a piece of the next segment, so that it is ready when it is needed.
 
         This begins when a quarter of the present segment is used: an idle cluster should not take twice the
-        space. At 64 MiB a segment and 2 MiB every 100 ms, the next one is ready in time if less than 15 MB/s
-        are written. Otherwise rotation fills the rest (0.1 s for a whole segment).
+        space. Writes wait for each piece, so the pieces keep pace with the log, and the last one comes at
+        three quarters. At 64 MiB a segment and at most 2 MiB every 100 ms, the next one is ready in time if
+        less than 15 MB/s are written. Otherwise rotation fills the rest (0.1 s for a whole segment).
         """
         generation = self._generation + 1
-        if generation in self._files or self._offset < self._options.segment_bytes // 4:
+        due_bytes = 2 * (self._offset - self._options.segment_bytes // 4)
+        if generation in self._files or due_bytes < (self._maker.filled_bytes if self._maker else 0):
+            return
+        if not self._has_room_for_spare:
             return
         if self._maker is None:
-            if not self._has_room_for_spare:
-                return
             self._maker = SegmentMaker(self._disk, self._directory, generation, self._options.segment_bytes)
         if self._maker.step(self._options.prepare_bytes):
             self._files[generation] = self._maker.finish(self._options.prepare_bytes)

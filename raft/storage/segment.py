@@ -116,7 +116,7 @@ class SegmentMaker:
         self._directory = directory
         self._segment_bytes = segment_bytes
         self._file: File | None = None
-        self._filled_bytes = 0
+        self.filled_bytes = 0
         self._is_named = False
 
     @property
@@ -131,13 +131,13 @@ class SegmentMaker:
         if self._file is None:
             self._file = self._disk.open(temporary, create=True)
             self._file.truncate(0)
-        end = min(self._filled_bytes + bytes_max, self._segment_bytes)
-        while self._filled_bytes < end:
-            length = min(_ZEROS_BYTES, end - self._filled_bytes)
-            self._file.write_at(bytes(length), self._filled_bytes)
-            self._filled_bytes += length
+        end = min(self.filled_bytes + bytes_max, self._segment_bytes)
+        while self.filled_bytes < end:
+            length = min(_ZEROS_BYTES, end - self.filled_bytes)
+            self._file.write_at(bytes(length), self.filled_bytes)
+            self.filled_bytes += length
         self._file.sync_data()
-        if self._filled_bytes >= self._segment_bytes:
+        if self.filled_bytes >= self._segment_bytes:
             self._disk.rename(temporary, self.path)
             self._disk.sync_directory(self._directory)
             self._is_named = True

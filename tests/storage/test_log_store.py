@@ -197,8 +197,11 @@ def test_rotation_finds_the_next_segment_ready(disk):
     write(log, make_append(make_entries(11, 10, size=60)))
     for _ in range(5):
         log.note_high_water()
-    assert len(segment_names(disk)) == 2
+    assert 0 < log._maker.filled_bytes < 4096, "the pieces keep pace with the log"
     write(log, make_append(make_entries(21, 20, size=60)))
+    for _ in range(5):
+        log.note_high_water()
+    assert len(segment_names(disk)) == 2
     before = disk.operations
     write(log, make_append(make_entries(41, 10, size=60)))
     assert log._generation == 2
@@ -224,6 +227,15 @@ def test_on_a_nearly_full_disk_the_log_takes_only_what_it_writes(disk):
         log.note_high_water()
     assert len(segment_names(disk)) == 3
     assert image(open_log(disk, options)).entries == image(log).entries
+
+
+def test_the_next_segment_stops_growing_when_the_disk_gets_full(disk):
+    log = open_log(disk, LogOptions(segment_bytes=4096, prepare_bytes=1024))
+    write(log, make_append(make_entries(1, 40, size=60)))
+    log.note_high_water()
+    disk.space_bytes = 4 * 4096 - 1
+    log.note_high_water()
+    assert log._maker.filled_bytes == 1024
 
 
 def test_each_segment_begins_with_the_hard_state(disk):
