@@ -92,7 +92,13 @@ from raft.storage.record import (
     pack_position,
     unpack_position,
 )
-from raft.storage.segment import SegmentMaker, has_room_for_spare, remove_segments, segment_path
+from raft.storage.segment import (
+    SegmentMaker,
+    has_room_for_spare,
+    remove_leftovers,
+    remove_segments,
+    segment_path,
+)
 
 if TYPE_CHECKING:
     from raft.storage.recovery import LogScan, RecoveryReport
@@ -489,19 +495,28 @@ class LogStore:
         """
         generation = self._generation + 1
         due_bytes = 2 * (self._offset - self._options.segment_bytes // 4)
-        if generation in self._files or due_bytes < (self._maker.filled_bytes if self._maker else 0):
+        if generation in self._files or due_bytes < 0:
             return
         if not self._has_room_for_spare:
+            self._give_up_next()
             return
         if self._maker is None:
             self._maker = SegmentMaker(self._disk, self._directory, generation, self._options.segment_bytes)
-        if self._maker.step(self._options.prepare_bytes):
+        if self._maker.filled_bytes <= due_bytes and self._maker.step(self._options.prepare_bytes):
             self._files[generation] = self._maker.finish(self._options.prepare_bytes)
             self._maker = None
 
+    def _give_up_next(self) -> None:
+        """Give back the space of a segment that is half filled."""
+        if self._maker is not None:
+            self._maker.close()
+            self._maker = None
+            remove_leftovers(self._disk, self._directory)
+
     @property
     def _has_room_for_spare(self) -> bool:
-        return has_room_for_spare(self._disk, self._directory, self._options.segment_bytes)
+        filled_bytes = 0 if self._maker is None else self._maker.filled_bytes
+        return has_room_for_spare(self._disk, self._directory, self._options.segment_bytes, filled_bytes)
 
     def _check_usable(self) -> None:
         if self._failure is not None:

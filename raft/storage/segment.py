@@ -47,20 +47,23 @@ def list_segments(disk: Disk, directory: str) -> list[int]:
 
 
 def remove_leftovers(disk: Disk, directory: str) -> None:
-    """Remove unfinished segments of a process that ended."""
+    """Remove unfinished segments that nobody is filling."""
     for name in disk.listdir(directory):
         if name.endswith(_TEMPORARY_SUFFIX):
             disk.unlink(f"{directory}/{name}")
 
 
-def has_room_for_spare(disk: Disk, directory: str, segment_bytes: int) -> bool:
-    """Whether the disk has so much space that a segment may be prepared before it is needed."""
-    return disk.free_bytes(directory) >= SPARE_FREE_SEGMENTS * segment_bytes
+def has_room_for_spare(disk: Disk, directory: str, segment_bytes: int, filled_bytes: int = 0) -> bool:
+    """Whether the disk has so much space that a segment may be prepared before it is needed. `filled_bytes`:
+    what that segment has taken already."""
+    return disk.free_bytes(directory) + filled_bytes >= SPARE_FREE_SEGMENTS * segment_bytes
 
 
 def give_back_spares(disk: Disk, directory: str) -> None:
-    """Remove segments that were prepared and are not used yet, if the disk is nearly full. For a start,
-    before anything else uses the log. The first segment stays: without any, the log would count as lost."""
+    """Remove unfinished segments, and if the disk is nearly full, also finished ones that are not used yet.
+    For a start, before anything else uses the log. The first segment stays: without any, the log would count
+    as lost."""
+    remove_leftovers(disk, directory)
     for generation in reversed(list_segments(disk, directory)[1:]):
         path = segment_path(directory, generation)
         file = disk.open(path)

@@ -181,7 +181,7 @@ class Rounds:
                 if is_flushing(member):
                     hit.append("a flush")
                 if list((member.data_dir / "log").glob("*.segment.new")):
-                    hit.append("a segment being made")
+                    hit.append("a half-filled segment")
         return hit
 
     def _said(self) -> int:

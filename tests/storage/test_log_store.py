@@ -229,13 +229,19 @@ def test_on_a_nearly_full_disk_the_log_takes_only_what_it_writes(disk):
     assert image(open_log(disk, options)).entries == image(log).entries
 
 
-def test_the_next_segment_stops_growing_when_the_disk_gets_full(disk):
+def test_a_half_filled_segment_is_given_up_when_the_disk_gets_full(disk):
     log = open_log(disk, LogOptions(segment_bytes=4096, prepare_bytes=1024))
     write(log, make_append(make_entries(1, 40, size=60)))
     log.note_high_water()
-    disk.space_bytes = 4 * 4096 - 1
+    disk.space_bytes = 4 * 4096 - 1024  # what it has taken itself does not count
     log.note_high_water()
-    assert log._maker.filled_bytes == 1024
+    assert log._maker.filled_bytes == 2048
+    disk.space_bytes = 4 * 4096 - 2048 - 1
+    log.note_high_water()
+    assert len(disk.listdir("/log")) == 2  # the segment and the high-water file
+    while log._generation == 1:
+        write(log, make_append(make_entries(log.last_index + 1, 1, size=60)))
+    assert image(open_log(disk)).entries == image(log).entries
 
 
 def test_each_segment_begins_with_the_hard_state(disk):

@@ -84,6 +84,12 @@ def test_a_start_on_a_nearly_full_disk_gives_unused_segments_back(disk):
     assert list_segments(disk, "/log") == [1]
 
 
+def test_a_start_gives_a_half_filled_segment_back_before_anything_needs_space(disk):
+    SegmentMaker(disk, "/log", 1, 1000).step(300)
+    give_back_spares(disk, "/log")
+    assert not disk.listdir("/log")
+
+
 def test_only_whole_names_are_segments(disk):
     for name in (
         "0000000000000002.segment",
