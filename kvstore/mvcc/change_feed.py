@@ -47,7 +47,7 @@ class AppliedGroup(NamedTuple):
     revision: int
     """The revision of the last one."""
     records: Mapping[bytes, bytes | None]
-    """What went to LevelDB (kvstore.mvcc.keys)."""
+    """The records that they have changed (kvstore.mvcc.keys)."""
     size_bytes: int
     """The approximate size of the values in `records`."""
     range_tombstones: Sequence[RangeTombstone]

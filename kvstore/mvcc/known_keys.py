@@ -10,8 +10,8 @@ had before are read as well (`learn`), every key may be there.
 
 It also keeps the records that were last read or written: up to 4,096 of at most 2 KiB, then it begins anew. A
 txn compares a key and then changes it, and a distributed transaction does so again a moment later. An old
-value would let the members' states differ, too. So whoever changes a `c` record calls `note_write`, or else
-`forget_values`.
+value would let the members' states differ, too. So whoever changes a `c` record in LevelDB calls
+`note_write`, or else `forget_values`. What is still in a delayed batch is not known here.
 """
 
 from __future__ import annotations

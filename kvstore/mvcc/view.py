@@ -238,6 +238,7 @@ class Overlay:
         "compact_revision",
         "db",
         "delayed",
+        "finish_write",
         "has_published",
         "known_keys",
         "lease_records",
@@ -256,11 +257,14 @@ class Overlay:
         range_tombstones: Sequence[RangeTombstone] = (),
         known_keys: KnownKeys | None = None,
         delayed: dict[bytes, bytes | None] | None = None,
+        finish_write: Callable[[], None] = lambda: None,
     ) -> None:
         """`known_keys`: None if only LevelDB knows."""
         self.db = db
         self.delayed = {} if delayed is None else delayed
-        """Changes of earlier groups that LevelDB does not have yet. There must be none during a scan."""
+        """Changes of earlier groups that LevelDB does not have yet."""
+        self.finish_write = finish_write
+        """Gives them to LevelDB. Each scan calls it first."""
         self.known_keys = known_keys
         self.range_tombstones = range_tombstones
         """Large deletes, including those of this group: what LevelDB holds under them is deleted."""
@@ -317,7 +321,7 @@ class Overlay:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        assert not self.delayed, "LevelDB lacks a batch"
+        self.finish_write()
         stored = self.db.iterator(start=start, stop=stop, verify_checksums=True)
         changed = self._changed(start, stop)
         if not changed:
@@ -328,7 +332,7 @@ class Overlay:
         return (record for record, _ in self.items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
-        assert not self.delayed, "LevelDB lacks a batch"
+        self.finish_write()
         changed = self._changed(start, stop)
         with self.db.raw_iterator(verify_checksums=True) as iterator:
             for record, value in _backwards(iterator, start, stop):

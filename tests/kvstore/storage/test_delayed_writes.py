@@ -8,14 +8,13 @@ from unittest.mock import Mock, call
 import pytest
 
 from kvstore import CommandKind, encode_command
-from kvstore.mvcc.keys import EVENT, LATEST
-from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.mvcc.keys import EVENT, LATEST, LATEST_END
+from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, PublishRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.server.room import Limit, Room
-from kvstore.slices import RECORD_COST_BYTES
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateFailed
-from kvstore.store import DELAYED_BYTES_MAX, Store
+from kvstore.store import DELAYED_BYTES_MAX, DELAYED_ENTRIES_MAX, Store
 from raft import Command
 from tests.kvstore.files import copy_state
 from tests.kvstore.helpers import ask, compact_request, everything, fill, put, sweep_all
@@ -60,6 +59,25 @@ async def test_a_command_that_scans_finds_it(store: Store) -> None:
     assert (await ask(store, everything())).count == 0
 
 
+def test_every_scan_of_an_overlay_finds_it(store: Store) -> None:
+    assert [*store._overlay().keys(LATEST, LATEST_END)] == [LATEST + b"a", LATEST + b"b"]
+    fill(store, PutRequest(key=b"c"))
+    assert store._overlay().last(LATEST, LATEST_END)[0] == LATEST + b"c"
+
+
+async def test_the_end_of_a_lease_finds_its_keys_in_it(store: Store) -> None:
+    fill(store, LeaseCommand(grant=LeaseGrant(id=1, ttl_s=9)))
+    fill(store, PutRequest(key=b"c", lease=1))
+    fill(store, LeaseCommand(revoke=1))
+    assert [item.key for item in (await ask(store, everything())).kvs] == [b"a", b"b"]
+
+
+def test_it_does_not_keep_the_log_from_being_cut_while_nothing_changes(store: Store) -> None:
+    for _ in range(DELAYED_ENTRIES_MAX):
+        fill(store, remove(b"missing"))
+    assert store.flush() > DELAYED_ENTRIES_MAX
+
+
 def test_a_key_that_comes_and_goes_leaves_only_its_history(store: Store) -> None:
     fill(store, remove(b"b"), remove(b"a"))
     written = Mock()
@@ -69,12 +87,17 @@ def test_a_key_that_comes_and_goes_leaves_only_its_history(store: Store) -> None
     assert sum(each.args[0].startswith(EVENT) for each in written.put.call_args_list) == 3
 
 
-@pytest.mark.parametrize("value", [b"", bytes(DELAYED_BYTES_MAX // 10)], ids=["small", "large"])
-def test_it_is_written_when_it_is_full(store: Store, value: bytes) -> None:
-    groups = DELAYED_BYTES_MAX // (len(value) + RECORD_COST_BYTES)
-    for index in range(3, 3 + groups):
-        store.apply([put(index, b"%d" % index, value)], index)
-    assert 1 < batches(store) < groups / 2
+@pytest.mark.parametrize(
+    ("puts", "value"), [(100, b""), (1, bytes(DELAYED_BYTES_MAX // 20))], ids=["many", "large"]
+)
+def test_it_is_written_when_it_is_full(store: Store, puts: int, value: bytes) -> None:
+    for group in range(20):
+        request = [
+            RequestOp(request_put=PutRequest(key=b"%d/%d" % (group, i), value=value)) for i in range(puts)
+        ]
+        for half in (request[:50], request[50:]):  # more would be applied with pauses
+            fill(store, TxnRequest(success=half))
+    assert 1 < batches(store) < 10
 
 
 def test_it_is_due_once_the_store_delays_no_more(store: Store) -> None:
