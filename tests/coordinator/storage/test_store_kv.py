@@ -257,10 +257,14 @@ async def test_a_caller_that_leaves_takes_nobody_along(replica: Replica) -> None
     assert replica.store.get_nowait(b"a") is None
 
 
-@pytest.mark.parametrize(("writes", "batches"), [(2, 1), (3, 0)])
-async def test_a_busy_node_lets_leveldb_write_while_the_next_group_is_under_way(
-    replica: Replica, writes: int, batches: int
+@pytest.mark.parametrize(
+    ("writes", "is_full", "batches", "later"), [(2, False, 1, 1), (3, True, 0, 1), (3, False, 0, 0)]
+)
+async def test_a_busy_node_lets_leveldb_write_a_full_batch_while_the_next_group_is_under_way(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch, writes: int, is_full: bool, batches: int, later: int
 ) -> None:
+    if is_full:
+        monkeypatch.setattr("kvstore.store.DELAYED_BYTES_MAX", 1)
     kv, commits = StoreKV(replica.store, replica), replica.store.commits
 
     async def late(command: bytes, *, timeout_s: float) -> object:
@@ -273,7 +277,7 @@ async def test_a_busy_node_lets_leveldb_write_while_the_next_group_is_under_way(
     await asyncio.gather(*(kv.write(put(f"a{number}")) for number in range(writes)))
     assert sum(commits.counts) == batches
     await asyncio.gather(*(kv.write(put(f"b{number}")) for number in range(writes)))
-    assert written == [0, 1]
+    assert written == [0, later]
 
 
 # -- reads -------------------------------------------------------------------------------------------------
