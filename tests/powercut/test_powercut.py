@@ -78,7 +78,7 @@ def test_the_command_finds_and_reproduces(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # the directory for kept recordings
-    few = ["--points", "12", "--all-max", "4", "--samples", "2"]
+    few = ["--all-max", "2", "--samples", "1"]  # but at all moments: a sample of them may miss the bug
     assert main([*few, "--scenario", "start", "--plant", "flush-without-table"]) == 1
     lines = capsys.readouterr().out.splitlines()
     [finding, *_] = [line.strip() for line in lines if "was durable" in line]
