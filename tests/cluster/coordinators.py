@@ -40,7 +40,10 @@ class Coordinators(LocalCluster):
         await self.wait_healthy()
 
         async def is_finished() -> bool:
-            return not await self.unfinished()
+            try:
+                return not await self.unfinished()
+            except aiohttp.ClientConnectorError:
+                return False  # a coordinator listens only when it has read its unfinished transactions
 
         await wait_until(is_finished, "every transaction is finished", timeout_s, poll_s=1.0)
         return time.monotonic() - began_s
