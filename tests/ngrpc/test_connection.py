@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import subprocess
 import sys
 from contextlib import suppress
 
@@ -526,17 +527,28 @@ def test_a_finalizer_may_close_a_connection_that_is_being_used() -> None:
         gc.callbacks.remove(close)
 
 
-@pytest.mark.parametrize("failing", range(8))
-def test_a_connection_can_be_closed_after_memory_was_short(failing: int) -> None:
-    test_module = pytest.importorskip("_testcapi")
+SHORT_OF_MEMORY = f"""
+import _testcapi
+from ngrpc._http2 import Connection, ConnectionFault
+
+for failing in range(8):
     client = Connection(True)
-    stream = client.open(REQUEST)
+    stream = client.open({REQUEST!r})
     stream.send(bytes(60_000))
-    test_module.set_nomemory(failing, failing + 1)
+    _testcapi.set_nomemory(failing, failing + 1)
     try:
         client.output()
     except (MemoryError, ConnectionFault):
-        pass
+        print("failed")
     finally:
-        test_module.remove_mem_hooks()
-    assert client.close() == [stream]
+        _testcapi.remove_mem_hooks()
+    assert client.close() == [stream], failing
+"""
+
+
+def test_a_connection_can_be_closed_after_memory_was_short() -> None:
+    """This needs a process with one thread. Any thread may get the allocation that fails, even pytest's."""
+    pytest.importorskip("_testcapi")
+    done = subprocess.run([sys.executable, "-c", SHORT_OF_MEMORY], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "failed" in done.stdout
