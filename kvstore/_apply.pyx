@@ -12,7 +12,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 6  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
+VERSION = 7  # raise it when a function here takes or does something else (kvstore.mvcc.txn)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -336,11 +336,10 @@ cdef class KnownKeys:
 
 
 cdef class Group:
-    """Commands that change an Overlay. Their changes are in it at once, and `leave` tells it."""
+    """Commands that change an Overlay. Their changes are in it at once; `leave` sets its revision and size."""
 
     cdef object overlay
     cdef dict pending
-    cdef dict delayed
     cdef object db
     cdef KnownKeys known_keys  # None: only the overlay knows what is stored
     cdef uint64_t revision  # before the present command
@@ -350,7 +349,6 @@ cdef class Group:
     def __cinit__(self, overlay):
         self.overlay = overlay
         self.pending = overlay.pending
-        self.delayed = overlay.delayed
         self.db = overlay.db
         self.known_keys = None if overlay.range_tombstones else overlay.known_keys
         self.revision = overlay.base_revision
@@ -362,8 +360,7 @@ cdef class Group:
             return <bytes>found
         if self.known_keys is None:
             return self.overlay.get(latest)
-        found = PyDict_GetItem(self.delayed, latest)
-        return self.known_keys.read(self.db, latest) if found is NULL else <bytes>found
+        return self.known_keys.read(self.db, latest)
 
     cdef int change(self, Text key, bytes latest, bytes stored) except -1:
         """Store a value with its header, or delete a key, and note that event."""
@@ -385,7 +382,8 @@ cdef class Group:
         self.sub = 0
 
     cdef int leave(self) except -1:
-        self.overlay.advance(self.revision, self.value_bytes)
+        self.overlay.base_revision = self.revision
+        self.overlay.pending_bytes += self.value_bytes
         return 0
 
 

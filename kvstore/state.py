@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -42,7 +43,7 @@ from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_LEASES, LATEST, LATEST_END, ME
 from kvstore.mvcc.known_keys import learn
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import PageCounts, RangeResult, check_revision, range_over
-from kvstore.mvcc.view import SnapshotView
+from kvstore.mvcc.view import Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
@@ -62,7 +63,7 @@ T = TypeVar("T")
 Part = TypeVar("Part")
 
 
-class State:
+class State(ABC):
     """What a Store knows of its state, and reads of it. All that changes the state is in Store."""
 
     __slots__ = ("__dict__", "__weakref__", "applied_index", "base", "compact_revision", "revision")
@@ -104,27 +105,16 @@ class State:
         self.base = facts.base
         self.leases = database.leases
         self._pages = PageCounts()
-        self._delayed_write: Callable[[], None] | None = None
-        """Writes the last groups of commands, if LevelDB does not have them yet (`Store.delays_writes`)."""
-        self._delayed: dict[bytes, bytes | None] = {}
-        """The records that they have changed; None where one was deleted."""
-        self._delayed_bytes = 0
+        self._delayed: Overlay | None = None
+        """The changes of the last groups of commands, if LevelDB does not have them yet."""
         self._written_index = facts.applied_index
         """The applied index that LevelDB has."""
         self._published: list[bytes] | None = None
         """What members have published, if that was read since its last change. Tasks ask all the time."""
 
+    @abstractmethod
     def finish_write(self) -> None:
         """Let LevelDB have all that is applied. Raises ApiError, StateError."""
-        if self._delayed_write is None:
-            return
-        self._check_open()
-        try:
-            self._delayed_write()
-        except plyvel.Error as error:
-            raise self._failed(error, self._database) from error
-        self._delayed_write, self._delayed_bytes = None, 0
-        self._delayed.clear()  # in place, since the group under way looks into it
 
     @property
     def events_begin(self) -> int:
@@ -155,7 +145,8 @@ class State:
         """Return header and value of a key's newest version (see kvstore.mvcc.keys), or None."""
         if self._failure is not None or self._closed or self.is_lost:  # in place: most requests come here
             self._check_usable()
-        record, delayed = LATEST + key, self._delayed
+        record = LATEST + key
+        delayed = {} if self._delayed is None else self._delayed.pending
         try:
             stored = delayed[record] if record in delayed else self._db.get(record, verify_checksums=True)
         except plyvel.Error as error:

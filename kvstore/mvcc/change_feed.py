@@ -47,7 +47,7 @@ class AppliedGroup(NamedTuple):
     revision: int
     """The revision of the last one."""
     records: Mapping[bytes, bytes | None]
-    """The records that they have changed (kvstore.mvcc.keys)."""
+    """Records that they have written (kvstore.mvcc.keys). Only the events among them are complete."""
     size_bytes: int
     """The approximate size of the values in `records`."""
     range_tombstones: Sequence[RangeTombstone]

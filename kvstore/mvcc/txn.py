@@ -64,7 +64,7 @@ PUTS_AT_ONCE = 64
 PUT, DELETED, NOTHING_THERE = range(3)
 """What became of an op of a plain txn. Compiled code has the same numbers."""
 
-_COMPILED_VERSION = 6
+_COMPILED_VERSION = 7
 
 compiled: Any
 """What kvstore/_apply.pyx has; None where it was not built from these sources."""

@@ -1,8 +1,8 @@
 """Views: one state of the store, as reads and commands see it.
 
 There are two kinds. A `SnapshotView` is the state of one moment: writes go on beside it, and a long scan may
-pause between any two records. An `Overlay` is what commands see while a group of them is applied: the
-committed state, and on top of it everything that the group has changed so far.
+pause between any two records. An `Overlay` is what commands see: the state in LevelDB, and on top of it the
+changes that will go into LevelDB's next batch.
 
 No view takes a LevelDB snapshot, and nothing else may. (LevelDB 1.22 loses deletions; the fix, its commit
 13e3c4e, is in no release.) A merge that runs while a snapshot is open keeps two versions of a key, perhaps in
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator, Sequence
+from itertools import islice
 from typing import Any, Protocol
 
 from kvstore.mvcc.keys import (
@@ -223,11 +224,11 @@ class SnapshotView:
 
 
 class Overlay:
-    """The committed state plus the pending changes of the group that is being applied.
+    """The state in LevelDB plus the pending changes of the commands that were applied since its last batch.
 
     `pending` maps each changed record to its new value, or to None if it was deleted. Later changes of a
     record replace earlier ones, and in the end `pending` is the write batch. `rollback` undoes a txn that
-    fails half way: nothing else in the group may see a part of it.
+    fails half way: no other command may see a part of it.
     """
 
     __slots__ = (
@@ -235,10 +236,10 @@ class Overlay:
         "_new_range_tombstones_before",
         "_order",
         "base_revision",
+        "committed_bytes",
+        "committed_records",
         "compact_revision",
         "db",
-        "delayed",
-        "finish_write",
         "has_published",
         "known_keys",
         "lease_records",
@@ -256,20 +257,14 @@ class Overlay:
         compact_revision: int = NO_COMPACTION,
         range_tombstones: Sequence[RangeTombstone] = (),
         known_keys: KnownKeys | None = None,
-        delayed: dict[bytes, bytes | None] | None = None,
-        finish_write: Callable[[], None] = lambda: None,
     ) -> None:
         """`known_keys`: None if only LevelDB knows."""
         self.db = db
-        self.delayed = {} if delayed is None else delayed
-        """Changes of earlier groups that LevelDB does not have yet."""
-        self.finish_write = finish_write
-        """Gives them to LevelDB. Each scan calls it first."""
         self.known_keys = known_keys
         self.range_tombstones = range_tombstones
-        """Large deletes, including those of this group: what LevelDB holds under them is deleted."""
+        """Large deletes, including pending ones: what LevelDB holds under them is deleted."""
         self.new_range_tombstones: list[RangeTombstone] = []
-        """The range tombstones of this group."""
+        """The pending range tombstones."""
         self._new_range_tombstones_before = 0
         self.base_revision = revision
         """The revision before the command that is being applied, which writes at the next one."""
@@ -280,13 +275,15 @@ class Overlay:
         self.pending: dict[bytes, bytes | None] = {}
         self.pending_bytes = 0
         """Size of the values that were set: at least what `pending` holds."""
+        self.committed_records = self.committed_bytes = 0
+        """The length of `pending`, and `pending_bytes`, before the group under way."""
         self.lease_records: set[bytes] = set()
         """The pending records that `kvstore.mvcc.lease_table` follows."""
         self.has_published = False
         """Whether the record of a member is pending."""
-        self._order: list[bytes] | None = None
-        """Keys of `pending`, which each scan sorts. Made at the first one: most groups never scan. To insert
-        each key at its place would take quadratic time, and a lease may end with very many keys."""
+        self._order: list[bytes] = []
+        """Keys of `pending` as the last scan found them, sorted. Most overlays never scan. To insert each key
+        at its place would take quadratic time, and a lease may end with very many keys."""
         self._journal: list[tuple[bytes, bool, bytes | None]] | None = None
 
     @property
@@ -299,9 +296,7 @@ class Overlay:
         if record in self.pending:
             return self.pending[record]
         is_latest = record[:1] == LATEST
-        if record in self.delayed:
-            value = self.delayed[record]
-        elif is_latest and self.known_keys is not None:
+        if is_latest and self.known_keys is not None:
             value = self.known_keys.read(self.db, record)
         else:
             value = self.db.get(record, verify_checksums=True)
@@ -321,7 +316,6 @@ class Overlay:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        self.finish_write()
         stored = self.db.iterator(start=start, stop=stop, verify_checksums=True)
         changed = self._changed(start, stop)
         if not changed:
@@ -332,7 +326,6 @@ class Overlay:
         return (record for record, _ in self.items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
-        self.finish_write()
         changed = self._changed(start, stop)
         with self.db.raw_iterator(verify_checksums=True) as iterator:
             for record, value in _backwards(iterator, start, stop):
@@ -373,25 +366,20 @@ class Overlay:
     def _changed(self, start: bytes, stop: bytes) -> list[bytes]:
         """Return the pending records in [start, stop), sorted: a copy, so that writes do not disturb a
         scan."""
-        if not self.pending:
-            return []
-        if self._order is None:
-            self._order = list(self.pending)
-        self._order.sort()  # quick, since most of them are in order already
+        if len(self._order) < len(self.pending):
+            self._order += islice(self.pending, len(self._order), None)  # new keys are at the end of a dict
+            self._order.sort()  # quick, since most of them are in order already
         return self._order[bisect_left(self._order, start) : bisect_left(self._order, stop)]
 
     # -- writing ------------------------------------------------------------------------------------
 
     def set(self, record: bytes, value: bytes | None) -> None:
         """Put `record`, or delete it where `value` is None."""
-        known = record in self.pending
         if self._journal is not None:
-            self._journal.append((record, known, self.pending.get(record)))
+            self._journal.append((record, record in self.pending, self.pending.get(record)))
         self.pending[record] = value
         if value is not None:
             self.pending_bytes += len(value)
-        if self._order is not None and not known:
-            self._order.append(record)
 
     def set_lease(self, record: bytes, value: bytes | None) -> None:
         """Do the same for the record of a lease, or of their clock."""
@@ -412,14 +400,8 @@ class Overlay:
         self.set(index, INDEX_PUT if stored is not None else INDEX_TOMBSTONE)
         self.sub += 1
 
-    def advance(self, revision: int, value_bytes: int) -> None:
-        """Learn that compiled code has changed `pending`, which is at `revision` now."""
-        self.base_revision = revision
-        self.pending_bytes += value_bytes
-        self._order = None
-
     def pending_in(self, start: bytes, stop: bytes) -> list[bytes]:
-        """Return the records in [start, stop) that this group has changed or deleted."""
+        """Return the records in [start, stop) that are pending, deleted ones too."""
         return self._changed(start, stop)
 
     def delete_range(self, tombstone: RangeTombstone) -> None:
@@ -451,7 +433,7 @@ class Overlay:
         if undone:
             del self.new_range_tombstones[-undone:]
             self.range_tombstones = self.range_tombstones[:-undone]
-        self._order = None
+        self._order = []
         self._journal = None
         self.sub = 0
 

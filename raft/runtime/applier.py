@@ -17,9 +17,9 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from raft.core.errors import InvariantViolation, RaftError
 from raft.core.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, LogIndex
 from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES
-from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand
+from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, finish_write
 from raft.runtime.stats import NodeStats
-from raft.runtime.worker import Worker
+from raft.runtime.worker import Done, Worker
 
 SLICE_ENTRIES_MAX = 128
 """Entries in one apply. LevelDB's cost of a put no longer falls beyond batches of 64."""
@@ -163,7 +163,7 @@ class Applier:
         ):
             self._flushing = True
             self._flushed_bytes = self._queued_bytes
-            self._flush_worker.submit(self._machine.flush, self._flushed)
+            self._flush(self._flushed)
 
     def restored(self, index: LogIndex) -> None:
         """Go on after a snapshot at `index`, which is durably the state now. It contains what is queued up
@@ -185,7 +185,15 @@ class Applier:
             self._flushed(index, error)
             done()
 
-        self._flush_worker.submit(self._machine.flush, finished)
+        self._flush(finished)
+
+    def _flush(self, done: Done) -> None:
+        try:
+            finish_write(self._machine)
+        except Exception as error:
+            done(None, error)
+        else:
+            self._flush_worker.submit(self._machine.flush, done)
 
     def _flushed(self, index: Any, error: BaseException | None) -> None:
         self._flushing = False

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from raft.core.errors import StorageError
 from raft.core.types import EntryKind, LogIndex, Term
 from raft.runtime.proposals import ORIGIN_BYTES
-from raft.runtime.state_machine import StateMachine, UnawaitedCommand
+from raft.runtime.state_machine import StateMachine, UnawaitedCommand, finish_write
 from raft.storage.inspection import Inspection, Verdict
 from raft.storage.log_store import TermRuns
 
@@ -96,7 +96,9 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
         ]
         machine.apply(commands, group[-1].index)
         if machine.flush_wanted():
+            finish_write(machine)
             machine.flush()
+    finish_write(machine)
     machine.flush()
     return ReplayedLog(last_index, terms.term(last_index), committed, has_lost_data)
 

@@ -74,6 +74,11 @@ class StateMachine(Protocol):
     #     write does not hold up the loop. The loop goes on between two steps, and may call any other method
     #     but the next `apply_sliced`. No part of a command may be visible before all of it is. If the node
     #     ends during a pause, the generator is closed, and its commands are applied at the next start.
+    #
+    # Optional, for machines that gather changes in memory, where `flush` cannot reach them:
+    #
+    # def finish_write(self) -> None
+    #     Called on the loop before each `flush`, to hand over those changes.
 
     def flush_wanted(self) -> bool:
         """Return True when so much was applied since the last flush that a restart would be slow."""
@@ -195,3 +200,10 @@ def use_directory(machine: StateMachine, path: str) -> None:
 def can_snapshot(machine: StateMachine) -> bool:
     """Whether `machine` is a SnapshotMachine."""
     return all(hasattr(machine, name) for name in ("open_snapshot", "begin_restore", "restore"))
+
+
+def finish_write(machine: StateMachine) -> None:
+    """Before a flush: let the machine write what it has gathered in memory, if it does that."""
+    finish = getattr(machine, "finish_write", None)
+    if finish is not None:
+        finish()

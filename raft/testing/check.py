@@ -35,6 +35,7 @@ from raft.runtime.state_machine import (
     SnapshotSource,
     StateMachine,
     can_snapshot,
+    finish_write,
 )
 from raft.testing import second_process
 from raft.testing.actors.clients import Client
@@ -396,6 +397,7 @@ class _MachineRun(Simulation):
         super()._check_final_states()
         for node_id in sorted(self.cluster.configurations.newest.members):
             node = self.nodes[node_id]
+            finish_write(node.machine)
             index = node.machine.flush()
             node.machine.close()
             machine = self.application.open_machine(node_id)

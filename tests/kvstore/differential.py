@@ -96,7 +96,6 @@ class Member:
 
     def _open(self) -> None:
         self.store = Store(str(self._world.directory / f"{self._name}-{self._life}"))
-        self.store.delays_writes = self._life % 2 == 1
         if self._world.has_background:
             self._world.run(self._start())
 

@@ -13,6 +13,7 @@ from kvstore import ApiContext, ApiSettings, GrpcServer, LeaseExpiry, Store, bui
 from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.slices import run_at_once
 from raft import (
     AckCounters,
     AckedResult,
@@ -143,7 +144,7 @@ class LocalReplica:
         if self.failure is not None:
             raise self.failure
         index = self.store.applied_index + 1
-        [result] = self.store.apply([Command(index, 3, command)], index)
+        [result] = run_at_once(self.store.apply_sliced([Command(index, 3, command)], index))
         if isinstance(result, Exception):
             raise result
         return result

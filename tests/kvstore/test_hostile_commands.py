@@ -125,12 +125,13 @@ def test_a_group_that_writes_large_values_again_is_written_in_parts(
     fill(store, *(PutRequest(key=key, value=bytes(10_000)) for key in KEYS))
     monkeypatch.setattr(store_module, "GROUP_BYTES_MAX", 200_000)
     sizes: list[int] = []
-    write = store._write
+    write = store.finish_write
 
-    def noted(pending: Any, *position: Any) -> None:
-        sizes.append(sum(len(value or b"") for value in pending.values()))
-        write(pending, *position)
+    def noted() -> None:
+        before = store.written_bytes
+        write()
+        sizes.append(store.written_bytes - before)
 
-    monkeypatch.setattr(store, "_write", noted)
+    monkeypatch.setattr(store, "finish_write", noted)
     fill(store, *[TxnRequest(success=[a_put(key, ignore_value=True) for key in KEYS])] * 20)
     assert sum(sizes) > 2_000_000 and max(sizes) < 600_000

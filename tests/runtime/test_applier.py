@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
+from unittest.mock import Mock
 
 import pytest
 
@@ -187,6 +188,23 @@ def test_a_flush_beyond_the_applied_entries_is_fatal(parts: tuple[Applier, Pausi
     assert not errors and applier.flushed_index == 1
     applier._flushed(2, None)
     assert applier.flushed_index == 1 and "flushed 2, it was given 1" in str(errors[0])
+
+
+@pytest.mark.parametrize("error", [None, OSError()])
+@pytest.mark.parametrize("is_last", [False, True])
+def test_what_a_machine_has_gathered_is_written_before_a_flush(
+    parts: tuple[Applier, Pausing, Waiting], is_last: bool, error: Exception | None
+) -> None:
+    applier, machine, _ = parts
+    calls = Mock()
+    calls.finish_write.side_effect = error
+    machine.finish_write, applier._flush_worker, applier._failed = calls.finish_write, calls, calls.failed
+    if is_last:
+        applier.flush_now(calls.done)
+    else:
+        applier.maybe_flush(is_wanted=True)
+    then = ["failed"] + ["done"] * is_last if error else ["submit"]
+    assert [name for name, *_ in calls.mock_calls] == ["finish_write", *then]
 
 
 def test_a_gap_in_the_queue_is_never_applied(parts: tuple[Applier, Pausing, Waiting]) -> None:

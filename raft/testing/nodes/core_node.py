@@ -31,7 +31,7 @@ from raft.core.raft import Raft
 from raft.core.ready import Ready, Role, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, NodeId, SnapshotMeta, Term
 from raft.runtime.startup import is_state_ahead
-from raft.runtime.state_machine import Command
+from raft.runtime.state_machine import Command, finish_write
 from raft.storage.record import Identity
 from raft.storage.recovery import open_log
 from raft.testing.checkers.linearizability import Operation
@@ -398,6 +398,7 @@ class CoreNode(SimNode):
         """Make the state durable, so that the log may be cut."""
         if self.receiver.is_installing or self.is_lost:
             return
+        finish_write(self.machine)
         index = self.machine.flush()
         self.world.cluster.state_flushed(self.node_id, index)
         self.world.counts["flushes"] += 1

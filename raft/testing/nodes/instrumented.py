@@ -16,7 +16,7 @@ from raft.core.raft import Raft
 from raft.core.ready import Proposed, Ready, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, SnapshotMeta, Term
 from raft.runtime.proposals import ORIGIN_BYTES
-from raft.runtime.state_machine import Command, SnapshotSink, SnapshotSource
+from raft.runtime.state_machine import Command, SnapshotSink, SnapshotSource, finish_write
 from raft.storage.log_store import LogStore
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.clock import TICK
@@ -158,6 +158,9 @@ class WatchedMachine:
         node = self._node
         share = node.world.profile.snapshots.flush_share
         return node.machine.flush_wanted() and node.random.random() < share
+
+    def finish_write(self) -> None:
+        finish_write(self._node.machine)
 
     def flush(self) -> LogIndex:
         node, cluster = self._node, self._node.world.cluster

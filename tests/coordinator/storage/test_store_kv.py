@@ -257,11 +257,9 @@ async def test_a_caller_that_leaves_takes_nobody_along(replica: Replica) -> None
     assert replica.store.get_nowait(b"a") is None
 
 
-@pytest.mark.parametrize(
-    ("writes", "is_full", "batches", "later"), [(2, False, 1, 1), (3, True, 0, 1), (3, False, 0, 0)]
-)
-async def test_a_busy_node_lets_leveldb_write_a_full_batch_while_the_next_group_is_under_way(
-    replica: Replica, monkeypatch: pytest.MonkeyPatch, writes: int, is_full: bool, batches: int, later: int
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_leveldb_writes_a_full_batch_while_the_next_group_is_under_way(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch, is_full: bool
 ) -> None:
     if is_full:
         monkeypatch.setattr("kvstore.store.DELAYED_BYTES_MAX", 1)
@@ -274,10 +272,10 @@ async def test_a_busy_node_lets_leveldb_write_a_full_batch_while_the_next_group_
 
     written: list[int] = []
     replica.propose = late
-    await asyncio.gather(*(kv.write(put(f"a{number}")) for number in range(writes)))
-    assert sum(commits.counts) == batches
-    await asyncio.gather(*(kv.write(put(f"b{number}")) for number in range(writes)))
-    assert written == [0, later]
+    await kv.write(put("a"))
+    assert sum(commits.counts) == 0
+    await kv.write(put("b"))
+    assert written == [0, is_full]
 
 
 # -- reads -------------------------------------------------------------------------------------------------

@@ -35,6 +35,7 @@ class Member:
         self.methods = build_methods(self.context)
 
     def has_room(self, room_bytes: int) -> None:
+        self.store.finish_write()  # the room is what is left after all earlier writes
         self.context.room.update([Limit(room_bytes, self.store.written_bytes)], is_short=False)
 
     def is_full(self) -> None:

@@ -23,7 +23,7 @@ from kvstore.mvcc.hashing import hash_all
 from kvstore.server import Method, answer, answer_bidi
 from kvstore.slices import run_at_once
 from kvstore.storage.errors import StateFailed
-from raft import SnapshotMachine, SnapshotSource, StateMachine, Stopping
+from raft import Command, SnapshotMachine, SnapshotSource, StateMachine, Stopping
 from raft.core.types import Entry, NodeId
 from raft.testing import Violation
 from raft.testing.nodes.runtime_node import RuntimeNode
@@ -38,11 +38,9 @@ SETTINGS: Final = ApiSettings(election_timeout_s=1.0)
 
 
 class _Store(Store):
-    def close(self) -> None:
-        """With delayed writes, flush no more: the simulator would not learn what that has made durable."""
-        if self.delays_writes:
-            self._flushed_index = self.applied_index
-        super().close()
+    def apply(self, commands: Sequence[Command], applied_index: int) -> Sequence[object]:
+        """Delay batches, as under a real node. The simulator does not call `apply_sliced`."""
+        return run_at_once(self._apply_group(commands, applied_index))
 
 
 class Stores:
@@ -60,7 +58,6 @@ class Stores:
     def open_machine(self, node_id: NodeId) -> StateMachine:
         path = self._paths.setdefault(node_id, self._root / f"{node_id}-1")
         store = self._open[node_id] = _Store(str(path), flush_bytes=FLUSH_BYTES)
-        store.delays_writes = node_id % 2 == 1
         return store
 
     def crashed(self, node_id: NodeId) -> None:

@@ -1,23 +1,26 @@
-"""A store that delays its batches answers like any other, and calls nothing durable that is not."""
+"""A delayed batch changes no answer, and the store calls nothing durable that is not."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock, call
 
 import pytest
 
 from kvstore import CommandKind, encode_command
-from kvstore.mvcc.keys import EVENT, LATEST, LATEST_END
+from kvstore.mvcc.keys import EVENT, LATEST
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, PublishRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.server.room import Limit, Room
+from kvstore.slices import run_at_once
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateFailed
-from kvstore.store import DELAYED_BYTES_MAX, DELAYED_ENTRIES_MAX, Store
+from kvstore.store import DELAYED_BYTES_MAX, DELAYED_ENTRIES_MAX, OVERFULL_BYTES, Store
 from raft import Command
 from tests.kvstore.files import copy_state
-from tests.kvstore.helpers import ask, compact_request, everything, fill, put, sweep_all
+from tests.kvstore.helpers import ask, compact_request, everything, put, sweep_all
+from tests.kvstore.replicas import command_of
 from tests.kvstore.transfer import install
 
 
@@ -25,12 +28,21 @@ def remove(key: bytes) -> TxnRequest:
     return TxnRequest(success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key))])
 
 
+def begin(store: Store, *requests: Any) -> Any:
+    """Return the work of applying requests as one group, as a node does it."""
+    commands = [Command(i, 1, command_of(each)) for i, each in enumerate(requests, store.applied_index + 1)]
+    return store.apply_sliced(commands, commands[-1].index)
+
+
+def fill(store: Store, *requests: Any) -> None:
+    run_at_once(begin(store, *requests))
+
+
 @pytest.fixture(autouse=True)
 def delayed(store: Store) -> None:
     """LevelDB has the key a, but not yet the key b."""
     store.apply([put(1, b"a")], 1)
-    store.delays_writes = True
-    store.apply([put(2, b"b")], 2)
+    fill(store, PutRequest(key=b"b"))
     assert batches(store) == 1
 
 
@@ -49,7 +61,7 @@ async def test_a_range_finds_it(store: Store) -> None:
 
 
 async def test_the_next_group_finds_it(store: Store) -> None:
-    store.apply([put(3, b"b")], 3)
+    fill(store, PutRequest(key=b"b"))
     assert batches(store) == 1
     assert [item.version for item in (await ask(store, everything())).kvs] == [1, 2]
 
@@ -59,10 +71,32 @@ async def test_a_command_that_scans_finds_it(store: Store) -> None:
     assert (await ask(store, everything())).count == 0
 
 
-def test_every_scan_of_an_overlay_finds_it(store: Store) -> None:
-    assert [*store._overlay().keys(LATEST, LATEST_END)] == [LATEST + b"a", LATEST + b"b"]
-    fill(store, PutRequest(key=b"c"))
-    assert store._overlay().last(LATEST, LATEST_END)[0] == LATEST + b"c"
+def test_a_get_in_a_pause_finds_nothing_of_the_command_under_way(store: Store) -> None:
+    puts = [RequestOp(request_put=PutRequest(key=b"c%d" % i, value=bytes(10_000))) for i in range(500)]
+    pauses = 0
+    for _ in begin(store, TxnRequest(success=puts)):
+        pauses += 1
+        assert store.get_nowait(b"c0") is None and store.get_nowait(b"b") is not None
+    assert pauses and store.get_nowait(b"c0") is not None
+
+
+def test_followers_are_told_each_change_once(store: Store) -> None:
+    told: list[Any] = []
+    store.feed.follow(b"", lambda changes: told.append([(each.key, each.revision) for each in changes]))
+    fill(store, PutRequest(key=b"b"), PutRequest(key=b"c"))
+    fill(store, remove(b"b"))
+    assert told == [[(b"b", 4), (b"c", 5)], [(b"b", 6)]] and batches(store) == 1
+
+
+def test_a_group_that_breaks_off_is_never_written(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.flush()
+    monkeypatch.setattr(store, "_compact", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        fill(store, PutRequest(key=b"c"), compact_request(2))
+    store.close()
+    again = Store(store._path)
+    assert (again.applied_index, again.get_nowait(b"c")) == (1, None)
+    again.close()
 
 
 async def test_the_end_of_a_lease_finds_its_keys_in_it(store: Store) -> None:
@@ -100,12 +134,14 @@ def test_it_is_written_when_it_is_full(store: Store, puts: int, value: bytes) ->
     assert 1 < batches(store) < 10
 
 
-def test_it_is_due_once_the_store_delays_no_more(store: Store) -> None:
-    store.write_if_due()
+def test_a_full_one_waits_for_the_caller_and_a_much_larger_one_does_not(store: Store) -> None:
+    store.write_if_full()
+    fill(store, PutRequest(key=b"c", value=bytes(DELAYED_BYTES_MAX // 2)))  # it is in the event, too
     assert batches(store) == 1
-    store.delays_writes = False
-    store.write_if_due()
+    store.write_if_full()
     assert batches(store) == 2
+    fill(store, PutRequest(key=b"d", value=bytes(OVERFULL_BYTES // 2)))
+    assert batches(store) == 3
 
 
 def test_members_are_read_again_only_after_one_has_published(store: Store) -> None:
