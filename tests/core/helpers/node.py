@@ -16,6 +16,7 @@ from raft.core import membership_codec
 from raft.core.acks.policy import AckView
 from raft.core.config import Config
 from raft.core.errors import Compacted, Unavailable
+from raft.core.log import entry_bytes
 from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.core.ready import (
@@ -36,7 +37,6 @@ from raft.core.types import (
     NodeId,
     SnapshotMeta,
     Term,
-    entry_bytes,
 )
 
 ELECTION_TICKS = 10
