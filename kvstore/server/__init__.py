@@ -1,7 +1,7 @@
 """Serves etcd's API and our own additions, by gRPC.
 
-    context.py        what all services share: how a request is admitted, proposed and read. Read it first
-    calls.py          a request as it came, the methods that are served, and how one answers
+    context.py        what all services share: the way of a request to its answer or error. Read it first
+    calls.py          the types of a request as it came, and of the methods that are served
     kv.py             etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact
     lease.py          etcdserverpb.Lease
     renewals.py       renewals of leases that arrive together go into the log as one command
@@ -26,18 +26,9 @@ from __future__ import annotations
 
 from kvstore.server.ack import AckService, checked_labels
 from kvstore.server.auth import AuthService
-from kvstore.server.calls import (
-    AnyMethod,
-    BidiMethod,
-    Call,
-    Method,
-    StreamMethod,
-    answer,
-    answer_bidi,
-    answer_stream,
-)
+from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, StreamMethod
 from kvstore.server.cluster import ClusterService, shown_with_tls
-from kvstore.server.context import ApiContext, ApiSettings
+from kvstore.server.context import ApiContext, ApiSettings, answer, answer_bidi, answer_stream
 from kvstore.server.election import ElectionService
 from kvstore.server.kv import KvService
 from kvstore.server.lease import LeaseService

@@ -1,4 +1,7 @@
-"""What all services share: how a request is admitted, proposed or read, and how long it may take.
+"""What all services share: the way of a request from its bytes to its answer or error.
+
+`answer` parses it and calls its handler. The handler has `ApiContext` admit it, and then propose it or wait
+until it may be read.
 
 Puts that arrive together go into the log as one command, and so do txns. Then each member writes, sends and
 applies one entry instead of hundreds, which is most of what a put costs. A batch is open for one turn of the
@@ -9,21 +12,27 @@ its own, and a txn its conditions.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Mapping
+import logging
+import traceback
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable, Mapping
+from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from typing import Any, Final, Protocol, TypeVar
 
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from kvstore.commands import FIRST_KINDS_MAX, PREFIXES, CommandKind
 from kvstore.errors import (
+    INTERNAL,
     INVALID_AUTH_TOKEN,
     LEARNER_UNSUPPORTED,
     NO_LEADER,
     REQUEST_TOO_LARGE,
+    SERVER_STOPPED,
     TIMEOUT,
+    UNPARSABLE,
     ApiError,
     applied_fault,
     from_raft,
@@ -44,12 +53,14 @@ from kvstore.server.ack_metadata import (
     revision_of,
     trailers_of,
 )
-from kvstore.server.calls import Call, DirectCall
+from kvstore.server.calls import AnyMethod, BidiMethod, Call, DirectCall, Method, Reply, StreamMethod
 from kvstore.server.room import Room
-from kvstore.store import Store
-from kvstore.validation import is_plain_put
+from kvstore.storage.errors import StateError
+from kvstore.store import Store, is_plain_put
 from kvstore.watch.hub import WatchHub
 from raft import AckedResult, PolicyUnmet, RaftError
+
+logger = logging.getLogger(__name__)
 
 MIB = 1024 * 1024
 
@@ -113,6 +124,76 @@ class ApiSettings:
     def request_timeout_s(self) -> float:
         """How long a request may wait for the log: etcd's rule, long enough for an election."""
         return 5.0 + 2 * self.election_timeout_s
+
+
+async def answer(method: Method, call: Call) -> bytes:
+    """Parse, handle, serialize. Raises only ApiError and CancelledError.
+
+    Every server calls this, so an exception in a handler always means the same.
+    """
+    request = _parse(method, call.request_bytes)
+    try:
+        reply = await method.handler(request, call)
+        return reply if isinstance(reply, bytes) else reply.SerializeToString()
+    except ApiError:
+        raise
+    except Exception as error:
+        raise as_api_error(method.path, error) from error
+
+
+async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[bytes, None]:
+    """Do the same for a stream. Each reply is made when it is asked for. The caller must close the
+    generator."""
+    async with aclosing(
+        _replies(method, method.handler(_parse(method, call.request_bytes), call))
+    ) as replies:
+        async for reply in replies:
+            yield reply
+
+
+async def answer_bidi(
+    method: BidiMethod, requests: AsyncIterator[bytes], call: Call
+) -> AsyncGenerator[bytes, None]:
+    """Do the same for a stream of requests. The caller must close the generator."""
+
+    async def parsed() -> AsyncGenerator[Message, None]:
+        async for request in requests:
+            yield _parse(method, request)
+
+    async with aclosing(_replies(method, method.handler(parsed(), call))) as replies:
+        async for reply in replies:
+            yield reply
+
+
+async def _replies(method: AnyMethod, handled: AsyncGenerator[Reply, None]) -> AsyncGenerator[bytes, None]:
+    try:
+        async with aclosing(handled) as replies:
+            async for reply in replies:
+                yield reply if isinstance(reply, bytes) else reply.SerializeToString()
+    except ApiError:
+        raise
+    except Exception as error:
+        raise as_api_error(method.path, error) from error
+
+
+def _parse(method: AnyMethod, request: bytes) -> Message:
+    try:
+        return method.request_type.FromString(request)
+    except DecodeError:
+        raise UNPARSABLE.error() from None
+
+
+def as_api_error(where: str, error: Exception) -> ApiError:
+    """Return what a client is told about an exception that nobody foresaw `where`, and log that one."""
+    if isinstance(error, RaftError):
+        return from_raft(error, leader_known=False)  # the node has not started yet, or is ending
+    if isinstance(error, StateError):
+        # Logged where it happened. This member is ending; another can serve.
+        return SERVER_STOPPED.error(applied="unknown")
+    # Type and frames, not the text: an exception's text may quote a key.
+    frames = "".join(traceback.format_tb(error.__traceback__))
+    logger.error("%s: unexpected %s\n%s", where, type(error).__name__, frames)
+    return INTERNAL.error(applied="unknown")
 
 
 class ApiContext:

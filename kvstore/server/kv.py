@@ -30,15 +30,15 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.server.ack_metadata import ACK_KEY, LEADER_ACKED, refuse_ack_options, trailers_of
-from kvstore.server.calls import Call, DirectCall, Method, Reply, as_api_error
-from kvstore.server.context import REQUEST_BYTES_MAX, TIMEOUT_SPREAD_MAX, ApiContext
+from kvstore.server.calls import Call, DirectCall, Method, Reply
+from kvstore.server.context import REQUEST_BYTES_MAX, TIMEOUT_SPREAD_MAX, ApiContext, as_api_error
 from kvstore.slices import run_sliced
+from kvstore.store import is_plain_put
 from kvstore.validation import (
     check_delete_range,
     check_put,
     check_range,
     check_txn,
-    is_plain_get,
     is_read_only,
     is_serializable,
 )
@@ -92,7 +92,8 @@ class KvService:
     async def put(self, request: PutRequest, call: Call) -> PutResponse:
         context = self._context
         context.admit(call)
-        check_put(request)
+        if not is_plain_put(request):
+            check_put(request)
         result = await context.propose(CommandKind.PUT, call, request)
         if isinstance(result, int) or result is LEADER_ACKED:
             # Nobody knows the revision of a write that only the leader has acknowledged: 0.
@@ -276,6 +277,20 @@ class _Put:
             self._call.fail(self._context.api_error(exception))
         else:
             self._call.fail(as_api_error("a put", exception))
+
+
+def is_plain_get(request: RangeRequest) -> bool:
+    """True if `request` asks for the newest version of one key, and for nothing else."""
+    return not (
+        request.range_end
+        or request.revision > 0
+        or request.keys_only
+        or request.count_only
+        or request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
 
 
 def get_now(context: ApiContext, key: bytes) -> RangeResponse:
