@@ -152,15 +152,9 @@ class Applier:
         self.is_busy = self._group is not None or bool(self._queue)
         return applied_index
 
-    def maybe_flush(self, *, is_wanted: bool = False) -> None:
-        """Begin a flush if one `is_wanted` or due, and none is under way."""
-        if self._flushing or self.is_waiting:
-            return
-        if (
-            is_wanted
-            or self._queued_bytes - self._flushed_bytes >= self._flush_bytes
-            or self._machine.flush_wanted()
-        ):
+    def flush(self) -> None:
+        """Begin a flush, unless one is under way or the state is about to be replaced."""
+        if not self._flushing and not self.is_waiting:
             self._flushing = True
             self._flushed_bytes = self._queued_bytes
             self._flush(self._flushed)
@@ -243,7 +237,8 @@ class Applier:
         return _Group(entries, commands, sequences, _whole(self._machine, commands, applied_index))
 
     def _step(self, group: _Group) -> bool:
-        """Go on with `group`. Return whether it is finished; then its callers have their results."""
+        """Go on with `group`. Return whether it is finished; then its callers have their results, and a
+        flush has begun if one is due."""
         try:
             rest_s = next(group.work)
             if rest_s:
@@ -267,6 +262,9 @@ class Applier:
             raise StateMachineError(
                 f"the state machine is at {self._machine.applied_index} after it applied {entries[-1].index}"
             )
+        unflushed_bytes = self._queued_bytes - self._flushed_bytes
+        if not self._flushing and (unflushed_bytes >= self._flush_bytes or self._machine.flush_wanted()):
+            self.flush()
         for sequence, result, command in zip(sequences, results, commands, strict=True):
             if sequence:
                 self._waiting.applied(sequence, result, command)

@@ -382,7 +382,7 @@ class Driver:
         is_less = bytes_max < self._log_bytes_max
         self._log_bytes_max = bytes_max
         if is_less and not self._stopped:
-            self.applier.maybe_flush(is_wanted=True)  # then the log is cut up to there
+            self.applier.flush()  # then the log is cut up to there
 
     def _on_tick(self) -> None:
         now_s = self._loop.time()
@@ -644,7 +644,6 @@ class Driver:
             self.acks.applied_here(applied_index)
         if self.reads.unapplied:
             self.reads.applied(applied_index)
-        self.applier.maybe_flush()
         if self.proposals.fresh:
             # The first entry of a new leader was applied: proposals lost with the old one can be retried.
             self.wake()

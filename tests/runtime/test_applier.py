@@ -202,7 +202,7 @@ def test_what_a_machine_has_gathered_is_written_before_a_flush(
     if is_last:
         applier.flush_now(calls.done)
     else:
-        applier.maybe_flush(is_wanted=True)
+        applier.flush()
     then = ["failed"] + ["done"] * is_last if error else ["submit"]
     assert [name for name, *_ in calls.mock_calls] == ["finish_write", *then]
 
