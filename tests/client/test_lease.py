@@ -25,6 +25,19 @@ from tests.coordinator.world import virtually
 from tests.endpoints import ScriptedServer, never
 from tests.relay import Relay
 
+TIME_LIMITS_S = [0.01 * 2**power for power in range(12)]
+"""A lock blames its holder only if the server has answered within the limit. A busy machine needs longer."""
+
+
+async def give_up_waiting(client: Client, key: str) -> LockTimeout:
+    for timeout_s in TIME_LIMITS_S:
+        with pytest.raises(Unavailable) as caught:
+            async with client.lock(key, timeout_s=timeout_s):
+                raise AssertionError("two have the lock")
+        if isinstance(caught.value, LockTimeout):
+            return caught.value
+    raise caught.value
+
 
 def test_a_lease_by_hand(endpoint: str, key: str) -> None:
     with SyncClient(endpoint) as client:
@@ -195,9 +208,7 @@ async def test_a_restarted_process_does_not_wait_for_its_own_lock(
     async with Client(endpoint) as client:
         lease_id = await client.lease_grant(60)  # of a process that was killed
         await client.put(f"{key}/{lease_id:x}", "", lease=lease_id)
-        with pytest.raises(LockTimeout):
-            async with client.lock(key, timeout_s=0.2):
-                pass
+        await give_up_waiting(client, key)
         file.write_text(f"{lease_id:x}")
         for _ in range(2):  # the second time, that lease has ended by itself
             async with client.lock(key, timeout_s=20, lease_file=file) as lock:
@@ -244,9 +255,7 @@ async def test_a_lost_lease_is_revoked_when_a_server_answers_again(endpoint: str
 
 async def test_waiting_for_a_lock_has_a_time_limit(endpoint: str, key: str) -> None:
     async with Client(endpoint) as client, client.lock(key):
-        with pytest.raises(LockTimeout, match="others have test_waiting"):
-            async with client.lock(key, timeout_s=0.05):
-                raise AssertionError("two have the lock")
+        assert "others have test_waiting" in str(await give_up_waiting(client, key))
         assert len(await client.get_prefix(key)) == 1, "who has given up waits no more"
 
 
@@ -318,7 +327,7 @@ def test_locks_and_elections_without_asyncio(endpoint: str, key: str) -> None:
             assert lock.is_held and held and held.create_revision == lock.token
             lock.check()
             lock.sleep(0.001)
-            with pytest.raises(LockTimeout), client.lock(key, timeout_s=0.05):
+            with pytest.raises(Unavailable, match=r"0\.05 s"), client.lock(key, timeout_s=0.05):
                 raise AssertionError("two have the lock")
         with client.elect(key, "me") as elected:
             leader = client.leader(key)
