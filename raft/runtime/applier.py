@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from raft.core.errors import InvariantViolation, RaftError
 from raft.core.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, LogIndex
-from raft.runtime.disk_work import Done, Worker
+from raft.runtime.disk_work import Worker
 from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES
 from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, finish_write
 from raft.runtime.stats import NodeStats
@@ -153,11 +153,12 @@ class Applier:
         return applied_index
 
     def flush(self) -> None:
-        """Begin a flush, unless one is under way or the state is about to be replaced."""
+        """Begin a flush, unless one is under way or the state is about to be replaced. Raises RaftError."""
         if not self._flushing and not self.is_waiting:
+            self._finish_write()
             self._flushing = True
             self._flushed_bytes = self._queued_bytes
-            self._flush(self._flushed)
+            self._flush_worker.submit(self._machine.flush, self._flushed)
 
     def restored(self, index: LogIndex) -> None:
         """Go on after a snapshot at `index`, which is durably the state now. It contains what is queued up
@@ -179,15 +180,18 @@ class Applier:
             self._flushed(index, error)
             done()
 
-        self._flush(finished)
+        try:
+            self._finish_write()
+        except RaftError as error:
+            finished(None, error)
+        else:
+            self._flush_worker.submit(self._machine.flush, finished)
 
-    def _flush(self, done: Done) -> None:
+    def _finish_write(self) -> None:
         try:
             finish_write(self._machine)
         except Exception as error:
-            done(None, error)
-        else:
-            self._flush_worker.submit(self._machine.flush, done)
+            raise _fatal("finish_write", error) from error
 
     def _flushed(self, index: Any, error: BaseException | None) -> None:
         self._flushing = False

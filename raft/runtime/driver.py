@@ -382,7 +382,10 @@ class Driver:
         is_less = bytes_max < self._log_bytes_max
         self._log_bytes_max = bytes_max
         if is_less and not self._stopped:
-            self.applier.flush()  # then the log is cut up to there
+            try:
+                self.applier.flush()  # then the log is cut up to there
+            except RaftError as error:
+                self._fail(error)
 
     def _on_tick(self) -> None:
         now_s = self._loop.time()

@@ -92,6 +92,7 @@ class Child:
             await run_sliced(self._store.apply_sliced(group, end))
             if end in self._workload.flush_after:
                 await self._flushed()
+                self._store.finish_write()
                 self._flushing = asyncio.get_running_loop().run_in_executor(None, self._flush)
             await asyncio.sleep(SWEEPING_S)
 

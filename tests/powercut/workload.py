@@ -147,16 +147,9 @@ class Workload:
         return ends
 
     def _before_large(self) -> set[int]:
-        """Return the indexes before commands that may be large. These are written separately
-        (`Store.apply_sliced`)."""
-        found = set()
-        for index, request in enumerate(self.requests, 1):
-            ops = [RequestOp(request_delete_range=request)] if isinstance(request, DeleteRangeRequest) else []
-            if isinstance(request, TxnRequest):
-                ops = list(request.success)
-            if any(op.request_delete_range.range_end for op in ops):
-                found.add(index - 1)
-        return found
+        """Return the indexes before commands that may pause. A batch may end there (`Store.apply_sliced`)."""
+        quick = (PutRequest, CompactionRequest)
+        return {before for before, request in enumerate(self.requests) if not isinstance(request, quick)}
 
 
 def encode(request: Any) -> bytes:

@@ -190,21 +190,33 @@ def test_a_flush_beyond_the_applied_entries_is_fatal(parts: tuple[Applier, Pausi
     assert applier.flushed_index == 1 and "flushed 2, it was given 1" in str(errors[0])
 
 
-@pytest.mark.parametrize("error", [None, OSError()])
 @pytest.mark.parametrize("is_last", [False, True])
 def test_what_a_machine_has_gathered_is_written_before_a_flush(
-    parts: tuple[Applier, Pausing, Waiting], is_last: bool, error: Exception | None
+    parts: tuple[Applier, Pausing, Waiting], is_last: bool
 ) -> None:
     applier, machine, _ = parts
     calls = Mock()
-    calls.finish_write.side_effect = error
-    machine.finish_write, applier._flush_worker, applier._failed = calls.finish_write, calls, calls.failed
+    machine.finish_write, applier._flush_worker = calls.finish_write, calls
     if is_last:
         applier.flush_now(calls.done)
     else:
         applier.flush()
-    then = ["failed"] + ["done"] * is_last if error else ["submit"]
-    assert [name for name, *_ in calls.mock_calls] == ["finish_write", *then]
+    assert [name for name, *_ in calls.mock_calls] == ["finish_write", "submit"]
+
+
+def test_nothing_is_applied_after_that_write_has_failed(parts: tuple[Applier, Pausing, Waiting]) -> None:
+    applier, machine, _ = parts
+    machine.finish_write, machine.flush_wanted = Mock(side_effect=OSError), lambda: True
+    applier._budget_s = 1000
+    applier.submit([entry(1, b"\x00")])
+    applier.submit([entry(2, b"\x00")])
+    with pytest.raises(StateMachineError, match="failed in finish_write with OSError"):
+        applier.run()
+    assert machine.applied_index == 1
+    calls = Mock()
+    applier._failed = calls.failed
+    applier.flush_now(calls.done)
+    assert [name for name, *_ in calls.mock_calls] == ["failed", "done"]
 
 
 def test_a_gap_in_the_queue_is_never_applied(parts: tuple[Applier, Pausing, Waiting]) -> None:

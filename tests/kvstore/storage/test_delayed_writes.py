@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, call
@@ -36,6 +37,11 @@ def begin(store: Store, *requests: Any) -> Any:
 
 def fill(store: Store, *requests: Any) -> None:
     run_at_once(begin(store, *requests))
+
+
+def flush_in_a_thread(store: Store) -> int:
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(store.flush).result()
 
 
 @pytest.fixture(autouse=True)
@@ -89,7 +95,7 @@ def test_followers_are_told_each_change_once(store: Store) -> None:
 
 
 def test_a_group_that_breaks_off_is_never_written(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    store.flush()
+    flush_in_a_thread(store)
     monkeypatch.setattr(store, "_compact", Mock(side_effect=MemoryError))
     with pytest.raises(MemoryError):
         fill(store, PutRequest(key=b"c"), compact_request(2))
@@ -109,7 +115,7 @@ async def test_the_end_of_a_lease_finds_its_keys_in_it(store: Store) -> None:
 def test_it_does_not_keep_the_log_from_being_cut_while_nothing_changes(store: Store) -> None:
     for _ in range(DELAYED_ENTRIES_MAX):
         fill(store, remove(b"missing"))
-    assert store.flush() > DELAYED_ENTRIES_MAX
+    assert flush_in_a_thread(store) > DELAYED_ENTRIES_MAX
 
 
 def test_a_key_that_comes_and_goes_leaves_only_its_history(store: Store) -> None:
@@ -165,15 +171,24 @@ def test_it_takes_its_room_on_a_disk_that_is_nearly_full(store: Store) -> None:
     assert room.left_bytes() < 10_000
 
 
+def test_it_is_written_before_space_is_reclaimed(store: Store) -> None:
+    store.reclaim_soon()
+    assert batches(store) == 2
+
+
+def test_a_flush_in_the_thread_that_applies_includes_it(store: Store) -> None:
+    assert store.flush() == 2
+
+
 def test_a_flush_returns_the_index_that_a_crash_leaves(store: Store, tmp_path: Path) -> None:
-    assert store.flush() == 1
+    assert flush_in_a_thread(store) == 1
     again = Store(copy_state(store._path, str(tmp_path / "crashed")))
     assert (again.applied_index, again.get_nowait(b"b")) == (1, None)
     again.close()
 
 
 def test_a_regular_end_keeps_it(store: Store) -> None:
-    store.flush()
+    flush_in_a_thread(store)
     store.close()
     again = Store(store._path)
     assert again.applied_index == 2 and again.get_nowait(b"b") is not None
@@ -183,7 +198,7 @@ def test_a_regular_end_keeps_it(store: Store) -> None:
 def test_history_is_removed_only_after_its_compaction_is_written(store: Store, tmp_path: Path) -> None:
     fill(store, compact_request(3))
     sweep_all(store)
-    store.flush()
+    flush_in_a_thread(store)
     again = Store(copy_state(store._path, str(tmp_path / "crashed")))
     assert again.compact_revision == 3
     again.close()
