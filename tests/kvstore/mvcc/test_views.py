@@ -69,6 +69,7 @@ def test_overlay_against_a_dict(
         overlay.begin()
         for record, value in undone:
             overlay.set(record, value)
+        list(overlay.items(b"", b"\xff"))  # a scan remembers the order of the keys
         overlay.sub = 1
         overlay.rollback()
         assert (overlay.sub, overlay.revision) == (0, 1)
