@@ -1,6 +1,6 @@
 """The options of a measurement, and its figures: as a table for people, and as JSON for programs.
 
-docs/bench.md describes the names in the JSON, which must not change.
+bench/README.md describes the names in the JSON, which must not change.
 """
 
 from __future__ import annotations

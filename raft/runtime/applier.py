@@ -1,4 +1,5 @@
 """Applies committed entries to the state machine, in slices, so that they never hold up the loop for long.
+After a slice, begins a flush if one is due (`Applier.flush`).
 
 A slice is one call of StateMachine.apply: large enough that many commands share one atomic write, and small
 enough that a few slices fit into the time budget of a turn. Then the event loop goes on: heartbeats go out

@@ -22,7 +22,7 @@ from bench.loops import Tally
 from bench.syncs import CannotTrace, count_syncs
 from bench.workload import Mix, ValueSize
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "bench.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).parents[2] / "bench" / "README.md").read_text(encoding="utf-8")
 
 
 def figures_of(latencies_us: list[int], **options: Any) -> Figures:
