@@ -16,6 +16,9 @@ from tests.soak.watch_and_lock_clients import TTLS_S, Worker, Writer
 
 NAME = b"locks/0"
 
+SEED = 26
+"""About one seed in twenty has the right outage. If nodes change their order of events, look for another."""
+
 
 class Candidate(Worker):
     """Holds the lock through outages, as long as it can, or dies."""
@@ -40,7 +43,7 @@ class Candidate(Worker):
 def run() -> Result:
     """A run in which a leader may end the lock of a living holder."""
     with mock.patch.object(world, "CLIENTS", (Writer, *[Candidate] * 4)):
-        return world.run_store_seed(5, steps=2000)
+        return world.run_store_seed(SEED, steps=2000)
 
 
 def test_a_living_holder_has_no_company() -> None:
