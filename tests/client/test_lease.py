@@ -327,8 +327,12 @@ def test_locks_and_elections_without_asyncio(endpoint: str, key: str) -> None:
             assert lock.is_held and held and held.create_revision == lock.token
             lock.check()
             lock.sleep(0.001)
-            with pytest.raises(Unavailable, match=r"0\.05 s"), client.lock(key, timeout_s=0.05):
-                raise AssertionError("two have the lock")
+            for timeout_s in TIME_LIMITS_S:
+                with pytest.raises(Unavailable) as caught, client.lock(key, timeout_s=timeout_s):
+                    raise AssertionError("two have the lock")
+                if caught.type is LockTimeout:
+                    break
+            assert caught.type is LockTimeout
         with client.elect(key, "me") as elected:
             leader = client.leader(key)
             assert leader and leader.value == b"me" and elected.token > lock.token

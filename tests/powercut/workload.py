@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import ApiError
+from kvstore.mvcc.txn import PUTS_AT_ONCE, is_plain
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.store import Store
@@ -148,8 +149,13 @@ class Workload:
 
     def _before_large(self) -> set[int]:
         """Return the indexes before commands that may pause. A batch may end there (`Store.apply_sliced`)."""
-        quick = (PutRequest, CompactionRequest)
-        return {before for before, request in enumerate(self.requests) if not isinstance(request, quick)}
+        return {before for before, request in enumerate(self.requests) if _may_pause(request)}
+
+
+def _may_pause(request: Any) -> bool:
+    if isinstance(request, TxnRequest):
+        return len(request.success) > PUTS_AT_ONCE or not is_plain(request)
+    return not isinstance(request, (PutRequest, CompactionRequest))
 
 
 def encode(request: Any) -> bytes:
