@@ -47,7 +47,8 @@ class AppliedGroup(NamedTuple):
     revision: int
     """The revision of the last one."""
     records: Mapping[bytes, bytes | None]
-    """Records that they have written (kvstore.mvcc.keys). Only the events among them are complete."""
+    """All their events, among other records (kvstore.mvcc.keys). Use only the events: a record that an
+    earlier group of the same batch has written, too, is missing."""
     size_bytes: int
     """The approximate size of the values in `records`."""
     range_tombstones: Sequence[RangeTombstone]
