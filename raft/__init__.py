@@ -5,7 +5,6 @@ These are the public names; whatever is not listed here may change without notic
 
 import logging
 
-from raft.core.acks.policy import AckView, Judgement, impossible, judge
 from raft.core.acks.types import (
     ACK_REPLICAS_MAX,
     LABELS_MAX,
@@ -20,6 +19,7 @@ from raft.core.acks.types import (
     WaitPoint,
     check_label,
 )
+from raft.core.changes import impossible
 from raft.core.errors import (
     AcksMissing,
     Applied,
@@ -46,6 +46,7 @@ from raft.core.messages import MemberAcks
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, LogIndex, NodeId, Term
 from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate
+from raft.runtime.acks.policy import AckView, Judgement, judge
 from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.runtime.acks.stats import WAIT_BUCKETS_MS, AckCounters, AckStats, MemberLag
 from raft.runtime.applier import StateMachineError

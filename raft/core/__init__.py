@@ -2,5 +2,5 @@
 
 Read raft.py first: the whole protocol, from top to bottom. Then ready.py, the contract with the code around
 it; leader.py, what only a leader does; and log.py, the entries. recovery.py is about members that lost data.
-Everything about acknowledgements beyond a majority is in acks/.
+acks/ has the settings of an ack policy, which are part of a configuration. The runtime judges by them.
 """

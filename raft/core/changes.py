@@ -12,12 +12,11 @@ meet is refused. So is a strict change after which the members could no longer m
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 
 from raft.core.acks.codec import check_labels
-from raft.core.acks.policy import impossible
-from raft.core.acks.types import AckPolicy, AckSettings, AckState
+from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, AckState
 from raft.core.errors import ChangeRefusal, ChangeRefused
 from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, REMOVED_MAX
 from raft.core.types import NO_NODE, Labels, Membership, MembershipChange, NodeId
@@ -95,6 +94,29 @@ def is_at_risk(current: Membership, new: Membership, heard: Set[NodeId]) -> bool
     if new.voters == current.voters or (len(current.voters) == 1 and current.voters < new.voters):
         return False
     return len(new.voters & heard) < len(new.voters) // 2 + 1
+
+
+def counting(requirement: AckRequirement, membership: Membership) -> frozenset[NodeId]:
+    """Return the members that count for `requirement`, the leader among them."""
+    if requirement.counts_learners:
+        return membership.voters | membership.learners | membership.learners_next
+    return membership.voters
+
+
+def impossible(requirement: AckRequirement, membership: Membership) -> Sequence[str]:
+    """Return, in words, the parts of `requirement` that `membership` could never meet, whoever leads; empty
+    if it can meet all."""
+    counts = counting(requirement, membership)
+    faults = []
+    others = max(len(counts) - 1, 0)
+    if requirement.replicas > others:
+        faults.append(f"{requirement.replicas} replicas beside the leader; there are {others} that count")
+    labels = [label for member, labels in membership.labels if member in counts for label in labels]
+    for rule in requirement.rules:
+        values = [value for name, value in labels if name == rule.label]
+        if (values.count(rule.value) if rule.value else len(set(values))) < rule.count:
+            faults.append(f"{rule}: too few members that count have such a label")
+    return faults
 
 
 def _changes_members(change: MembershipChange) -> bool:

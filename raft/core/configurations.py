@@ -58,12 +58,16 @@ class Configurations:
         self.newest = self._history[-1]
         self.committed = self._history[self._committed_position]
 
+    @property
+    def possible(self) -> Sequence[Configuration]:
+        """The committed configuration and all later ones: each of them may be in force in the end."""
+        return self._history[self._committed_position :]
+
     def may_elect(self, node_id: NodeId) -> bool:
         """Whether `node_id` votes in the newest configuration, or in one that may come back. Until the newest
         is committed, the vote of a member that it removes may be needed, and that member may have the longest
         log."""
-        possible = self._history[self._committed_position :]
-        return any(configuration.membership.is_voter(node_id) for configuration in possible)
+        return any(configuration.membership.is_voter(node_id) for configuration in self.possible)
 
     def at(self, index: LogIndex) -> Configuration:
         """Return the configuration in force at `index`: a snapshot that ends there contains it (trap 22)."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
 
 from raft.core.changes import changed, is_at_risk
 from raft.core.config import Config
@@ -30,7 +29,6 @@ from raft.core.messages import (
     ChangeRequest,
     Heartbeat,
     HeartbeatReply,
-    MemberAcks,
     Message,
     Propose,
     RecoveryGoal,
@@ -68,12 +66,6 @@ RUNS_KEPT_MAX = 256
 
 SMALL_BYTES_MAX = 256 * 1024
 """Up to this size, an append costs more for being a message than for its bytes."""
-
-
-class CommitGate(Protocol):
-    """An ack policy, which may hold commits back (acks/tracker.py)."""
-
-    def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex: ...
 
 
 class SeenTickets:
@@ -122,6 +114,7 @@ class Leadership:
         "_ticks",
         "_uncommitted_bytes",
         "command_index",
+        "commit_limit",
         "control_indexes",
         "gathers",
         "has_changed",
@@ -131,6 +124,7 @@ class Leadership:
         "prompt_index",
         "reads",
         "recovery_goal_index",
+        "refuses_commands",
         "snapshots_wanted",
         "term",
         "transfer",
@@ -166,11 +160,15 @@ class Leadership:
         """Members found since the last Ready that need entries which the log no longer has."""
         self.recovery_goal_index: LogIndex = 0
         """The goal of recovering members. They have recovered when they acknowledge an entry there."""
+        self.commit_limit: LogIndex | None = None
+        """Nothing beyond it is committed (`Raft.limit_commits`)."""
+        self.refuses_commands = membership.ack.refuses_commands
+        """The newest configuration says so."""
         self.command_index: LogIndex = 0
         """Index of the last command of this term."""
         self.control_indexes: list[LogIndex] = []
-        """Indexes of the entries of this term that are no commands: no ack policy may hold them up. Committed
-        ones are dropped when another one is appended."""
+        """Indexes of the entries of this term that are not commands. Committed ones are dropped when another
+        one is appended."""
         self.prompt_index: LogIndex = self.noop_index
         """Members are told at once when this entry, or an earlier one, is committed. Later ones are this
         member's own commands (Config.delays_commits)."""
@@ -205,6 +203,7 @@ class Leadership:
     def reconfigure(self, membership: Membership) -> None:
         """Use another configuration from now on: it is in the log (dissertation 4.1)."""
         self._membership = membership
+        self.refuses_commands = membership.ack.refuses_commands
         self._members = sorted(membership.members)
         self._others = [member for member in self._members if member != self._config.node_id]
         for member in self.progress.keys() - membership.members:
@@ -284,22 +283,6 @@ class Leadership:
             )
             for member, progress in self.progress.items()
         ]
-
-    def member_acks(self, *, tells_applied: bool = True) -> tuple[MemberAcks, ...]:
-        """Return what is known of each member, for ack policies. Members that a new leader has not heard from
-        yet count as heard: it cannot know that they are missing. `tells_applied`: include what this member
-        has applied."""
-        own_id, is_young = self._config.node_id, self.is_young
-        found = []
-        for member in self._members:
-            p = self.progress[member]
-            if member == own_id:
-                applied_index = self._log.applied_index if tells_applied else 0
-                found.append(MemberAcks(member, p.match_index, applied_index, True))
-            else:
-                is_heard = p.was_heard_lately or (is_young and not p.recovering_run)
-                found.append(MemberAcks(member, p.counted_index, p.applied_index, is_heard))
-        return tuple(found)
 
     @property
     def is_young(self) -> bool:
@@ -577,16 +560,16 @@ class Leadership:
             progress.become_probe(min(index, self._log.last_index))
             self.has_changed = True
 
-    def commit(self, gate: CommitGate | None) -> bool:
-        """Commit what a quorum has, this member's disk included, as far as `gate` lets it. Return whether the
-        commit index rose."""
+    def commit(self) -> bool:
+        """Commit what a quorum has, this member's disk included, up to the limit. Return whether the commit
+        index rose."""
         log = self._log
         own = self.progress.get(self._config.node_id)
         if own is not None and log.stable_index > own.match_index:
             own.match_index, own.next_index = log.stable_index, log.last_index + 1
         index = self.quorum_commit_index()
-        if gate is not None:
-            index = gate.gated(index, log.commit_index)
+        if self.commit_limit is not None:
+            index = min(index, self.commit_limit)
         if not log.commit_to(index):
             return False
         self.has_changed = True

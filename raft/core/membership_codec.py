@@ -2,7 +2,7 @@
 
     version u8 | flags u8 | six counts u16: voters, learners, outgoing, learners next, removed, details
     ids u64 each, in this order; then of each member with details: id u64, length u32, bytes
-    version 2: count u16, of each member with labels: id u64, labels; then the ack policy    (ack_codec.py)
+    version 2: count u16, of each member with labels: id u64, labels; then the ack policy    (acks/codec.py)
     version 3: the same as version 2, but each part may be empty; then count u16, kinds of commands u8 each
 
 Numbers are little-endian, and the ids of a set are in rising order: each Membership has exactly one form. All

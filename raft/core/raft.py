@@ -4,7 +4,7 @@
     a vote is granted or refused     _step_vote_request; while a leader is heard: _step_higher_term
     a leader is elected              campaign, _count_votes, become_leader; when: election_timer.py
     entries are replicated           Leadership.replicate (leader.py), _step_append
-    an entry is committed            Leadership.commit; an ack policy may hold it back (acks/tracker.py)
+    an entry is committed            Leadership.commit; the driver may hold it back: limit_commits
     a read is confirmed              read_index, _finish_reads
     commands are proposed            propose
     the membership changes           propose_change, _continue_change
@@ -49,7 +49,6 @@ from __future__ import annotations
 import random as random_module
 from collections.abc import Sequence
 
-from raft.core.acks.tracker import AckTracker
 from raft.core.changes import left
 from raft.core.config import Config
 from raft.core.configurations import Configurations
@@ -182,7 +181,7 @@ class Raft:
         `is_recovering`: the end of the log was lost, now or in an earlier run, and is not all back yet.
         Raises InvariantViolation if `applied_index` is outside the log, or the log is newer than the term.
         """
-        self._config = config
+        self.config = config
         self.node_id: NodeId = config.node_id
         self.run_id = config.run_id
         # Persistent state (paper Figure 2)
@@ -211,7 +210,6 @@ class Raft:
         # What the last Ready took
         self._last_soft_state = SoftState(self.role, self.leader, self.term)
         self._last_hard_state = HardState(self.term, self.voted_for, self.log.commit_index)
-        self.acks = AckTracker(self, config, self._send)
 
     @property
     def commit_index(self) -> LogIndex:
@@ -254,7 +252,8 @@ class Raft:
             is_recovering=self.is_recovering,
         )
 
-    def _send(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
+        """Let `message` leave with the next Ready."""
         self._messages.append(message)
 
     # --- Messages -------------------------------------------------------------------------------------------
@@ -355,7 +354,7 @@ class Raft:
                 if message.run_id == self.run_id and self._reads.confirm(message.position):
                     self._read_states.append(ReadState(message.position, message.index))
             case _:
-                self.acks.step(message)
+                pass
 
     def _step_candidate(self, message: Message) -> None:
         match message:
@@ -380,11 +379,9 @@ class Raft:
     def _step_leader(self, message: Message, leadership: Leadership) -> None:
         match message:
             case AppendEntriesReply():
-                if self.acks.watch is not None:
-                    self.acks.replied(message)
                 leadership.append_replied(message)
                 self._maybe_append_goal(leadership)
-                if leadership.commit(self.acks.watch):
+                if leadership.commit():
                     self._continue_change(leadership)
             case HeartbeatReply():
                 leadership.heartbeat_replied(message)
@@ -402,7 +399,7 @@ class Raft:
                     f"two leaders in term {self.term}: {self.node_id:x} and {message.sender:x}"
                 )
             case _:
-                self.acks.step(message)
+                pass
 
     # --- Roles and terms ------------------------------------------------------------------------------------
     #
@@ -420,7 +417,6 @@ class Raft:
             self.election_timer.restart(role)
         # The next leader is asked for all reads that the former one has not confirmed.
         self._reads.ask_again()
-        self.acks.forget_leader()
 
     def _enter_term(self, term: Term) -> None:
         if term < self.term:
@@ -455,14 +451,13 @@ class Raft:
         id, which tells this term from another one with the same number (term_history.py)."""
         self._become(Role.LEADER)
         self.leader = self.node_id
-        leadership = Leadership(self._config, self.log, self._membership, self.term, self._send)
+        leadership = Leadership(self.config, self.log, self._membership, self.term, self.send)
         self.leadership = leadership
         self._append_control(leadership, _NOOP, self.run_id.to_bytes(8, "little"))
         # No heartbeat: the empty entry says who leads. The answer to a heartbeat would come first, since it
         # waits for no disk, and the leader would take it as a reason to send the entry again.
         if self._reads.issued > self._reads.confirmed:
             self._ask_reads()
-        self.acks.configured()
 
     def _leading(self) -> Leadership:
         if self.leadership is None:
@@ -490,7 +485,7 @@ class Raft:
             # though it may already be a voter without knowing it.
             self._become(Role.FOLLOWER)
             return
-        if self._config.pre_vote:
+        if self.config.pre_vote:
             self.become_pre_candidate()
             self._request_pre_votes()
             self._count_votes()
@@ -579,9 +574,9 @@ class Raft:
         """Stickiness: whether a leader was heard within the shortest election timeout (dissertation 4.2.3,
         6.4.1). A leader hears itself, until check-quorum deposes it."""
         return (
-            self._config.check_quorum
+            self.config.check_quorum
             and self.leader != NO_NODE
-            and self.election_timer.elapsed_ticks < self._config.election_timeout_ticks
+            and self.election_timer.elapsed_ticks < self.config.election_timeout_ticks
         )
 
     # --- What the driver sees of processes and disks --------------------------------------------------------
@@ -608,7 +603,7 @@ class Raft:
         """
         if self.role is not Role.FOLLOWER or self.leader != node_id or node_id == NO_NODE:
             return
-        if not (self._config.pre_vote and self._config.check_quorum):
+        if not (self.config.pre_vote and self.config.check_quorum):
             return
         self.become_follower(self.term, NO_NODE)
         self.election_timer.doubt()
@@ -778,7 +773,7 @@ class Raft:
             # equal and replaced again. The next append of this term reports the position again (trap 9).
             return
         is_news = done.last_index > 0 and self.log.stable_to(done.last_index, done.last_term)
-        if is_news and self.leadership is not None and self.leadership.commit(self.acks.watch):
+        if is_news and self.leadership is not None and self.leadership.commit():
             self._continue_change(self.leadership)
         if self.role is Role.CANDIDATE and self.node_id not in self._votes:
             # Every append requested in this term carries, or follows, the vote for ourselves.
@@ -787,9 +782,19 @@ class Raft:
 
     def apply_done(self, index: LogIndex) -> None:
         """The driver reports: the state machine is current through `index`."""
-        if self.acks.is_active:
-            self.acks.applied()
         self.log.applied_to(index)
+
+    def limit_commits(self, index: LogIndex | None) -> None:
+        """Commit no further than `index`, or, with None, whatever a quorum has. At the leader, and for as
+        long as it leads.
+
+        A limit is always safe. It never commits what a quorum lacks, and the next leader has what it holds
+        back.
+        """
+        leadership = self._leading()
+        leadership.commit_limit = index
+        if leadership.commit():
+            self._continue_change(leadership)
 
     def report_unreachable(self, node_id: NodeId) -> None:
         """The driver reports: messages to `node_id` were lost by the transport."""
@@ -945,7 +950,7 @@ class Raft:
             raise ValueError("no payloads")
         if self.leadership is not None:
             first = self._append_commands(self.leadership, payloads)
-            if self.acks.is_active or not self._config.delays_commits:
+            if not self.config.delays_commits:
                 self.leadership.prompt_index = self.log.last_index
             return Proposed(self.term, first, 0)
         self._check_size(payloads)
@@ -967,9 +972,9 @@ class Raft:
 
     def _check_size(self, payloads: Sequence[bytes]) -> None:
         size_max = max(map(len, payloads))
-        if size_max > self._config.command_bytes_max:
+        if size_max > self.config.command_bytes_max:
             raise ProposalTooLarge(
-                f"a command of {size_max} bytes; the limit is {self._config.command_bytes_max}"
+                f"a command of {size_max} bytes; the limit is {self.config.command_bytes_max}"
             )
 
     def _append_commands(self, leadership: Leadership, payloads: Sequence[bytes]) -> LogIndex:
@@ -977,7 +982,7 @@ class Raft:
         self._check_size(payloads)
         if leadership.transfer is not None:
             raise Transferring("leadership is being handed over")
-        if self.acks.refuses_commands:
+        if leadership.refuses_commands:
             raise AcksMissing(
                 "too few members acknowledge, and the ack policy takes nothing new until they do"
             )
@@ -1036,12 +1041,10 @@ class Raft:
         if self.leadership is not None:
             self.leadership.reconfigure(membership)
         self._view_changed = True
-        self.acks.configured()
 
     def _note_committed_membership(self) -> None:
         if self.configurations.commit_to(self.log.commit_index):
             self._view_changed = True
-            self.acks.configured()
 
     def propose_change(self, change: MembershipChange) -> Proposed:
         """Append a change of the membership if this member leads, else ask the leader for it.
@@ -1219,11 +1222,9 @@ class Raft:
             self._tick_leader(self.leadership)
         else:
             self._tick_others()
-        if self.acks.is_active:
-            self.acks.tick()
 
     def _tick_others(self) -> None:
-        if self._heartbeat_elapsed_ticks >= self._config.heartbeat_ticks:
+        if self._heartbeat_elapsed_ticks >= self.config.heartbeat_ticks:
             self._heartbeat_elapsed_ticks = 0
             if self._reads.issued > self._reads.confirmed:
                 # The question or its answer may be lost. Asking twice does no harm.
@@ -1237,12 +1238,12 @@ class Raft:
         self._tick_transfer(leadership)
         if self.role is not Role.LEADER:
             return
-        if self.election_timer.elapsed_ticks >= self._config.election_timeout_ticks:
+        if self.election_timer.elapsed_ticks >= self.config.election_timeout_ticks:
             self.election_timer.elapsed_ticks = 0
-            if self._config.check_quorum and not leadership.check_quorum():
+            if self.config.check_quorum and not leadership.check_quorum():
                 self.become_follower(self.term, NO_NODE)
                 return
-        if self._heartbeat_elapsed_ticks >= self._config.heartbeat_ticks:
+        if self._heartbeat_elapsed_ticks >= self.config.heartbeat_ticks:
             self._heartbeat_elapsed_ticks = 0
             leadership.send_heartbeats()
 
@@ -1262,7 +1263,6 @@ class Raft:
             or self._dropped
             or self._answers
             or self._view_changed
-            or self.acks.has_news
             or self._snapshot is not None
             or (self.recovery.run and self.recovery.may_end(self.log))
             or self._is_set_back_news
@@ -1277,14 +1277,13 @@ class Raft:
         log, apply = self.log, None
         append = self._take_append()
         if log.applying_index < log.commit_index and self._may_apply():
-            apply = StorageApply(log.take_committed(self._config.apply_bytes_max))
+            apply = StorageApply(log.take_committed(self.config.apply_bytes_max))
         if self.leadership is not None:
             self.leadership.replicate()
             self.leadership.check()
             if self.leadership.reads.under_way:
                 # A group of one confirms its reads in the same turn.
                 self._finish_reads(self.leadership)
-        acks = self.acks.take(self._messages) if self.acks.is_active else None
         ready = Ready(
             messages=self._messages,
             append=append,
@@ -1292,7 +1291,6 @@ class Raft:
             reads=self._read_states,
             dropped=self._dropped,
             changes=self._answers,
-            acks=acks,
             is_set_back=self._is_set_back_news,
         )
         self._is_set_back_news = False
@@ -1348,8 +1346,6 @@ class Raft:
                 raise InvariantViolation(
                     f"member {self.node_id:x} leads term {self.term}, and its vote is {self.voted_for:x}"
                 )
-            if self.acks.is_active:
-                self.acks.check()
 
     def _take_append(self) -> StorageAppend | None:
         log = self.log
@@ -1384,5 +1380,5 @@ class Raft:
         """Whether committed entries, if there are any, may be handed out now."""
         return (
             self.log.applying_index < self.log.stable_index
-            and self.log.applying_bytes < self._config.apply_inflight_bytes_max
+            and self.log.applying_bytes < self.config.apply_inflight_bytes_max
         )

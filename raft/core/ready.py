@@ -36,7 +36,6 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from raft.core.acks.policy import AckView
 from raft.core.errors import ChangeRefusal, DropReason
 from raft.core.messages import Message
 from raft.core.types import Entry, HardState, LogIndex, Membership, NodeId, SnapshotMeta, Term
@@ -169,9 +168,6 @@ class Ready:
     membership: MembershipView | None = None
     """Set when it changed. At the start, read `core.membership`."""
     changes: list[ChangeAnswer] = field(default_factory=list)
-    acks: AckView | None = None
-    """What each member has, as far as is known. Set when that changed, while an ack policy is on or somebody
-    asks."""
     owes_commits: bool = False
     """This leader has not told others of a commit, because its next append will. If none follows soon, call
     core.tell_commits() (Config.delays_commits)."""

@@ -33,6 +33,7 @@ from raft.core.ready import Ready, Role, StorageAppend
 from raft.core.types import NO_NODE, LogIndex, MembershipChange, NodeId
 from raft.runtime.acks.leader_acks import LeaderAcks, UnreplicatedLimits
 from raft.runtime.acks.stats import AckStats, collect_stats
+from raft.runtime.acks.tracker import ACK_MESSAGES
 from raft.runtime.acks.waits import AckWaits
 from raft.runtime.applier import Applier
 from raft.runtime.config import NodeConfig
@@ -81,6 +82,7 @@ class Driver:
         self._config = config
         self._log_bytes_max = config.log_bytes_max
         self._core = core = parts.core
+        self.tracker = parts.tracker
         self.first_vote = parts.first_vote
         self._log = log = parts.log
         self._past_terms = parts.directory.terms
@@ -137,10 +139,10 @@ class Driver:
             own_id=core.node_id,
             clock=clock,
             deadlines=self._make_deadlines(),
-            want=lambda applied: core.acks.want(applied=applied),
+            want=lambda applied: self.tracker.want(applied=applied),
             want_ticks=max(config.election_timeout_ticks // 2, 1),
         )
-        waits.policy_committed(core.membership.committed.ack, core.acks.policy_begin_index)
+        waits.policy_committed(core.membership.committed.ack, self.tracker.policy_begin_index)
         waits.term_began(core.term)
         return waits
 
@@ -336,7 +338,7 @@ class Driver:
 
     def ack_stats(self) -> AckStats:
         return collect_stats(
-            self._core, self.acks, self._log.segments(), tick_ms=self._config.tick_interval_s * 1000.0
+            self._core, self.tracker, self.acks, self._log.segments(), self._config.tick_interval_s * 1000.0
         )
 
     def _on_written(self, appends: Sequence[StorageAppend]) -> None:
@@ -416,7 +418,7 @@ class Driver:
         self._turn()
         if not self._stopped:
             self.group.tick(now_s)
-            if self._core.has_ready():
+            if self._core.has_ready() or self.tracker.has_news:
                 self.wake()
         if self._stopped:
             return
@@ -470,7 +472,7 @@ class Driver:
                 self.proposals.feed()
             if self.reads.fresh:
                 self.reads.asked(core.read_index())
-            if core.has_ready():
+            if core.has_ready() or self.tracker.has_news:
                 self._take(core.ready(), outgoing)
             if outgoing:
                 self._transport.send(outgoing)
@@ -488,7 +490,8 @@ class Driver:
             self._fail(error)
             return
         self.stats.turns += 1
-        if self._messages or (self.applier.is_busy and self.applier.has_work) or core.has_ready():
+        has_work = self._messages or (self.applier.is_busy and self.applier.has_work)
+        if has_work or core.has_ready() or self.tracker.has_news:
             self.wake()
 
     def _share_round(self, *, has_own: bool) -> None:
@@ -540,6 +543,8 @@ class Driver:
             self._core.snapshot_installed(append.snapshot)
             self.group.changes.skipped(append.snapshot.index)
         self._core.append_done(append.done)
+        if self.tracker.is_needed:
+            self.tracker.append_done()
         if append.ends_recovery:
             self.first_vote.recovered()
             logger.info("all that was lost is here again: this member has its vote back")
@@ -558,6 +563,8 @@ class Driver:
                         self.snapshots.state_requested(message)
                 elif isinstance(message, Propose) and (message.patience_us or self._rounds.present):
                     self._rounds.hold(message)
+                elif self.tracker.is_needed or isinstance(message, ACK_MESSAGES):
+                    self.tracker.step(message)
                 else:
                     self._core.step(message)
                 self.stats.messages_stepped += 1
@@ -570,7 +577,7 @@ class Driver:
             self._refused.clear()
         if not self._messages or self._are_ticks_overdue:
             for _ in range(self._ticks_due):
-                self._core.tick()
+                self.tracker.tick()
             if self._ticks_due:
                 self.stall_detector.tick(self._ticks_due, self.writer.job)
             self._ticks_due = 0
@@ -582,13 +589,13 @@ class Driver:
             self.quiet_time.take(ready, self._core.role, self._core.commit_index)
         if ready.is_set_back:
             self.first_vote.set_back()
-        outgoing.extend(ready.messages)
-        if ready.acks is not None or ready.membership is not None or ready.soft_state is not None:
+        if self.tracker.is_needed or ready.membership is not None or ready.soft_state is not None:
             self._tell_acks(ready)
+        outgoing.extend(ready.messages)
         if ready.append is not None:
             if ready.append.entries and self._core.role is Role.LEADER and not self.write_times.is_following:
                 if self._loop.time() >= self.write_times.due_s:
-                    self.write_times.begin(self._core.acks.view, ready.append.entries[-1].index)
+                    self.write_times.begin(self.tracker.view, ready.append.entries[-1].index)
             if self.writer.submit(ready.append):
                 self._finish(ready.append, outgoing)
             elif ready.append.snapshot is not None and self.snapshots is not None:
@@ -629,10 +636,10 @@ class Driver:
     def _tell_acks(self, ready: Ready) -> None:
         """Pass on what concerns writes that wait for acknowledgements, before any entry of this Ready is
         applied."""
-        if ready.acks is not None:
-            self.acks.progress_reported(ready.acks)
+        if (view := self.tracker.take(ready)) is not None:
+            self.acks.progress_reported(view)
         if ready.membership is not None:
-            self.acks.policy_committed(ready.membership.committed.ack, self._core.acks.policy_begin_index)
+            self.acks.policy_committed(ready.membership.committed.ack, self.tracker.policy_begin_index)
         if ready.soft_state is not None:
             self.acks.term_began(ready.soft_state.term)
             # Another leader does not know that somebody waits here.
@@ -641,6 +648,8 @@ class Driver:
     def _applied(self, applied_index: LogIndex) -> None:
         """Tell everybody who may wait for it that the state machine has come this far."""
         self._core.apply_done(applied_index)
+        if self.tracker.is_needed:
+            self.tracker.apply_done()
         if self.write_times.is_following:
             self._follow_write()
         if self.acks.is_needed:
@@ -652,7 +661,7 @@ class Driver:
             self.wake()
 
     def _follow_write(self) -> None:
-        self.write_times.update(self._core.acks.view, self._core.commit_index, self._core.applied_index)
+        self.write_times.update(self.tracker.view, self._core.commit_index, self._core.applied_index)
 
     def _fail(self, error: BaseException) -> None:
         if not self._stopped:

@@ -16,6 +16,7 @@ from typing import Protocol, TypeAlias
 from raft.core.config import Config
 from raft.core.raft import Raft
 from raft.core.types import HardState, LogIndex, Membership
+from raft.runtime.acks.tracker import AckTracker
 from raft.storage.append_limit import machine_s
 from raft.storage.disk import Disk
 from raft.storage.log_store import LogOptions, LogStore
@@ -53,6 +54,7 @@ class NodeFactories:
     """For Node.start. The defaults are those of production."""
 
     make_core: MakeCore = Raft
+    make_tracker: Callable[[Raft], AckTracker] = AckTracker
     open_log: OpenLog = open_log
     random_bits: RandomBits = secrets.randbits
     """For the run id, the numbers of snapshots, and the seed of the core's own generator. No two processes

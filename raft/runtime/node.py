@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from threading import get_ident
 from typing import Final, Self
 
-from raft.core.acks.policy import AckView
 from raft.core.acks.types import LABELS_MAX, AckPolicy, check_label
 from raft.core.errors import (
     ChangeRefusal,
@@ -40,6 +39,7 @@ from raft.core.errors import (
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, LogIndex, MembershipChange, NodeId, Term
 from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate, fate_of
+from raft.runtime.acks.policy import AckView
 from raft.runtime.acks.requests import AckedResult, AckRequest
 from raft.runtime.acks.stats import AckStats
 from raft.runtime.config import NodeConfig
@@ -566,7 +566,7 @@ class Node:
     def acks(self) -> AckView:
         """What is known here of each member's progress: at the leader at first hand, elsewhere by its last
         word, which a leader gives only while somebody asks."""
-        return self._core.acks.view
+        return self._driver.tracker.view
 
     @property
     def ack_stats(self) -> AckStats:

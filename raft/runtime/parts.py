@@ -17,6 +17,7 @@ from raft.core.errors import InvariantViolation, MemberRemoved, StorageError
 from raft.core.raft import Raft
 from raft.core.types import NO_NODE, NodeId
 from raft.runtime import startup
+from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.config import NodeConfig
 from raft.runtime.disk_work import Worker, run_in
 from raft.runtime.factories import NodeFactories, RandomBits
@@ -77,6 +78,7 @@ class Parts:
     """To be stopped by whoever uses it."""
     log: LogStore
     core: Raft
+    tracker: AckTracker
     members: Members
     first_vote: FirstVote
     quiet_time: QuietTime
@@ -140,6 +142,7 @@ async def open_parts(
         flush_worker=flush_worker,
         log=log,
         core=core,
+        tracker=factories.make_tracker(core),
         members=members,
         first_vote=first_vote,
         quiet_time=QuietTime(factories.clock_s, core.commit_index, last_limit_s),

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raft.core.acks.policy import AckView
 from raft.core.types import LogIndex, NodeId, Term
+from raft.runtime.acks.policy import AckView
 from raft.storage.durations import Durations
 
 PAUSE_S: Final = 0.5

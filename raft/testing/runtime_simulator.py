@@ -17,6 +17,7 @@ from random import Random
 
 from raft.core.raft import Raft
 from raft.core.types import NodeId
+from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.membership.members import initial_membership
 from raft.runtime.node import Node
 from raft.testing.actors.ack_operator import AckOperator
@@ -81,12 +82,13 @@ class RuntimeSimulation(Simulation):
         steps: int = STEPS,
         node_class: type[Node] = Node,
         make_core: type[Raft] = Raft,
+        make_tracker: type[AckTracker] = AckTracker,
         ignored: frozenset[str] = frozenset(),
         trace: Trace | None = None,
         profile: Profile | None = None,
         without: Sequence[str] = (),
     ) -> None:
-        """`node_class`, `make_core`: classes with a planted bug. The rest is as for Simulation."""
+        """`node_class` and `make_*`: classes with a planted bug. The rest is as for Simulation."""
         self._node_class = node_class
         self._make_core = make_core
         self._made: list[RuntimeNode] = []
@@ -98,6 +100,7 @@ class RuntimeSimulation(Simulation):
             profile=as_transport(profile or runtime_profile(seed)),
             without=without,
         )
+        self.make_tracker = make_tracker
         self._stops_at_all = STOPS not in without
         self._stops = self.split_random()
         # In real clusters the configuration at index 0 has addresses.

@@ -29,6 +29,7 @@ from raft.core.config import Config
 from raft.core.messages import Message, RequestVote, RequestVoteReply
 from raft.core.raft import Raft
 from raft.core.types import LogIndex, NodeId, Term
+from raft.runtime.acks.tracker import AckTracker
 from raft.testing.actors.ack_operator import AckOperator
 from raft.testing.actors.clients import Client, Probe
 from raft.testing.actors.membership_operator import Operator
@@ -127,6 +128,7 @@ class Simulation:
         )
         self.nodes: dict[NodeId, SimNode] = {}
         self._bug = bug
+        self.make_tracker = bug.tracker if bug else AckTracker
         for node_id in sorted(voters):
             self.nodes[node_id] = self._make_node(node_id)
         self._faults = FaultInjector(self, self.network.cut, self.network.heal)

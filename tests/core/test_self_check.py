@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, AckState
+from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, AckState, WaitPoint
 from raft.core.errors import InvariantViolation
 from raft.core.log import RaftLog
 from raft.core.raft import Raft
 from raft.core.types import MembershipChange
 from tests.core.helpers.group import Group
-from tests.core.helpers.node import MemoryLog, terms_log, voters
+from tests.core.helpers.node import MemoryLog, Node, terms_log, voters
 from tests.core.helpers.one_node import leader, member
 
 
@@ -106,15 +106,21 @@ def test_broken_invariants_of_a_leader(spoil: Callable[[Raft], None], said: str)
         core.ready()
 
 
-def _forget_the_gate(core: Raft) -> None:
-    core.acks.watch = None
+def _forget_the_watch(node: Node) -> None:
+    node.tracker.watch = None
 
 
-def _shut_the_door(core: Raft) -> None:
-    core.acks.refuses_commands = True
+def _forget_the_limit(node: Node) -> None:
+    node.core.limit_commits(None)
 
 
-def _degrade_nothing(core: Raft) -> None:
+def _refuse_commands(node: Node) -> None:
+    assert node.core.leadership is not None
+    node.core.leadership.refuses_commands = True
+
+
+def _degrade_nothing(node: Node) -> None:
+    core = node.core
     ack = AckSettings(AckPolicy(), AckState.DEGRADED)
     newest = core.configurations.newest
     core.configurations.newest = newest._replace(membership=replace(newest.membership, ack=ack))
@@ -123,18 +129,19 @@ def _degrade_nothing(core: Raft) -> None:
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
-        (_forget_the_gate, "not watched"),
-        (_shut_the_door, "commands are refused"),
+        (_forget_the_watch, "not watched"),
+        (_forget_the_limit, "the limit of commits is None"),
+        (_refuse_commands, "commands are refused"),
         (_degrade_nothing, "is off, and degraded"),
     ],
 )
-def test_broken_invariants_of_a_leader_with_an_ack_policy(spoil: Callable[[Raft], None], said: str) -> None:
+def test_broken_invariants_of_a_leader_with_an_ack_policy(spoil: Callable[[Node], None], said: str) -> None:
     group = Group(3)
     group.elect(1)
-    group.change(1, MembershipChange(ack=AckPolicy(AckRequirement(1))))
-    spoil(group[1].core)
+    group.change(1, MembershipChange(ack=AckPolicy(AckRequirement(1), WaitPoint.BEFORE_APPLY)))
+    spoil(group[1])
     with pytest.raises(InvariantViolation, match=said):
-        group[1].core.ready()
+        group[1].take_ready()
 
 
 def test_the_log_must_not_be_cut_before_what_is_applied() -> None:

@@ -1,6 +1,4 @@
-"""Acknowledgements beyond a majority, which an ack policy asks for (ADR 0015).
+"""The settings of an ack policy, which are part of the configuration in the log (ADR 0015).
 
-The policy is a part of the configuration, which the log has. types.py has its settings, codec.py their bytes.
-policy.py decides whether it is met. tracker.py may hold a commit back, and tells the members who has what.
-The calls that wait for acknowledgements are in raft/runtime/acks.
+types.py has the settings, and codec.py their bytes. Whether a policy is met is judged in raft/runtime/acks.
 """

@@ -1,4 +1,4 @@
-"""The settings of an ack policy: values, checked when they are made. `ack_policy.py` says what they mean.
+"""The settings of an ack policy: values, checked when they are made.
 
 ADR 0015 gives the reasons. MySQL's semi-synchronous replication has most of these settings under other
 names. It also falls back without telling anybody, which this does not.

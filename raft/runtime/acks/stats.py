@@ -10,10 +10,12 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raft.core.acks.policy import counting
 from raft.core.acks.types import AckState
+from raft.core.changes import counting
 from raft.core.raft import Raft
 from raft.core.types import LogIndex, NodeId
+from raft.runtime.acks.policy import AckView
+from raft.runtime.acks.tracker import AckTracker
 from raft.storage.compaction import SegmentSpan
 
 if TYPE_CHECKING:
@@ -104,9 +106,11 @@ class AckStats:
         return self.counters.net_wait_time_us // max(self.counters.net_waits, 1)
 
 
-def collect_stats(core: Raft, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float) -> AckStats:
+def collect_stats(
+    core: Raft, tracker: AckTracker, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float
+) -> AckStats:
     """Return a copy of the counters, and each member's lag. `log_spans`: the segments of the log."""
-    view, settings, counts = core.acks.view, waits.settings, core.acks.counts
+    view, settings, counts = tracker.view, waits.settings, tracker.counts
     counters = deepcopy(waits.counters)
     counters.wait_pos_backtraverse += counts.late_acks
     who = counting(settings.policy.requirement, view.membership) - {view.leader}
@@ -117,15 +121,15 @@ def collect_stats(core: Raft, waits: AckWaits, log_spans: Sequence[SegmentSpan],
         wait_sessions=waits.count,
         no_times=counts.degrades,
         state_changes_total=counts.state_changes,
-        members=_lags(core, waits, log_spans, tick_ms),
+        members=_lags(core, view, waits, log_spans, tick_ms),
     )
 
 
 def _lags(
-    core: Raft, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float
+    core: Raft, view: AckView, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float
 ) -> dict[NodeId, MemberLag]:
     """Return how far each member is behind the leader. The leader knows it even if no policy is on."""
-    status, view = core.status(), core.acks.view
+    status = core.status()
     if status.peers:
         return {
             peer.node_id: MemberLag(

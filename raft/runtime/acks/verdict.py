@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
-from raft.core.acks.policy import AckView, judge, policy_index, strengthened, unmet_rules
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -26,6 +25,7 @@ from raft.core.acks.types import (
     OnTimeout,
 )
 from raft.core.types import LogIndex, NodeId, Term
+from raft.runtime.acks.policy import AckView, judge, policy_index, strengthened, unmet_rules
 from raft.runtime.acks.requests import AckRequest
 
 INDEX_MAX: Final = (1 << 64) - 1

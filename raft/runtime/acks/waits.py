@@ -24,10 +24,10 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from raft.core.acks.policy import AckView
 from raft.core.acks.types import NO_ACKS, AckPolicy, AckRequirement, AckSettings, AckStage, AckState
 from raft.core.errors import RaftError
 from raft.core.types import NO_NODE, LogIndex, NodeId, Term
+from raft.runtime.acks.policy import AckView
 from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.runtime.acks.stats import AckCounters
 from raft.runtime.acks.verdict import Ruling, Verdict, rule

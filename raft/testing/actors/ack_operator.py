@@ -13,7 +13,6 @@ from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING
 
-from raft.core.acks.policy import impossible
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -23,6 +22,7 @@ from raft.core.acks.types import (
     OnTimeout,
     WaitPoint,
 )
+from raft.core.changes import impossible
 from raft.core.errors import ChangeRefused, NotLeader
 from raft.core.types import LogIndex, Membership, MembershipChange, NodeId
 from raft.testing.faults.injector import repeat
@@ -60,7 +60,7 @@ class AckOperator:
     def _want(self) -> None:
         node = self._draw_node()
         if node is not None:
-            node.core.acks.want(applied=self._random.random() < 0.5)
+            node.tracker.want(applied=self._random.random() < 0.5)
             node.turn()
 
     def _change(self) -> None:
@@ -153,7 +153,7 @@ class AckOperator:
             for before, after in pairwise(found):
                 self._count(before, after)
             self._seen_index = trace.newest_index
-        view = core.acks.view
+        view = node.tracker.view
         if view.members:
             self._world.cluster.acks_reported(node.node_id, view)
             counts["acks_known_elsewhere"] += view.leader != node.node_id

@@ -7,10 +7,11 @@ configurations that were committed from the write on. What was merely appended d
 
 from __future__ import annotations
 
-from raft.core.acks.policy import AckView, counting, policy_index
 from raft.core.acks.types import AckPolicy, AckRequirement, AckState, OnTimeout
+from raft.core.changes import counting
 from raft.core.messages import MemberAcks
 from raft.core.types import Entry, Membership, NodeId
+from raft.runtime.acks.policy import AckView, policy_index
 from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.interface import World

@@ -108,6 +108,7 @@ class CoreNode(SimNode):
             random=Random(self.random.getrandbits(64)),
             is_recovering=self.is_recovering(),
         )
+        self.tracker = self.world.make_tracker(self.core)
         self._core_made()
         self.up, self.paused, self.slow_disk_factor = True, False, 1
         if world.trace is not None:
@@ -208,7 +209,7 @@ class CoreNode(SimNode):
     def _tick(self) -> None:
         self.world.counts["ticks"] += 1
         self.later(int(self._tick_length / self.speed), self._tick)
-        self.core.tick()
+        self.tracker.tick()
         self._wake()
         if not self.writer.is_busy and self.random.random() < 0.3:
             self.run_on_disk(self.store.note_high_water)
@@ -265,13 +266,13 @@ class CoreNode(SimNode):
             if isinstance(message, StateRequest):
                 self.sender.want(message.sender, message.index)
             else:
-                core.step(message)
+                self.tracker.step(message)
         self._propose()
         for operation, caller in self._new_reads:
             self.requests.add_read(operation, caller, core.read_index())
         self._new_reads.clear()
         for _ in range(READY_TURNS_MAX):
-            if not core.has_ready():
+            if not (core.has_ready() or self.tracker.has_news):
                 break
             self._carry_out(core.ready())
         else:
@@ -295,6 +296,7 @@ class CoreNode(SimNode):
 
     def _carry_out(self, ready: Ready) -> None:
         world = self.world
+        self.tracker.take(ready)
         if ready.soft_state is not None:
             self._report_role(ready.soft_state)
         if ready.append is not None:
@@ -384,6 +386,7 @@ class CoreNode(SimNode):
                     write.caller.write_returned(write.operation, result)
             self.world.counts["reproposals"] += self.requests.term_applied(entry.term)
         self.core.apply_done(entries[-1].index)
+        self.tracker.apply_done()
         profile = self.world.profile
         # Flushes do not depend on the machine alone: the runtime also flushes so that the log can be cut.
         self.machine.flush_wanted()

@@ -77,6 +77,7 @@ class SimLogWriter:
             if append.snapshot is not None:
                 node.core.snapshot_installed(append.snapshot)
             node.core.append_done(append.done)
+            node.tracker.append_done()
             for reply in append.replies:
                 node.world.send(reply)
         self.is_busy = False

@@ -23,6 +23,7 @@ from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.core.ready import MembershipView, Role, SoftState, StorageAppend
 from raft.core.types import Entry, Membership, NodeId
+from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSource, StateMachine, can_snapshot
 from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.memory_disk import MemoryDisk
@@ -75,6 +76,7 @@ class SimNode(ABC):
     """One node through all its lives."""
 
     core: Raft
+    tracker: AckTracker
     store: LogStore
     machine: StateMachine
     view: MembershipView

@@ -22,6 +22,7 @@ from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.core.ready import Ready, Role
 from raft.core.types import HardState, LogIndex, Membership, NodeId
+from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.config import NodeConfig
 from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
@@ -154,6 +155,7 @@ class RuntimeNode(SimNode):
                 make_worker=self._make_worker,
                 factories=NodeFactories(
                     make_core=self._make_core,
+                    make_tracker=self._make_tracker,
                     open_log=self._open_log,
                     random_bits=self.random.getrandbits,
                     clock_s=lambda: world.clock.now * TICK_S / TICK,
@@ -423,6 +425,10 @@ class RuntimeNode(SimNode):
         found = f"log from {log.first_index} to {tuple(self.core.log.last_position)}"
         world.note(self.node_id, "finds {}, {}, state at {}", hard_state, found, self.machine.applied_index)
         return self.core
+
+    def _make_tracker(self, core: Raft) -> AckTracker:
+        self.tracker = self.world.make_tracker(core)
+        return self.tracker
 
     def core_ready(self, ready: Ready) -> None:
         """Look at what the core wants done after it has taken its inputs."""

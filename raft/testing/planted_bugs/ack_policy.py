@@ -5,36 +5,24 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from raft.core.acks.policy import AckView, policy_index
-from raft.core.acks.tracker import AckTracker, AckWatch
-from raft.core.raft import Raft
-from raft.core.ready import Role
+from raft.core.leader import Leadership
 from raft.core.types import NO_NODE, LogIndex, Membership
+from raft.runtime.acks.policy import AckView, policy_index
+from raft.runtime.acks.tracker import AckTracker, AckWatch
 from raft.testing.faults.profile import AckFaults, MembershipSettings, Profile
 from raft.testing.planted_bugs.lost_data import disks_lose_much
 
 
-class _OtherWatch(Raft):
-    watch: type[AckWatch]
+class _OtherWatch(AckTracker):
+    planted: type[AckWatch]
 
-    def become_leader(self) -> None:
-        planted = self.watch
-
-        class Tracker(AckTracker):
-            __slots__ = ()
-
-            def _watching(self) -> AckWatch:
-                watch = super()._watching()
-                watch.__class__ = planted
-                return watch
-
-        self.acks.__class__ = Tracker
-        super().become_leader()
+    def _watching(self, leadership: Leadership) -> AckWatch:
+        watch = super()._watching(leadership)
+        watch.__class__ = self.planted
+        return watch
 
 
 class _HoldsUpEverything(AckWatch):
-    __slots__ = ()
-
     def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
         membership = self._configurations.at(majority_index).membership
         if majority_index <= commit_index or not membership.ack.gates_commits:
@@ -47,30 +35,27 @@ class GateForgetsControlEntries(_OtherWatch):
     """Holds back every entry until the policy is met, even the first one of a new leader, which then can do
     nothing, not even change the policy."""
 
-    watch = _HoldsUpEverything
+    planted = _HoldsUpEverything
 
 
 class _NeedsNoMajority(AckWatch):
-    __slots__ = ()
-
-    def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
+    def commit(self) -> None:
+        super().commit()
         membership = self._configurations.newest.membership
         met_index = policy_index(membership.ack.policy.requirement, self.view(membership))
         if membership.ack.gates_commits and self._leadership.noop_index <= met_index:
-            return max(commit_index, met_index)
-        return super().gated(majority_index, commit_index)
+            # Past the core, since no limit makes it do this.
+            self._leadership.has_changed |= self._core.log.commit_to(met_index)
 
 
 class GateAboveTheMajority(_OtherWatch):
     """Commits whatever the policy asks for, even if a majority lacks it (MySQL's semi-synchronous replication
     knows no majority)."""
 
-    watch = _NeedsNoMajority
+    planted = _NeedsNoMajority
 
 
 class _BelievesTheNewest(AckWatch):
-    __slots__ = ()
-
     def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
         if not self._configurations.newest.membership.ack.gates_commits:
             return max(majority_index, commit_index)
@@ -81,12 +66,10 @@ class DegradesBeforeTheCommit(_OtherWatch):
     """Stops waiting for acknowledgements when the entry that allows it is appended. That entry may be lost,
     but what was committed by it stays committed (MySQL's source falls back without telling anybody)."""
 
-    watch = _BelievesTheNewest
+    planted = _BelievesTheNewest
 
 
 class _CountsOutgoing(AckWatch):
-    __slots__ = ()
-
     def view(self, membership: Membership) -> AckView:
         voters = membership.voters | membership.voters_outgoing
         everyone = replace(
@@ -102,12 +85,10 @@ class _CountsOutgoing(AckWatch):
 class CountsWhoGoes(_OtherWatch):
     """Counts members that are being removed: what only they have is gone with them."""
 
-    watch = _CountsOutgoing
+    planted = _CountsOutgoing
 
 
 class _CountsAllMatches(AckWatch):
-    __slots__ = ()
-
     def view(self, membership: Membership) -> AckView:
         view = super().view(membership)
         progress = self._leadership.progress
@@ -121,12 +102,10 @@ class _CountsAllMatches(AckWatch):
 class PolicyCountsTheRecovering(_OtherWatch):
     """Counts members that have lost durable data and have no vote."""
 
-    watch = _CountsAllMatches
+    planted = _CountsAllMatches
 
 
 class _CountsItself(AckWatch):
-    __slots__ = ()
-
     def view(self, membership: Membership) -> AckView:
         return super().view(membership)._replace(leader=NO_NODE)
 
@@ -134,16 +113,16 @@ class _CountsItself(AckWatch):
 class LeaderIsItsOwnReplica(_OtherWatch):
     """Counts the leader's own disk among the other replicas that the policy asks for."""
 
-    watch = _CountsItself
+    planted = _CountsItself
 
 
-class BelievesAnOldLeader(Raft):
+class BelievesAnOldLeader(AckTracker):
     """Keeps what the former leader said of the members, and judges the new leader's entries by it."""
 
-    def _become(self, role: Role, *, keeps_timer: bool = False) -> None:
-        heard = self.acks._heard
-        super()._become(role, keeps_timer=keeps_timer)
-        self.acks._heard = heard
+    def _follow_leader(self) -> None:
+        heard = self._heard
+        super()._follow_leader()
+        self._heard = heard
 
 
 def policies_are_set(profile: Profile, random: Random) -> Profile:

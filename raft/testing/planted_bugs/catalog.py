@@ -13,6 +13,7 @@ from random import Random
 from typing import TypeAlias
 
 from raft.core.raft import Raft
+from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.node import Node
 from raft.testing.faults.profile import Profile, grows_from_one
 from raft.testing.nodes.core_node import CoreNode
@@ -31,7 +32,7 @@ def _one_line(described: type) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CoreBug:
-    """A bug in the core, or in how a CoreNode uses the log and the state machine."""
+    """A bug in the core, in the ack tracker, or in how a CoreNode uses the log and the state machine."""
 
     name: str
     raft: type[Raft]
@@ -42,9 +43,12 @@ class CoreBug:
     traps: tuple[int, ...] = ()
     """Numbers in the list of known traps (docs/internals/traps.md)."""
     conditions: Conditions | None = None
+    tracker: type[AckTracker] = AckTracker
 
     @property
     def about(self) -> str:
+        if self.tracker is not AckTracker:
+            return _one_line(self.tracker)
         return _one_line(self.raft if self.node is CoreNode else self.node)
 
 
@@ -211,37 +215,48 @@ CORE_BUGS = {
         # No client sees what these do: the policy asks for more than consensus does.
         CoreBug(
             "gate-forgets-control-entries",
-            acks.GateForgetsControlEntries,
+            Raft,
+            tracker=acks.GateForgetsControlEntries,
             conditions=acks.policies_and_lasting_faults,
         ),
-        CoreBug("gate-above-the-majority", acks.GateAboveTheMajority, conditions=acks.policies_ask_for_few),
+        CoreBug(
+            "gate-above-the-majority",
+            Raft,
+            tracker=acks.GateAboveTheMajority,
+            conditions=acks.policies_ask_for_few,
+        ),
         CoreBug(
             "degrades-before-the-commit",
-            acks.DegradesBeforeTheCommit,
+            Raft,
+            tracker=acks.DegradesBeforeTheCommit,
             direct=frozenset({"policy_is_met"}),
             conditions=acks.policies_are_set,
         ),
         CoreBug(
             "counts-who-goes",
-            acks.CountsWhoGoes,
+            Raft,
+            tracker=acks.CountsWhoGoes,
             direct=frozenset({"policy_is_met"}),
             conditions=acks.policies_and_members_change,
         ),
         CoreBug(
             "policy-counts-the-recovering",
-            acks.PolicyCountsTheRecovering,
+            Raft,
+            tracker=acks.PolicyCountsTheRecovering,
             direct=frozenset({"policy_is_met"}),
             conditions=acks.policies_and_lost_data,
         ),
         CoreBug(
             "leader-is-its-own-replica",
-            acks.LeaderIsItsOwnReplica,
+            Raft,
+            tracker=acks.LeaderIsItsOwnReplica,
             direct=frozenset({"policy_is_met"}),
             conditions=acks.policies_are_set,
         ),
         CoreBug(
             "believes-an-old-leader",
-            acks.BelievesAnOldLeader,
+            Raft,
+            tracker=acks.BelievesAnOldLeader,
             direct=frozenset({"acks_are_of_this_leader"}),
             conditions=acks.policies_are_set,
         ),

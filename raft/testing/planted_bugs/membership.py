@@ -22,7 +22,7 @@ class ChangesOneServerAtOnce(Raft):
         current = self.configurations.newest
         if current.index > self.log.commit_index:
             raise ChangeRefused(ChangeRefusal.PENDING)
-        new = changed(current.membership, change, self._config.learners_max)
+        new = changed(current.membership, change, self.config.learners_max)
         new = left(new) if new.is_joint else new
         if len(new.voters ^ current.membership.voters) > 1:
             raise ChangeRefused(ChangeRefusal.MALFORMED)

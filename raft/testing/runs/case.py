@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from random import Random
 
 from raft.core.raft import Raft
+from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.node import Node
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.planted_bugs.catalog import CORE_BUGS, RUNTIME_BUGS, CoreBug, RuntimeBug
@@ -55,13 +56,13 @@ class Case:
 
     def _runtime_simulation(self, trace: Trace | None) -> Simulation:
         bug: CoreBug | RuntimeBug | None = None
-        node_class, make_core = Node, Raft
+        node_class, make_core, make_tracker = Node, Raft, AckTracker
         if self.bug in RUNTIME_BUGS:
             bug = RUNTIME_BUGS[self.bug]
             node_class = bug.node_class
         elif self.bug:
             bug = CORE_BUGS[self.bug]
-            make_core = bug.raft
+            make_core, make_tracker = bug.raft, bug.tracker
         profile = runtime_profile(self.seed)
         if bug and bug.conditions:
             profile = bug.conditions(profile, Random(self.seed))
@@ -70,6 +71,7 @@ class Case:
             steps=self.steps,
             node_class=node_class,
             make_core=make_core,
+            make_tracker=make_tracker,
             ignored=bug.direct if bug and self.indirect else frozenset(),
             trace=trace,
             profile=profile,

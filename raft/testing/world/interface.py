@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 from raft.core.config import Config
 from raft.core.messages import Message
 from raft.core.types import Entry, LogIndex, NodeId, Term
+from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSource, StateMachine
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.linearizability import AnswerChecker
@@ -68,6 +69,8 @@ class Application(Protocol):
 class World(Protocol):
     """The simulation, as its nodes, clients and faults see it."""
 
+    make_tracker: type[AckTracker]
+    """AckTracker, or a subclass with a planted bug."""
     profile: Profile
     clock: VirtualClock
     network: VirtualNetwork

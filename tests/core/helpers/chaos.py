@@ -116,7 +116,7 @@ class Chaos:
         if operation == "drop" or message.to in self.down:
             return
         node = self.nodes[message.to]
-        node.core.step(message)
+        node.tracker.step(message)
         self._check(node)
 
     def _send(self, messages: Sequence[Message]) -> None:
@@ -124,7 +124,7 @@ class Chaos:
         del self.network[:-UNDER_WAY_MAX]
 
     def _ready(self, node: Node, _: int = 0) -> None:
-        if not node.core.has_ready():
+        if not node.has_ready:
             return
         seen = len(node.reads)
         ready = node.take_ready()
@@ -134,7 +134,7 @@ class Chaos:
             for m in ready.messages
         )
         if ready.apply is None and not more_to_send:
-            assert not node.core.has_ready(), "a Ready left work for another one: a busy loop"
+            assert not node.has_ready, "a Ready left work for another one: a busy loop"
         if ready.append is not None:
             self._check_entries(node, ready.append.entries)
         for position, index in node.reads[seen:]:
@@ -153,7 +153,7 @@ class Chaos:
             self._check(node)
 
     def _settle(self, node: Node, _: int = 0) -> None:
-        while node.core.has_ready() or node.writes or node.applies:
+        while node.has_ready or node.writes or node.applies:
             self._ready(node)
             self._sync(node)
             self._apply(node)
@@ -161,7 +161,7 @@ class Chaos:
     def _tick(self, node: Node, number: int) -> None:
         node.core.gather(is_busy=number % 2 == 0)
         for _ in range(1 + number % 3):
-            node.core.tick()
+            node.tracker.tick()
 
     def _apply(self, node: Node, _: int = 0) -> None:
         if node.applies:
@@ -274,7 +274,7 @@ class Chaos:
             self.act("restart", node_id - 1)
         for _ in range(150):
             for node in self.nodes.values():
-                node.core.tick()
+                node.tracker.tick()
                 self._check(node)
             for _ in range(12):
                 for node in self.nodes.values():

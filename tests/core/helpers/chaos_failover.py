@@ -55,7 +55,7 @@ class Reports(Chaos):
             super()._sync(node)
 
     def _settle(self, node: Node, _: int = 0) -> None:
-        while node.core.has_ready() or node.applies or (node.writes and node.node_id not in self.stalled):
+        while node.has_ready or node.applies or (node.writes and node.node_id not in self.stalled):
             self._ready(node)
             self._sync(node)
             self._apply(node)

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from raft.core import membership_codec
-from raft.core.acks.policy import AckView
 from raft.core.config import Config
 from raft.core.errors import Compacted, Unavailable
 from raft.core.log import entry_bytes
@@ -38,6 +37,8 @@ from raft.core.types import (
     SnapshotMeta,
     Term,
 )
+from raft.runtime.acks.policy import AckView
+from raft.runtime.acks.tracker import AckTracker
 
 ELECTION_TICKS = 10
 
@@ -174,6 +175,7 @@ class Node:
             random=self.random,
             is_recovering=self.recovering,
         )
+        self.tracker = AckTracker(self.core)
         self.writes: deque[StorageAppend] = deque()
         self.applies: deque[StorageApply] = deque()
         self.reads: list[ReadState] = []
@@ -186,6 +188,10 @@ class Node:
     def leads(self) -> bool:
         return self.core.role is Role.LEADER
 
+    @property
+    def has_ready(self) -> bool:
+        return self.core.has_ready() or self.tracker.has_news
+
     def take_ready(self) -> Ready:
         """Take a Ready and queue its parts. The caller sends `messages`."""
         ready = self.core.ready()
@@ -197,8 +203,8 @@ class Node:
         self.dropped += ready.dropped
         self.changes += ready.changes
         self.snapshots_wanted += ready.snapshots_wanted
-        if ready.acks is not None:
-            self.views.append(ready.acks)
+        if (view := self.tracker.take(ready)) is not None:
+            self.views.append(view)
         return ready
 
     def _write(self, append: StorageAppend) -> None:
@@ -221,6 +227,7 @@ class Node:
         if append.snapshot is not None:
             self.core.snapshot_installed(append.snapshot)
         self.core.append_done(append.done)
+        self.tracker.append_done()
         return append.replies
 
     def apply(self) -> Sequence[Entry]:
@@ -230,6 +237,7 @@ class Node:
             assert entry.index == (self.applied[-1].index if self.applied else self.disk.before_index) + 1
             self.applied.append(entry)
         self.core.apply_done(entries[-1].index)
+        self.tracker.apply_done()
         return entries
 
     def compact(self, index: LogIndex) -> None:
@@ -276,7 +284,7 @@ class Node:
         """Do everything that needs no other node; return all messages that were sent, replies included."""
         sent: list[Message] = []
         for _ in range(1000):
-            if self.core.has_ready():
+            if self.has_ready:
                 sent += self.take_ready().messages
             elif self.writes:
                 sent += self.sync()
@@ -289,13 +297,13 @@ class Node:
     def step(self, *messages: Message) -> list[Message]:
         """Take in `messages`, then settle."""
         for message in messages:
-            self.core.step(message)
+            self.tracker.step(message)
         return self.settle()
 
     def tick(self, count: int = 1) -> list[Message]:
         sent = []
         for _ in range(count):
-            self.core.tick()
+            self.tracker.tick()
             sent += self.settle()
         return sent
 

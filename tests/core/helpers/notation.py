@@ -18,6 +18,7 @@ from raft.core.errors import ChangeRefusal
 from raft.core.membership_codec import decode_membership
 from raft.core.ready import MembershipView, Ready
 from raft.core.types import Entry, EntryKind, HardState, Membership, MembershipChange, NodeId
+from raft.runtime.acks.policy import AckView
 
 _LIST_MAX = 6
 
@@ -162,8 +163,8 @@ def show_hard_state(state: HardState) -> str:
     return f"T{state.term} vote={state.voted_for or '-'} commit={state.commit_index}"
 
 
-def show_ready(ready: Ready) -> Iterable[str]:
-    """Return the effects of a Ready, one per line."""
+def show_ready(ready: Ready, views: Iterable[AckView]) -> Iterable[str]:
+    """Return the effects of a Ready, and what the ack tracker reported with it, one per line."""
     if ready.soft_state is not None:
         role, leader, term = ready.soft_state
         yield f"role: {role.value} of T{term}, leader {leader or '-'}"
@@ -192,8 +193,8 @@ def show_ready(ready: Ready) -> Iterable[str]:
     for answer in ready.changes:
         what = _show_answer(answer.index, answer.refusal, answer.refused_id)
         yield f"change of ticket {answer.ticket} {what}"
-    if ready.acks is not None:
-        yield f"acks by {ready.acks.leader or '-'}: {show_acks(ready.acks.members.values())}".rstrip()
+    for view in views:
+        yield f"acks by {view.leader or '-'}: {show_acks(view.members.values())}".rstrip()
     if ready.membership is not None:
         yield f"members: {show_view(ready.membership)}"
     for member in ready.snapshots_wanted:

@@ -221,7 +221,7 @@ class Scenario:
     def do_tick(self, words: list[str]) -> None:
         node = self._live(words[0])
         for _ in range(_number(words, "n", 1)):
-            node.core.tick()
+            node.tracker.tick()
 
     def do_propose(self, words: list[str]) -> None:
         try:
@@ -305,16 +305,17 @@ class Scenario:
 
     def do_ready(self, words: list[str]) -> None:
         node = self._live(words[0])
-        if not node.core.has_ready():
+        if not node.has_ready:
             self._say(f"{words[0]} has nothing to do")
             return
+        views_before = len(node.views)
         ready = node.take_ready()
         self._say(f"{words[0]} ready:")
-        for line in show_ready(ready):
+        for line in show_ready(ready, node.views[views_before:]):
             self._say(f"  {line}")
         for message in ready.messages:
             self._send(message)
-        assert not node.core.has_ready() or ready.apply is not None, "a second Ready with nothing new"
+        assert not node.has_ready or ready.apply is not None, "a second Ready with nothing new"
 
     def do_sync(self, words: list[str]) -> None:
         node = self._live(words[0])
@@ -389,7 +390,7 @@ class Scenario:
             self._say(f"lost, {message.to} is down: {show_message(message)}")
             return
         self._say(f"deliver {show_message(message)}")
-        self.nodes[message.to].core.step(message)
+        self.nodes[message.to].tracker.step(message)
 
     def do_stabilize(self, words: list[str]) -> None:
         """Everyone in turn does all he can, then what is under way between them arrives."""
@@ -412,9 +413,9 @@ class Scenario:
     def _work(self, node: Node) -> bool:
         word = [str(node.node_id)]
         busy = False
-        while node.core.has_ready() or node.writes or node.applies:
+        while node.has_ready or node.writes or node.applies:
             busy = True
-            if node.core.has_ready():
+            if node.has_ready:
                 self.do_ready(word)
             elif node.writes:
                 self.do_sync(word)
@@ -426,7 +427,7 @@ class Scenario:
         for _ in range(_number(words, "n", 1)):
             for word in words:
                 if "=" not in word and int(word) not in self.down:
-                    self._live(word).core.tick()
+                    self._live(word).tracker.tick()
             self.do_stabilize([])
 
     # Looking

@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.core.acks.policy import AckView, judge
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -25,6 +24,7 @@ from raft.core.acks.types import (
 )
 from raft.core.messages import MemberAcks
 from raft.core.types import Membership, NodeId
+from raft.runtime.acks.policy import AckView, judge
 from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.runtime.acks.verdict import Verdict, rule
 from raft.runtime.acks.waits import AckWaits

@@ -1,15 +1,16 @@
-"""The ack policy in the protocol: it may hold a commit back, and tells members who has what (ADR 0015).
+"""The ack policy beside the core: it may hold a commit back, and tells members who has what (ADR 0015).
 
 With `before_apply`, in the state SYNC, the policy is a gate before a commit:
 
     commit index = min(what a majority has, max(what the policy allows, the last entry that is no command))
 
-Otherwise the commit index is what a majority has, and it is never higher than that. Holding a commit back is
-always safe: a majority has the entry, and so has the next leader.
+The core knows nothing of this rule. It is given the result, by `Raft.limit_commits`. That is early enough if
+it happens at the Ready that hands out the policy's entry or a new leader's first one: until then, no disk has
+them, so nothing can be committed by them.
 
 Everything else is information. The leader tells the members by Acks what each of them has, and each member
-judges its own waiting writes (raft/runtime). What a follower knows comes from the leader of this very term:
-an Acks of an older term may refer to entries that no log has any more, and is dropped before it gets here.
+judges its own waiting writes (waits.py). What a follower knows comes from the leader of this very term: an
+Acks of an older term may refer to entries that no log has any more.
 
 The leader changes the policy's state by a MEMBERSHIP entry. The state applies to the entries after it, and
 also to earlier ones once a majority has it. It changes no quorum, so it need not wait for a change of the
@@ -33,22 +34,22 @@ have. The next leader keeps the state and starts the times anew.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from raft.core.acks.policy import AckView, judge, policy_index
 from raft.core.acks.types import AckSettings, AckStage, AckState, OnTimeout, WaitPoint
 from raft.core.changes import with_state
-from raft.core.config import Config
-from raft.core.configurations import Configurations
+from raft.core.configurations import Configuration
 from raft.core.errors import InvariantViolation
 from raft.core.leader import Leadership
 from raft.core.messages import AckInterest, Acks, AppendEntriesReply, Applied, MemberAcks, Message
+from raft.core.raft import Raft
+from raft.core.ready import Ready
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
+from raft.runtime.acks.policy import AckView, judge, policy_index
 
-if TYPE_CHECKING:
-    from raft.core.raft import Raft
+ACK_MESSAGES = (Acks, AckInterest, Applied)
+"""Of these, the core only looks at the term."""
 
 
 @dataclass(slots=True)
@@ -61,48 +62,42 @@ class AckCounts:
     """Acknowledgements that a later one has overtaken. Only a leader with a policy counts them."""
 
 
+def member_acks(core: Raft, leadership: Leadership, *, tells_applied: bool = True) -> list[MemberAcks]:
+    """Return what a leader knows of each member, by id. Members that a new leader has not heard from yet
+    count as heard: it cannot know that they are missing. `tells_applied`: include what the leader has
+    applied."""
+    found = []
+    for member, p in sorted(leadership.progress.items()):
+        if member == core.node_id:
+            found.append(MemberAcks(member, p.match_index, core.applied_index if tells_applied else 0, True))
+        else:
+            is_heard = p.was_heard_lately or (leadership.is_young and not p.recovering_run)
+            found.append(MemberAcks(member, p.counted_index, p.applied_index, is_heard))
+    return found
+
+
 class AckTracker:
     """One member's part in ack policies: what it knows about the entries that each member has, and whom it
-    tells.
+    tells. It is as pure as the core, so the simulator and tests drive it too.
 
-    `Raft` owns it, and calls it when something happens that may concern it. It takes two things from here:
-    how far it may commit (`AckWatch.gated`), and whether a leader takes commands (`refuses_commands`). While
-    no policy is on and nobody asks, `is_active` is false, and there is nothing to do.
+    The driver passes messages and ticks to the core through it, and calls `append_done` and `apply_done`
+    after the core's. It takes a Ready also if `has_news`, and shows each Ready to `take`. While `is_needed`
+    is false, it may leave out all but ticks, ACK_MESSAGES, and a Ready with another role or membership.
     """
 
-    __slots__ = (
-        "_ask_again_ticks",
-        "_asked",
-        "_committed_state",
-        "_config",
-        "_heard",
-        "_interest_left_ticks",
-        "_last_view",
-        "_raft",
-        "_send",
-        "_telling_left_ticks",
-        "_told_applied",
-        "counts",
-        "has_news",
-        "is_active",
-        "refuses_commands",
-        "watch",
-    )
-
-    def __init__(self, raft: Raft, config: Config, send: Callable[[Message], None]) -> None:
-        self._raft = raft
-        self._config = config
-        self._send = send
+    def __init__(self, core: Raft) -> None:
+        self._core = core
+        self._config = core.config
         self.counts = AckCounts()
-        self.is_active = False
-        """A policy is on, or somebody here or elsewhere asks what members have; or this was so at the last
-        tick."""
+        self.is_needed = False
+        """It is active, or holds commits back."""
         self.has_news = False
-        """The next Ready may have an AckView, or Acks to send."""
-        self.refuses_commands = False
-        """If this member leads, it refuses commands."""
+        """`take` may have a view to return, or messages to send."""
         self.watch: AckWatch | None = None
         """Set at a leader with a policy, or one that was asked."""
+        self._is_active = False
+        """A policy is on, or somebody here or elsewhere asks what members have; or this was so at the last
+        tick."""
         self._heard: Mapping[NodeId, MemberAcks] = {}  # replaced, never changed
         """At a follower: what the leader of this term said last."""
         self._last_view: AckView | None = None
@@ -114,8 +109,11 @@ class AckTracker:
         self._telling_left_ticks = 0
         """For how long the leader still wants to know what is applied here."""
         self._told_applied: LogIndex = 0
-        self._committed_state = raft.configurations.committed.membership.ack.state
-        self.configured()
+        # The core, as it was last seen
+        self._leader = (core.term, core.leader)
+        self._newest: Configuration | None = None
+        self._committed = core.configurations.committed
+        self._follow()
 
     # What is known
 
@@ -126,17 +124,17 @@ class AckTracker:
         The committed configuration decides who counts and with which labels. An appended change may be rolled
         back after a client was told that its write is where it should be.
         """
-        raft = self._raft
-        if raft.leadership is not None:
-            members: Mapping[NodeId, MemberAcks] = {one[0]: one for one in raft.leadership.member_acks()}
-        else:
-            members = self._heard
-        return AckView(raft.term, raft.leader, raft.configurations.committed.membership, members)
+        core = self._core
+        self._follow_leader()
+        members = self._heard
+        if core.leadership is not None:
+            members = {one.node_id: one for one in member_acks(core, core.leadership)}
+        return AckView(core.term, core.leader, core.configurations.committed.membership, members)
 
     @property
     def policy_begin_index(self) -> LogIndex:
         """Index of the committed entry that enabled the policy. Writes before it wait for nobody."""
-        configurations = self._raft.configurations
+        configurations = self._core.configurations
         found = configurations.committed
         while (before := configurations.at(found.index - 1)).index < found.index:
             if not before.membership.ack.policy.is_on:
@@ -147,135 +145,168 @@ class AckTracker:
     def want(self, *, applied: bool) -> None:
         """Somebody at this node wants to know what members have, or have applied. To be called again at least
         every election timeout while that is so: the question or the leader may be lost."""
-        term, leader = self._raft.term, self._raft.leader
+        self._follow()
+        core, (term, leader) = self._core, self._leader
         self._interest_left_ticks = 2 * self._config.election_timeout_ticks
-        self.is_active = True
-        if self._raft.leadership is not None:
-            self._watching().want(self._config.node_id, applied=applied)
+        self._activate()
+        if core.leadership is not None:
+            self._watching(core.leadership).want(core.node_id, applied=applied)
             self.has_news = True
         elif leader != NO_NODE and self._asked not in ((term, applied), (term, True)):
             self._asked = (term, applied)
             self._ask_again_ticks = self._config.heartbeat_ticks
-            self._send(AckInterest(sender=self._config.node_id, to=leader, term=term, wants_applied=applied))
+            core.send(AckInterest(sender=core.node_id, to=leader, term=term, wants_applied=applied))
 
-    # What Raft reports
+    def _activate(self) -> None:
+        self._is_active = self.is_needed = True
 
-    def configured(self) -> None:
-        """Another configuration was appended or committed, or this member has just been elected."""
-        configurations = self._raft.configurations
-        membership = configurations.newest.membership
-        self.refuses_commands = membership.ack.refuses_commands
-        if membership.ack.policy.is_on:
-            self.is_active = True
-            if self._raft.leadership is not None:
-                self._watching()
-        if self.watch is not None:
-            self.watch.configured(membership)
-        self.has_news = self.is_active
-        state = configurations.committed.membership.ack.state
-        if state is not self._committed_state:
-            self._committed_state = state
-            self.counts.state_changes += 1
-            self.counts.degrades += state is AckState.DEGRADED
-
-    def forget_leader(self) -> None:
-        """The role changes: what was known about the members belongs to the former leader's term."""
-        self.watch = None
-        self._heard = {}
-        self._asked = None
-        self._telling_left_ticks = 0
-        self._told_applied = 0
-        self.has_news = self.is_active
-
-    def _watching(self) -> AckWatch:
+    def _watching(self, leadership: Leadership) -> AckWatch:
         """Return the leader's watch. Make one if there is none yet."""
         if self.watch is None:
-            leadership = self._raft.leadership
-            assert leadership is not None
-            self.watch = AckWatch(self._config, leadership, self._raft.configurations)
+            self.watch = AckWatch(self._core, leadership)
         return self.watch
 
-    def applied(self) -> None:
-        """The state machine has applied something, and others may want to know."""
-        self.has_news |= self._telling_left_ticks > 0 or self.watch is not None
+    # What happens in the core
+
+    def _follow(self) -> None:
+        """Catch up with the core's leader and configurations."""
+        self._follow_leader()
+        configurations = self._core.configurations
+        if configurations.newest is not self._newest or configurations.committed is not self._committed:
+            self._configured()
+
+    def _follow_leader(self) -> None:
+        """What was known about the members belongs to one leader in one term."""
+        leader = (self._core.term, self._core.leader)
+        if leader != self._leader:
+            self._leader = leader
+            self._newest = None  # a new leader must look at the policy
+            self.watch = None
+            self._heard = {}
+            self._asked = None
+            self._telling_left_ticks = self._told_applied = 0
+
+    def _configured(self) -> None:
+        """Another configuration was appended or committed, or there is another leader."""
+        core, configurations = self._core, self._core.configurations
+        state_before = self._committed.membership.ack.state
+        self._newest, self._committed = configurations.newest, configurations.committed
+        state = self._committed.membership.ack.state
+        if state is not state_before:
+            self.counts.state_changes += 1
+            self.counts.degrades += state is AckState.DEGRADED
+        membership = self._newest.membership
+        if membership.ack.policy.is_on:
+            self._activate()
+            if core.leadership is not None:
+                self._watching(core.leadership)
+        if self.watch is not None:
+            self.watch.configured(membership)
+            self.is_needed |= self.watch.is_gating
+        self.has_news = self._is_active
+
+    def append_done(self) -> None:
+        """The core was told that an append is durable. The policy may have waited for this disk."""
+        self._follow()
+        if self.watch is not None:
+            self.watch.commit()
+
+    def apply_done(self) -> None:
+        """The core was told that more is applied. Others may want to know."""
+        self._follow()
+        self.has_news |= self._is_active and (self._telling_left_ticks > 0 or self.watch is not None)
 
     def tick(self) -> None:
-        """Let one tick pass. The leader may change the policy's state."""
-        raft = self._raft
+        """Let one tick pass, in the core and here. The leader may change the policy's state."""
+        core = self._core
+        core.tick()
+        self._follow()
+        if self._is_active:
+            self._tick(core.configurations.newest.membership)
+        self.is_needed = self._is_active or (self.watch is not None and self.watch.is_gating)
+
+    def _tick(self, membership: Membership) -> None:
         self._interest_left_ticks = max(0, self._interest_left_ticks - 1)
         self._telling_left_ticks = max(0, self._telling_left_ticks - 1)
         self._ask_again_ticks -= 1
         if self._ask_again_ticks <= 0:
             # The question may be lost.
             self._asked = None
-        watch, leadership, state = self.watch, raft.leadership, None
-        membership = raft.configurations.newest.membership
+        watch = self.watch
         if watch is not None:
-            self.has_news = True
-            state = watch.tick(membership, raft.commit_index)
-        self.is_active = (
+            watch.tick(membership)
+        self._is_active = (
             membership.ack.policy.is_on
             or self._interest_left_ticks > 0
             or self._telling_left_ticks > 0
             or (watch is not None and watch.is_wanted)
         )
-        self.has_news = self.has_news and self.is_active
-        if watch is not None and state is not None:
-            assert leadership is not None
-            if leadership.transfer is None:
-                watch.changed(state, raft.append_membership(with_state(membership, state)))
+        self.has_news = self._is_active and (self.has_news or watch is not None)
 
     # Messages
 
-    def replied(self, reply: AppendEntriesReply) -> None:
-        """Count a member's answer to an append if it is late. At a leader with a watch."""
-        assert self._raft.leadership is not None
-        progress = self._raft.leadership.progress.get(reply.sender)
-        if progress is not None and not reply.rejected and reply.match_index < progress.match_index:
-            self.counts.late_acks += 1
-
     def step(self, message: Message) -> None:
-        """Take in a message of this term, if it concerns acknowledgements and is meant for this role."""
-        raft = self._raft
-        if isinstance(message, Acks):
-            if message.sender == raft.leader:
-                self._step_acks(message)
-        elif raft.leadership is None:
+        """Give the core a message, and take in what it says about acknowledgements."""
+        core = self._core
+        self._follow()
+        core.step(message)
+        self._follow()
+        if message.term != core.term or message.to != core.node_id or message.sender == core.node_id:
             return
-        elif isinstance(message, Applied):
-            raft.leadership.applied(message.sender, message.index)
-            self.has_news = self.is_active
-        elif isinstance(message, AckInterest):
-            if message.sender in raft.configurations.newest.membership.members:
-                self._watching().want(message.sender, applied=message.wants_applied)
-                self.is_active = self.has_news = True
+        if core.leadership is not None:
+            self._step_leader(message, core.leadership)
+        elif isinstance(message, Acks) and message.sender == core.leader:
+            self._step_acks(message)
+
+    def _step_leader(self, message: Message, leadership: Leadership) -> None:
+        match message:
+            case AppendEntriesReply() if self.watch is not None:
+                progress = leadership.progress.get(message.sender)
+                if progress and not message.rejected and message.match_index < progress.match_index:
+                    self.counts.late_acks += 1
+                self.watch.commit()
+            case Applied():
+                leadership.applied(message.sender, message.index)
+                self.has_news = self._is_active
+            case AckInterest() if message.sender in leadership.progress:
+                self._watching(leadership).want(message.sender, applied=message.wants_applied)
+                self._activate()
+                self.has_news = True
 
     def _step_acks(self, message: Acks) -> None:
         """The leader says what each member has."""
         self._heard = {one.node_id: one for one in message.members}
         if message.wants_applied:
             self._telling_left_ticks = 2 * self._config.election_timeout_ticks
-            self.is_active = True
-            said = self._heard.get(self._config.node_id)
+            self._activate()
+            said = self._heard.get(self._core.node_id)
             # Our last message may be lost. If it is only late, repeating it costs one message.
             self._told_applied = min(self._told_applied, said.applied_index if said else 0)
-        self.has_news = self.is_active
+        self.has_news = self._is_active
 
     # Ready
 
-    def take(self, messages: list[Message]) -> AckView | None:
-        """Add what is to be sent to `messages`, and return what each member has; None if that has not changed
-        since the last call.
+    def take(self, ready: Ready) -> AckView | None:
+        """Add what is to be sent to `ready.messages`, and return what each member has; None if that has not
+        changed since the last call.
 
         The leader's messages to the members come before all others: appends and heartbeats may tell of a
         commit, and a member must not judge it by older knowledge.
         """
-        raft = self._raft
+        self._follow()
+        if not self._is_active:
+            return None
+        core = self._core
+        if core.leadership is not None:
+            self._check(core.leadership)
+            if ready.append is not None and ready.append.entries:
+                # Somebody waits for what the members do once they know of the commit.
+                core.leadership.prompt_index = core.last_index
         if self.watch is not None:
-            messages[:0] = self.watch.take(raft.configurations.newest.membership)
-        elif self._telling_left_ticks and raft.leader != NO_NODE and raft.applied_index > self._told_applied:
-            self._told_applied = index = raft.applied_index
-            messages.append(Applied(sender=self._config.node_id, to=raft.leader, term=raft.term, index=index))
+            ready.messages[:0] = self.watch.take(core.configurations.newest.membership)
+        elif self._telling_left_ticks and core.leader != NO_NODE and core.applied_index > self._told_applied:
+            self._told_applied = index = core.applied_index
+            ready.messages.append(Applied(sender=core.node_id, to=core.leader, term=core.term, index=index))
         self.has_news = False
         view = self.view
         if view == self._last_view:
@@ -283,45 +314,36 @@ class AckTracker:
         self._last_view = view
         return view
 
-    def check(self) -> None:
-        """Raise InvariantViolation unless a leader follows the newest configuration. Without the gate it
+    def _check(self, leadership: Leadership) -> None:
+        """Raise InvariantViolation unless a leader follows the newest configuration. Without the limit it
         would commit too early, and an outdated refusal would reject commands for ever."""
-        ack = self._raft.configurations.newest.membership.ack
+        ack = self._core.configurations.newest.membership.ack
         if ack.state is not AckState.SYNC and not ack.policy.is_on:
             raise InvariantViolation(f"the ack policy is off, and {ack.state.value}")
-        is_watched = self.watch is not None
-        if ack.refuses_commands is not self.refuses_commands or (ack.policy.is_on and not is_watched):
+        is_watched, limit, refuses = (
+            self.watch is not None,
+            leadership.commit_limit,
+            leadership.refuses_commands,
+        )
+        if (
+            ack.refuses_commands is not refuses
+            or (ack.policy.is_on and not is_watched)
+            or (ack.gates_commits and limit is None)
+        ):
             raise InvariantViolation(
-                f"the ack policy is {ack}; commands are {'refused' if self.refuses_commands else 'taken'},"
-                f" {'' if is_watched else 'not '}watched"
+                f"the ack policy is {ack}; commands are {'refused' if refuses else 'taken'},"
+                f" {'' if is_watched else 'not '}watched, and the limit of commits is {limit}"
             )
 
 
 class AckWatch:
     """The leader's part: the gate, the changes of the state, and the messages to those who want to know."""
 
-    __slots__ = (
-        "_begin_index",
-        "_commits",
-        "_config",
-        "_configurations",
-        "_interest",
-        "_leadership",
-        "_marks",
-        "_policy",
-        "_recovering_begin_ticks",
-        "_sent",
-        "_streak_begin_ticks",
-        "_streak_is_met",
-        "is_due",
-        "state_index",
-        "ticks",
-    )
-
-    def __init__(self, config: Config, leadership: Leadership, configurations: Configurations) -> None:
-        self._config = config
+    def __init__(self, core: Raft, leadership: Leadership) -> None:
+        self._core = core
+        self._config = core.config
         self._leadership = leadership
-        self._configurations = configurations
+        self._configurations = core.configurations
         self.ticks = 0
         self.state_index: LogIndex = 0
         """Index of the last entry by which this leader changed the state."""
@@ -330,7 +352,7 @@ class AckWatch:
         self._interest: dict[NodeId, dict[bool, int]] = {}
         """By member and by whether it wants applied indexes too: the tick until which it wants Acks."""
         self._sent: tuple[tuple[MemberAcks, ...], bool] = ((), False)
-        self._begin(configurations.newest.index)
+        self._begin(core.configurations.newest.index)
 
     def _begin(self, begin_index: LogIndex) -> None:
         self._policy = self._configurations.newest.membership.ack.policy
@@ -352,8 +374,23 @@ class AckWatch:
     # What is known
 
     def view(self, membership: Membership) -> AckView:
-        members = {acks.node_id: acks for acks in self._leadership.member_acks()}
+        members = {acks.node_id: acks for acks in member_acks(self._core, self._leadership)}
         return AckView(self._leadership.term, self._config.node_id, membership, members)
+
+    # The gate
+
+    @property
+    def is_gating(self) -> bool:
+        return self._leadership.commit_limit is not None
+
+    def commit(self) -> None:
+        """Let the core commit what the policy allows. The limit never runs ahead of the commit index, since
+        what is allowed can fall again: a member may lose its data."""
+        if self.is_gating:
+            commit_index = self._core.commit_index
+            allowed_index = self.gated(self._leadership.quorum_commit_index(), commit_index)
+            if allowed_index > commit_index:
+                self._core.limit_commits(allowed_index)
 
     def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
         """Return how far of `majority_index`, which a majority has, may be committed.
@@ -398,7 +435,7 @@ class AckWatch:
         )
         # Only a member itself can say what it has applied, so all of them are asked.
         targets = membership.members if is_on or wants_applied else self._interest.keys()
-        members = self._leadership.member_acks(tells_applied=wants_applied)
+        members = tuple(member_acks(self._core, self._leadership, tells_applied=wants_applied))
         if not (targets and (self.is_due or self._sent != (members, wants_applied))):
             return []
         self.is_due = False
@@ -418,12 +455,17 @@ class AckWatch:
 
     # Time
 
-    def tick(self, membership: Membership, commit_index: LogIndex) -> AckState | None:
-        """Let one tick pass. Return the state to change to, or None."""
+    def tick(self, membership: Membership) -> None:
+        """Let one tick pass, and append a change of the state if one is due."""
         self.ticks += 1
         if self.ticks % self._config.heartbeat_ticks == 0:
             self.is_due = True
             self._forget_interest()
+        state = self._next_state(membership, self._core.commit_index)
+        if state is not None and self._leadership.transfer is None:
+            self._changed(state, self._core.append_membership(with_state(membership, state)))
+
+    def _next_state(self, membership: Membership, commit_index: LogIndex) -> AckState | None:
         ack = membership.ack
         view = self.view(membership)
         if not ack.policy.is_on:
@@ -438,7 +480,7 @@ class AckWatch:
             # One change at a time. A new leader does not know yet what is committed.
             self._begin_streak(bool(is_met))
             if ack.state is AckState.DEGRADED:
-                self._commits.clear()  # see `changed`
+                self._commits.clear()  # see `_changed`
             return None
         match ack.state:
             case AckState.SYNC:
@@ -460,9 +502,12 @@ class AckWatch:
                 return AckState.DEGRADED if is_flapping else None
 
     def configured(self, membership: Membership) -> None:
-        """Another configuration has just been appended. No entry follows it yet."""
+        """Another configuration was appended or committed. `membership` is the newest."""
         if membership.ack.policy != self._policy:
             self._begin(self._settled_index(self.view(membership)))
+        gates = any(one.membership.ack.gates_commits for one in self._configurations.possible)
+        if gates != self.is_gating:
+            self._core.limit_commits(self._core.commit_index if gates else None)
 
     def _settled_index(self, view: AckView) -> LogIndex:
         """Return the index up to which nobody waits when another policy begins.
@@ -474,7 +519,7 @@ class AckWatch:
             return self._configurations.newest.index
         return max(self._begin_index, policy_index(self._policy.requirement, view))
 
-    def changed(self, state: AckState, index: LogIndex) -> None:
+    def _changed(self, state: AckState, index: LogIndex) -> None:
         """The entry at `index` changes the state."""
         self.state_index = index
         self._recovering_begin_ticks = self.ticks

@@ -10,18 +10,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.core.acks.policy import (
+from raft.core.acks.types import AckRequirement, AckStage, LabelRule
+from raft.core.changes import impossible
+from raft.core.messages import MemberAcks
+from raft.core.types import Membership, NodeId
+from raft.runtime.acks.policy import (
     AckView,
-    impossible,
     indexes,
     judge,
     policy_index,
     strengthened,
     unmet_rules,
 )
-from raft.core.acks.types import AckRequirement, AckStage, LabelRule
-from raft.core.messages import MemberAcks
-from raft.core.types import Membership, NodeId
 from tests.core.helpers.ack_strategies import labelled_memberships, requirements, views
 from tests.core.helpers.group import ids
 

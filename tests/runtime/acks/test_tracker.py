@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from raft.core.acks.policy import judge
 from raft.core.acks.types import AckPolicy, AckRequirement, AckStage, AckState, OnTimeout, WaitPoint
 from raft.core.config import Config
 from raft.core.errors import AcksMissing, ChangeRefusal, ChangeRefused, DropReason
 from raft.core.messages import AckInterest, Acks, AppendEntries, AppendEntriesReply, Applied, MemberAcks
 from raft.core.types import EntryKind, Membership, MembershipChange
+from raft.runtime.acks.policy import judge
 from tests.core.helpers.group import LEAVE, Group, adds, effective, ids, removes
 from tests.core.helpers.node import ELECTION_TICKS, Node
 
@@ -89,7 +89,7 @@ def test_after_apply_the_commit_waits_for_nobody() -> None:
     cluster.cut(3)
     index = write(cluster)
     assert cluster[1].core.commit_index == cluster[2].core.commit_index == index
-    assert not judge(TWO.requirement, cluster[2].core.acks.view, index).is_met
+    assert not judge(TWO.requirement, cluster[2].tracker.view, index).is_met
 
 
 def test_a_met_policy_does_not_replace_the_majority() -> None:
@@ -99,7 +99,7 @@ def test_a_met_policy_does_not_replace_the_majority() -> None:
     before = cluster[1].core.commit_index
     write(cluster)
     assert cluster[1].core.commit_index == before
-    assert judge(AckRequirement(1), cluster[1].core.acks.view, before + 1).is_met
+    assert judge(AckRequirement(1), cluster[1].tracker.view, before + 1).is_met
     # A majority has the first of two entries, and one follower has both: only the first is committed.
     write(cluster)
     cluster[1].step(AppendEntriesReply(3, 1, cluster[1].core.term, rejected=False, match_index=before + 1))
@@ -172,8 +172,8 @@ def test_with_fail_a_timeout_lifts_the_gate_and_refuses_commands() -> None:
     accepted = write(cluster)
     assert cluster[3].core.commit_index == accepted
     assert until(cluster, AckState.SYNC, HOLD_TICKS + 5) >= HOLD_TICKS - 2
-    assert cluster[1].core.acks.counts.degrades == cluster[2].core.acks.counts.degrades == 1
-    assert cluster[2].core.acks.counts.state_changes == 3
+    assert cluster[1].tracker.counts.degrades == cluster[2].tracker.counts.degrades == 1
+    assert cluster[2].tracker.counts.state_changes == 3
 
 
 def test_a_slow_commit_of_the_degraded_state_is_not_taken_for_a_recovery() -> None:
@@ -294,7 +294,7 @@ def test_repeated_long_absences_of_a_member() -> None:
             last = cluster[1].disk.last_index
     # The state is DEGRADED at most once per hold time.
     assert len(ticks_of_changes) >= 4
-    degrades = cluster[1].core.acks.counts.degrades
+    degrades = cluster[1].tracker.counts.degrades
     assert 2 <= degrades <= ticks_of_changes[-1] // HOLD_TICKS + 1
 
 
@@ -343,11 +343,11 @@ def test_only_committed_labels_count() -> None:
     index = cluster[1].core.propose([b"x"]).first_index
     cluster[1].core.propose_change(MembershipChange(labels=((2, (("zone", "dr"),)),)))
     cluster.run()
-    assert effective(cluster[1]).labels and not cluster[1].core.acks.view.membership.labels
+    assert effective(cluster[1]).labels and not cluster[1].tracker.view.membership.labels
     cluster.heal()
     cluster.tick(3)
     assert cluster[1].core.commit_index > index
-    assert cluster[1].core.acks.view.membership.labels == ((2, (("zone", "dr"),)),)
+    assert cluster[1].tracker.view.membership.labels == ((2, (("zone", "dr"),)),)
 
 
 def test_the_index_at_which_the_policy_began() -> None:
@@ -355,14 +355,14 @@ def test_the_index_at_which_the_policy_began() -> None:
     write(cluster)
     cluster.change(1, MembershipChange(ack=TWO))
     begin = cluster[1].core.membership.committed_index
-    assert cluster[1].core.acks.policy_begin_index == begin
+    assert cluster[1].tracker.policy_begin_index == begin
     write(cluster)
     cluster.change(1, MembershipChange(ack=DEGRADES))
     cluster.change(1, MembershipChange(labels=((2, (("zone", "dr"),)),)))
-    assert {node.core.acks.policy_begin_index for node in cluster.nodes.values()} == {begin}
+    assert {node.tracker.policy_begin_index for node in cluster.nodes.values()} == {begin}
     cluster.change(1, MembershipChange(ack=AckPolicy()))
     cluster.change(1, MembershipChange(ack=TWO))
-    assert cluster[1].core.acks.policy_begin_index == cluster[1].core.membership.committed_index
+    assert cluster[1].tracker.policy_begin_index == cluster[1].core.membership.committed_index
 
 
 def test_state_changes_are_counted_from_the_state_in_a_snapshot() -> None:
@@ -372,7 +372,7 @@ def test_state_changes_are_counted_from_the_state_in_a_snapshot() -> None:
     write(cluster)
     until(cluster, AckState.DEGRADED, 20)
     cluster.tick(3)
-    assert behind.core.acks.counts.degrades == 1
+    assert behind.tracker.counts.degrades == 1
     cluster.heal()
     cluster.cut(3)
     cluster.change(1, MembershipChange(ack=DEGRADES))
@@ -388,7 +388,7 @@ def test_state_changes_are_counted_from_the_state_in_a_snapshot() -> None:
     write(cluster)
     until(cluster, AckState.DEGRADED, 60)
     cluster.tick(3)
-    assert behind.core.acks.counts.degrades == 2
+    assert behind.tracker.counts.degrades == 2
 
 
 def test_waiting_writes_wait_for_the_next_policy_too() -> None:
@@ -451,8 +451,8 @@ def test_followers_get_acks_before_they_learn_of_the_commit() -> None:
     told = [position for position, (is_append, known) in enumerate(seen) if not is_append and known >= index]
     commits = [position for position, (is_append, commit) in enumerate(seen) if is_append and commit >= index]
     assert told[0] < commits[0]
-    assert judge(TWO.requirement, cluster[2].core.acks.view, index).is_met
-    assert cluster[2].views[-1] == cluster[2].core.acks.view
+    assert judge(TWO.requirement, cluster[2].tracker.view, index).is_met
+    assert cluster[2].views[-1] == cluster[2].tracker.view
 
 
 def test_no_messages_without_a_policy_and_without_questions() -> None:
@@ -461,17 +461,17 @@ def test_no_messages_without_a_policy_and_without_questions() -> None:
     cluster.tick(5)
     assert not [m for m in cluster.heard if isinstance(m, Acks | AckInterest | Applied)]
     assert not any(node.views for node in cluster.nodes.values())
-    assert cluster[1].core.acks.watch is None
+    assert cluster[1].tracker.watch is None
 
 
 def test_members_get_acks_for_two_election_timeouts_after_they_asked() -> None:
     cluster = group(None)
-    cluster[2].core.acks.want(applied=False)
+    cluster[2].tracker.want(applied=False)
     cluster.run()
     index = write(cluster)
     cluster.tick()
-    assert cluster[2].core.acks.view.members[3].persisted_index == index
-    assert not cluster[3].core.acks.view.members
+    assert cluster[2].tracker.view.members[3].persisted_index == index
+    assert not cluster[3].tracker.view.members
     assert not [m for m in cluster.heard if isinstance(m, Applied)]
     cluster.tick(3 * ELECTION_TICKS)
     cluster.heard.clear()
@@ -483,16 +483,16 @@ def test_members_get_acks_for_two_election_timeouts_after_they_asked() -> None:
 def test_a_lost_question_is_repeated() -> None:
     cluster = group(None)
     cluster.cut(2)
-    cluster[2].core.acks.want(applied=False)
+    cluster[2].tracker.want(applied=False)
     cluster.run()
     cluster.heal()
     cluster.tick(2)
-    cluster[2].core.acks.want(applied=False)
+    cluster[2].tracker.want(applied=False)
     cluster.run()
-    assert cluster[2].core.acks.view.members[1].persisted_index
+    assert cluster[2].tracker.view.members[1].persisted_index
     asked = [m for m in cluster.heard if isinstance(m, AckInterest)]
     for _ in range(5):
-        cluster[2].core.acks.want(applied=False)
+        cluster[2].tracker.want(applied=False)
     cluster.run()
     assert [m for m in cluster.heard if isinstance(m, AckInterest)] == asked, (
         "the leader is not asked again at each call"
@@ -503,24 +503,24 @@ def test_a_lost_question_is_repeated() -> None:
 def test_members_report_applied_indexes_on_request(by_policy: bool) -> None:
     cluster = group(APPLIED if by_policy else None)
     if not by_policy:
-        cluster[2].core.acks.want(applied=True)
+        cluster[2].tracker.want(applied=True)
         cluster.run()
     index = write(cluster)
     cluster.tick()
     for node in cluster.nodes.values():
         if by_policy or node.node_id < 3:
-            assert [one.applied_index for one in node.core.acks.view.members.values()] == [index] * 3
+            assert [one.applied_index for one in node.tracker.view.members.values()] == [index] * 3
     # If a message is lost, the next heartbeat repeats it.
     index = cluster[1].core.propose([b"y"]).first_index
     cluster.run(lambda message: not isinstance(message, Applied))
-    assert cluster[1].core.acks.view.members[3].applied_index == index - 1
+    assert cluster[1].tracker.view.members[3].applied_index == index - 1
     cluster.tick(2)
-    assert cluster[1].core.acks.view.members[3].applied_index == index
+    assert cluster[1].tracker.view.members[3].applied_index == index
 
 
 def test_the_leader_asks_on_its_own_behalf() -> None:
     cluster = group(None)
-    cluster[1].core.acks.want(applied=True)
+    cluster[1].tracker.want(applied=True)
     cluster.run()
     index = write(cluster)
     assert cluster[1].views[-1].members[2] == MemberAcks(2, index, index, True)
@@ -534,14 +534,14 @@ def test_a_view_belongs_to_one_term_and_one_leader() -> None:
     cluster[1].core.transfer_leadership(2)
     cluster.run()
     cluster.tick(2)
-    view = cluster[3].core.acks.view
+    view = cluster[3].tracker.view
     assert (view.leader, view.term) == (2, cluster[2].core.term)
     forged = MemberAcks(3, 99, 99, True)
     cluster[3].step(replace(old, members=[forged]))
     cluster[3].step(replace(old, term=cluster[3].core.term, members=[forged]))
-    assert cluster[3].core.acks.view == view, "this came from another member, or an older leader"
+    assert cluster[3].tracker.view == view, "this came from another member, or an older leader"
     cluster[3].core.campaign()
-    assert not cluster[3].core.acks.view.members
+    assert not cluster[3].tracker.view.members
 
 
 def test_late_and_duplicate_acknowledgements_change_nothing() -> None:
@@ -554,11 +554,11 @@ def test_late_and_duplicate_acknowledgements_change_nothing() -> None:
         cluster[1].step(message)
     stranger = AppendEntriesReply(9, 1, late.term, rejected=False, match_index=index)
     cluster[1].step(stranger, Applied(9, 1, late.term, index), Applied(2, 1, late.term, 999))
-    members = cluster[1].core.acks.view.members
+    members = cluster[1].tracker.view.members
     assert set(members) == {1, 2, 3}
     assert (members[3].persisted_index, members[3].applied_index) == (index, 2)
     assert members[2].applied_index == 0, "nobody can have applied entries that we never had"
-    assert cluster[1].core.acks.counts.late_acks == 2
+    assert cluster[1].tracker.counts.late_acks == 2
 
 
 def test_a_removed_member_does_not_count() -> None:
@@ -580,11 +580,11 @@ def test_a_recovering_member_does_not_count() -> None:
     cluster[3].restart()
     cluster.heal()
     for _ in range(30):
-        cluster[1].core.tick()
+        cluster[1].tracker.tick()
         cluster.round(lambda message: not (message.to == 3 and isinstance(message, AppendEntries)))
-    acks = cluster[1].core.acks.view.members[3]
+    acks = cluster[1].tracker.view.members[3]
     assert (acks.persisted_index, acks.applied_index, acks.is_heard) == (0, 0, False)
-    assert not judge(TWO.requirement, cluster[1].core.acks.view, index).is_met
+    assert not judge(TWO.requirement, cluster[1].tracker.view, index).is_met
 
 
 def test_what_acknowledgements_by_the_leader_alone_rely_on() -> None:
@@ -617,9 +617,9 @@ def test_a_restarted_member_reads_policy_and_state_from_its_log() -> None:
     with pytest.raises(AcksMissing):
         cluster[1].core.propose([b"y"])
     cluster.tick()
-    assert cluster[2].core.acks.view.members[1].persisted_index
+    assert cluster[2].tracker.view.members[1].persisted_index
     assert cluster[2].views
-    assert cluster[1].core.acks.counts.state_changes == 0, "this was so before the process started"
+    assert cluster[1].tracker.counts.state_changes == 0, "this was so before the process started"
 
 
 def test_a_learner_counts_if_the_policy_says_so() -> None:
@@ -653,7 +653,7 @@ def test_a_write_right_after_a_policy_change_is_not_forgotten(policy: AckPolicy)
 
 def test_a_write_between_two_changes_in_one_tick_is_not_forgotten() -> None:
     cluster = group(None)
-    cluster[1].core.acks.want(applied=False)  # so the leader counts acknowledgements already
+    cluster[1].tracker.want(applied=False)  # so the leader counts acknowledgements already
     cluster.tick(3)
     cluster.cut(3)
     cluster.change(1, MembershipChange(ack=DEGRADES))
@@ -683,7 +683,7 @@ def test_entries_that_met_the_policy_never_degrade_it_later(policy: AckPolicy, i
         assert effective(cluster[1]).voters == ids(1, 2, 4)
     for _ in range(TIMEOUT_TICKS + 3):
         for node in cluster.nodes.values():
-            node.core.tick()
+            node.tracker.tick()
         cluster.run(lambda message: not (message.to == behind and isinstance(message, AppendEntries)))
     assert effective(cluster[1]).ack.state is AckState.SYNC
     write(cluster)  # it is accepted
@@ -721,6 +721,6 @@ def test_a_new_leader_does_not_take_unknown_for_unmet() -> None:
     cluster[1].core.transfer_leadership(2)
     cluster.run()
     assert cluster.leaders == [2]
-    degrades = cluster[2].core.acks.counts.degrades
+    degrades = cluster[2].tracker.counts.degrades
     until(cluster, AckState.SYNC, 60)
-    assert cluster[2].core.acks.counts.degrades == degrades
+    assert cluster[2].tracker.counts.degrades == degrades

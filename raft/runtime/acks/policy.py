@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from raft.core.acks.types import AckRequirement, AckSettings, AckStage, LabelRule
+from raft.core.changes import counting
 from raft.core.messages import MemberAcks
 from raft.core.types import LogIndex, Membership, NodeId, Term
 
@@ -78,21 +79,6 @@ def unmet_rules(requirement: AckRequirement, view: AckView, index: LogIndex) -> 
     )
 
 
-def impossible(requirement: AckRequirement, membership: Membership) -> Sequence[str]:
-    """Return, in words, the parts of `requirement` that `membership` could never meet, whoever leads; empty
-    if it can meet all."""
-    counts = counting(requirement, membership)
-    faults = []
-    others = max(len(counts) - 1, 0)
-    if requirement.replicas > others:
-        faults.append(f"{requirement.replicas} replicas beside the leader; there are {others} that count")
-    everything = dict.fromkeys(counts, 1)
-    for rule in requirement.rules:
-        if not _rule_index(rule, _label_indexes(rule.label, membership, everything)):
-            faults.append(f"{rule}: too few members that count have such a label")
-    return faults
-
-
 def strengthened(base: AckRequirement, by: AckRequirement) -> AckRequirement:
     """Return a requirement that is met only if both are: the larger number of members, all rules, the later
     stage. Learners count only if both count them, or the other one asks for nothing. Raises ValueError if
@@ -119,13 +105,6 @@ def indexes(stage: AckStage, view: AckView) -> dict[NodeId, LogIndex]:
         for acks in view.members.values()
         if acks[0] in members
     }
-
-
-def counting(requirement: AckRequirement, membership: Membership) -> frozenset[NodeId]:
-    """Return the members that count for `requirement`, the leader among them."""
-    if requirement.counts_learners:
-        return membership.voters | membership.learners | membership.learners_next
-    return membership.voters
 
 
 def _met_index(
