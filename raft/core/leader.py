@@ -379,8 +379,7 @@ class Leadership:
         self.has_changed = True
 
     def control_appended(self, entry: Entry) -> None:
-        """Note an entry that is no command. A majority alone commits it, and with it all entries before
-        it."""
+        """Note an entry that is not a command."""
         self._note_pending(entry.index, entry_bytes(entry))
         self.prompt_index = entry.index
         self.control_indexes = [older for older in self.control_indexes if older > self._log.commit_index]

@@ -23,6 +23,9 @@ nothing else in it is about Raft:
        the snapshot; the log writer writes the append; the driver publishes, calls
        core.snapshot_installed(meta) and core.append_done, and sends the replies.
 
+A driver that offers ack policies also limits the commits (`Raft.limit_commits`): the core does not enforce a
+policy.
+
 Steps 4 and 5 run independently (etcd doc.go, "Usage with Asynchronous Storage Writes"). The leader's appends
 are in `messages`, so they leave while its own disk writes (dissertation 10.2.1). Votes, requests for votes,
 acknowledgements and refusals are in `append.replies`, and leave only after the write: a crash must not take

@@ -6,6 +6,7 @@
         Ready.apply    -> state machine  -> results to whoever waits, apply_done
         Ready.reads    -> whoever waits  once the state machine has applied enough
         Ready.snapshots_wanted -> snapshots/sender.py;  what comes in -> snapshots/receiver.py
+    under an ack policy, acks/tracker.py sees all this, and tells the core how far it may commit
 
 `_turn` is one round of this, and the hottest code of the product. Everything that arrives in one turn of the
 event loop goes in together, so that batches form by themselves. A turn that would take too long leaves the

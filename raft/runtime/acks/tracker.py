@@ -4,9 +4,9 @@ With `before_apply`, in the state SYNC, the policy is a gate before a commit:
 
     commit index = min(what a majority has, max(what the policy allows, the last entry that is no command))
 
-The core knows nothing of this rule. It is given the result, by `Raft.limit_commits`. That is early enough if
-it happens at the Ready that hands out the policy's entry or a new leader's first one: until then, no disk has
-them, so nothing can be committed by them.
+The core knows nothing of this rule: it is given the result, by `Raft.limit_commits`. The limit must be set by
+the Ready that hands out the policy's entry, or a new leader's first entry. Before that no disk has the entry,
+so it cannot be committed.
 
 Everything else is information. The leader tells the members by Acks what each of them has, and each member
 judges its own waiting writes (waits.py). What a follower knows comes from the leader of this very term: an
@@ -49,7 +49,7 @@ from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
 from raft.runtime.acks.policy import AckView, judge, policy_index
 
 ACK_MESSAGES = (Acks, AckInterest, Applied)
-"""Of these, the core only looks at the term."""
+"""The messages that trackers send each other. The core looks only at their term."""
 
 
 @dataclass(slots=True)
@@ -59,7 +59,8 @@ class AckCounts:
     state_changes: int = 0
     degrades: int = 0
     late_acks: int = 0
-    """Acknowledgements that a later one has overtaken. Only a leader with a policy counts them."""
+    """Acknowledgements that a later one has overtaken. A leader counts them while it has a policy or is
+    asked."""
 
 
 def member_acks(core: Raft, leadership: Leadership, *, tells_applied: bool = True) -> list[MemberAcks]:
@@ -80,9 +81,10 @@ class AckTracker:
     """One member's part in ack policies: what it knows about the entries that each member has, and whom it
     tells. It is as pure as the core, so the simulator and tests drive it too.
 
-    The driver passes messages and ticks to the core through it, and calls `append_done` and `apply_done`
-    after the core's. It takes a Ready also if `has_news`, and shows each Ready to `take`. While `is_needed`
-    is false, it may leave out all but ticks, ACK_MESSAGES, and a Ready with another role or membership.
+    The driver passes ticks and messages (except Propose, if it likes) to the core through it, and calls
+    `append_done` and `apply_done` after the core's. It takes a Ready also if `has_news`, and shows each Ready
+    to `take`. While `is_needed` is false, only ticks, ACK_MESSAGES and a Ready with `soft_state` or
+    `membership` must come here.
     """
 
     def __init__(self, core: Raft) -> None:
@@ -90,7 +92,7 @@ class AckTracker:
         self._config = core.config
         self.counts = AckCounts()
         self.is_needed = False
-        """It is active, or holds commits back."""
+        """A policy is on, somebody asks what members have, or commits are held back."""
         self.has_news = False
         """`take` may have a view to return, or messages to send."""
         self.watch: AckWatch | None = None
