@@ -1,7 +1,18 @@
 """gRPC for asyncio, based on nghttp2. Has the names of grpc and grpc.aio that servers and clients need.
 
+grpcio does not have these:
+
+  * Answers without a task, which is half of the work for a small call. `handler._replace(direct=direct)`
+    calls `direct(request, call)` first. It returns False to leave the call to the ordinary function, or True
+    and sends `call.answer(response)` or `call.fail(code, details)`, at once or later. It gets no requests
+    with metadata, except what `server(ignored_metadata=[...])` names.
+  * Messages without a turn of the event loop: `take_each` receives them, and `call.write_nowait(bytes)` sends
+    one while `call.has_room`.
+  * HTTP/1.1 on the same port: `server(http1=factory)`, for instance with an `aiohttp.web.Server(handler)`.
+
 Without the compiled part, grpcio does the work under the same names, and `WHY_GRPCIO` gives the reason.
-NGRPC=grpcio in the environment has the same effect.
+NGRPC=grpcio in the environment has the same effect. Then handlers have no `direct`, `http1=` has no effect,
+and certificate files are read only once.
 
 From top to bottom:
 

@@ -2,7 +2,12 @@
 
     ngrpc.server(options=[("grpc.max_concurrent_streams", 100)])
 
-These are their names and defaults:
+A client takes the same, but does not limit the memory of a connection, and pings only if told to.
+`maximum_concurrent_rpcs` limits the calls of a whole server. A request beyond a limit gets RESOURCE_EXHAUSTED
+with a text that names the limit. When most descriptors are in use, connections without a call are closed;
+when all are, new ones are refused.
+
+These are the names and defaults:
 
     grpc.max_receive_message_length      4194304    bytes of a message, also after decompression; -1: 4 GiB
     grpc.max_concurrent_streams          1024       concurrent calls on a connection

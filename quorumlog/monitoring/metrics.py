@@ -96,15 +96,21 @@ def _raft(node: Node) -> Iterator[Metric]:
     )
     yield gauge(prefix + "proposals_applied_total", "Index of the last applied entry.", status.applied_index)
     yield gauge(prefix + "proposals_pending", "Proposals without a result yet.", node.proposals_pending)
-    yield counter(prefix + "proposals_failed", "Proposals that timed out.", stats.proposals_expired)
+    yield counter(
+        prefix + "proposals_failed",
+        "Writes that timed out with an unknown outcome. Those that shared an entry count once.",
+        stats.proposals_expired,
+    )
     yield counter(prefix + "read_indexes_failed", "Reads that timed out.", stats.reads_expired)
     times = node.write_times
     yield _histogram(
-        "quorumlog_write_committed_seconds", "Time until a majority has a write.", times.committed
+        "quorumlog_write_committed_seconds",
+        "Time until a majority has a write, for one every half second.",
+        times.committed,
     )
     yield _histogram(
         "quorumlog_write_applied_seconds",
-        "Time from the commit of a write until it is applied.",
+        "Time from the commit of a write until it is applied, for one every half second.",
         times.applied,
     )
     yield gauge("quorumlog_log_stalled", "Whether a write of the log hangs.", status.is_log_stalled)
@@ -125,7 +131,9 @@ def _disks(node: Node, store: Store) -> Iterator[Metric]:
     yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the log.", node.log_syncs)
     yield gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log.", node.log_synced_bytes)
     yield _histogram(
-        "etcd_disk_backend_commit_duration_seconds", "Batches written to the state.", store.commits
+        "etcd_disk_backend_commit_duration_seconds",
+        "Batches that LevelDB takes. Long if the disk falls behind.",
+        store.commits,
     )
     size = store.size_bytes()
     yield gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the state on disk.", size)
@@ -151,10 +159,14 @@ def _watches(context: ApiContext) -> Iterator[Metric]:
 
 def _leases(counts: LeaseCounts) -> Iterator[Metric]:
     prefix = "etcd_debugging_"
-    yield counter(prefix + "lease_granted", "Leases that were granted.", counts.granted)
-    yield counter(prefix + "lease_renewed", "Renewals of leases.", counts.renewed)
-    yield counter(prefix + "lease_revoked", "Leases that have ended.", counts.revoked)
-    yield counter(prefix + "server_lease_expired", "Leases that nobody renewed in time.", counts.expired)
+    yield counter(prefix + "lease_granted", "Leases that were granted, at any member.", counts.granted)
+    yield counter(prefix + "lease_renewed", "Renewals of leases, at any member.", counts.renewed)
+    yield counter(prefix + "lease_revoked", "Leases that have ended. Each member counts all.", counts.revoked)
+    yield counter(
+        prefix + "server_lease_expired",
+        "Leases that nobody renewed in time. Each member counts all.",
+        counts.expired,
+    )
     bounds = (*(str(2**exponent) for exponent in range(TTL_EXPONENT_MAX + 1)), "+Inf")
     yield HistogramMetricFamily(
         prefix + "lease_ttl_total",
@@ -193,7 +205,7 @@ def _network(node: Node) -> Iterator[Metric]:
     yield counter("etcd_network_peer_sent_failures", "Messages to members that were not sent.", lost)
     delays = HistogramMetricFamily(
         "etcd_network_peer_round_trip_time_seconds",
-        "At the leader: time until it knows that a member has a write on its disk.",
+        "At the leader, for one write every half second: time until it knows that a member has it on disk.",
         labels=["To"],
     )
     for member, durations in node.write_times.members.items():

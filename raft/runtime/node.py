@@ -429,7 +429,21 @@ class Node:
         timeout_s: float = TIMEOUT_S,
     ) -> None:
         """Add a member under an id that was never used, as a voter or a learner. A voter counts at once,
-        whether or not it runs. Raises ValueError for bad URLs."""
+        whether or not it runs. So add a learner, start it, and promote it. Raises ValueError for bad URLs.
+
+        The new member needs the members that the cluster had *at its beginning*, and its own URLs:
+
+            about = await raft.describe_cluster("10.0.0.1:7000", timeout_s=5.0)  # any member's address
+            initial = {m.node_id: raft.InitialMember("", m.peer_urls) for m in about.initial}
+            raft.DataDirectory.open(
+                "data/4", cluster_id=about.cluster_id, node_id=4, members=initial, is_joining=True
+            ).close()
+            config = raft.NodeConfig(data_dir="data/4", peer_urls=("http://10.0.0.4:7000",))
+            node = await raft.Node.start(config, machine)
+
+        If the state machine did not start empty, for instance from a backup, pass that to
+        `Node.start(application_note=...)`: new members find it in `about.application`.
+        """
         ids = frozenset({node_id})
         await self._change(
             MembershipChange(

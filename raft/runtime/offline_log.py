@@ -69,6 +69,9 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     """Apply to `machine` whatever follows its state in the log that was found, and make it durable. Blocking.
     `is_only_committed`: leave out what the member did not know to be committed.
 
+    `inspect_directory("data/1")` finds the log. The machine continues the flushed state: copy `data/1/state`,
+    and begin with `machine.use_directory("COPY")`.
+
     Nothing follows a state that is not known to be that of an entry in this log: one that has just come as a
     snapshot, or is newer than a log that has lost its end (ADR 0014).
 

@@ -58,15 +58,21 @@ NO_LIMITS: Final = Limits()
 
 
 class Schedule(NamedTuple):
-    """When a workflow begins by itself."""
+    """When a workflow begins by itself.
+
+    `cron` is like `30 3 * * mon-fri`: minute, hour, day of the month, month, day of the week. It may also be
+    `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`. `@every 10m` is due whenever Unix time is a
+    multiple of that.
+
+    `zone` is a time zone, such as Europe/Berlin. If its clocks skip or repeat a time, that is due once.
+
+    `missed` says what begins late if no process of the service, or no cluster, ran for over a minute: the
+    `last` time that was missed, `all` of them, or `none`.
+    """
 
     cron: str
-    """`30 3 * * mon-fri`: minute, hour, day of the month, month, day of the week. Also `@daily`, or
-    `@every 10m`."""
     zone: str = "UTC"
-    """The time zone, such as Europe/Berlin."""
     missed: Literal["last", "all", "none"] = "last"
-    """Which workflows begin late whose times came while no process of the service ran."""
 
 
 class Claim(NamedTuple):

@@ -40,12 +40,12 @@ EXAMPLE_PORTS = [*(f"808{number}" for number in range(1, 10)), "8091", "8092"]
 
 
 def test_the_pages_lead_to_every_example() -> None:
-    """They show one saga as it is, and link the other files."""
+    """They show one durable function as it is, and link the other files. The README shows a saga."""
     text = "\n".join(EXAMPLE_PAGES)
     shown = re.findall(r"`(examples/\S+?)`[^`]*:\n\n```python\n(.*?)```", text, re.S)
-    assert len(shown) == 3
+    assert len(shown) == 1
     assert all(program == (ROOT / path).read_text() for path, program in shown)
-    linked = set(re.findall(r"\]\(\.\./(examples/\S+)\)", text))
+    linked = set(re.findall(r"\]\(\.\./(examples/\S+?)\)", text))
     assert {path for path, _ in shown} | linked == {str(path.relative_to(ROOT)) for path in EXAMPLES}
 
 
