@@ -365,7 +365,7 @@ def test_open_loops_follow_at_shares_of_the_slower_one_s_peak() -> None:
             return figures_of([1000] * round(2 * per_s)).summary()
 
     words = ["--rounds", "2", "--idle", "0", "--no-syncs", "--peak-shares", "25,75", "--in-flight", "4,8"]
-    arguments = compare._parser().parse_args([*words, "--workload", "put"])
+    arguments = compare._parser().parse_args([*words, "--workload", "put", "--driver", "ngrpc"])
     both = [Counted("quorumlog", 100), Counted("etcd", 40)]
     report = compare.Report()
     compare._run(arguments, both, compare._points(arguments), report)
