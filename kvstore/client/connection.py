@@ -40,6 +40,22 @@ large. A limit here would only hide its message."""
 Response = TypeVar("Response", bound=Message)
 
 
+class Deadline:
+    """The end of a call that begins now. Errors name the whole limit, which is what the user gave."""
+
+    __slots__ = ("_clock", "_end_s", "limit_s")
+
+    def __init__(self, limit_s: float) -> None:
+        self.limit_s = limit_s
+        self._clock = asyncio.get_running_loop().time
+        self._end_s = self._clock() + limit_s
+
+    @property
+    def left_s(self) -> float:
+        """At least 0, with which a call fails at once."""
+        return max(0.0, self._end_s - self._clock())
+
+
 @dataclass(frozen=True, slots=True)
 class Method(Generic[Response]):
     """A method, called by its path. It needs no generated stub."""
@@ -123,19 +139,20 @@ class Connection:
         else:
             self._channel = ngrpc.insecure_channel(endpoint, options)
 
-    async def connect(self, timeout_s: float) -> None:
+    async def connect(self, deadline: Deadline) -> None:
         """Return when the channel can carry a request.
 
-        Waits for `timeout_s`, at most the connect timeout. Raises NoConnection with the reason.
+        Waits until the deadline, at most the connect timeout. Raises NoConnection with the reason.
         """
-        timeout_s = min(timeout_s, self._connect_timeout_s)
-        if timeout_s <= 0:
+        if self._connect_timeout_s < deadline.left_s:
+            deadline = Deadline(self._connect_timeout_s)
+        if not deadline.left_s:
             raise self._no_connection("not tried, for lack of time")
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(deadline.left_s):
                 await self._channel.channel_ready()
         except TimeoutError:
-            reason = f"no answer within {_seconds(timeout_s)}"
+            reason = _no_answer(deadline)
         except ssl.SSLCertVerificationError as error:
             reason = f"its certificate is refused: {error.verify_message}"
         except OSError as error:
@@ -157,35 +174,35 @@ class Connection:
         self,
         method: Method[Response],
         request: Message,
-        timeout_s: float,
+        deadline: Deadline,
         metadata: Metadata = (),
     ) -> Response:
         """Send one request and return the response. Raises ClientError.
 
         A cancelled call of a write may have been applied.
         """
-        response, _ = await self._ask(method, request, timeout_s, metadata)
+        response, _ = await self._ask(method, request, deadline, metadata)
         return response
 
     async def call_with_trailers(
         self,
         method: Method[Response],
         request: Message,
-        timeout_s: float,
+        deadline: Deadline,
         metadata: Metadata = (),
     ) -> tuple[Response, dict[str, str]]:
         """Like `call`, and return the trailing metadata as well."""
-        response, call = await self._ask(method, request, timeout_s, metadata)
+        response, call = await self._ask(method, request, deadline, metadata)
         return response, _texts(await call.trailing_metadata())
 
     async def _ask(
-        self, method: Method[Response], request: Message, timeout_s: float, metadata: Metadata
+        self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
     ) -> tuple[Response, Any]:
-        call: Any = self._begin(method, request, timeout_s, metadata)
+        call: Any = self._begin(method, request, deadline.left_s, metadata)
         try:
             return await call, call
         except ngrpc.AioRpcError as error:
-            raise self._error_from(error, method.is_write, timeout_s) from None
+            raise self._error_from(error, method.is_write, deadline) from None
 
     async def stream(
         self, method: Method[Response], request: Message, silence_s: float, metadata: Metadata = ()
@@ -268,12 +285,12 @@ class Connection:
         return multicallable(request, timeout=timeout_s, metadata=tuple(metadata))
 
     def _error_from(
-        self, error: ngrpc.AioRpcError, is_write: bool, timeout_s: float | None = None
+        self, error: ngrpc.AioRpcError, is_write: bool, deadline: Deadline | None = None
     ) -> ClientError:
         code, message = error.code().name, _one_line(error.details() or "")
         if message in ("", "Deadline Exceeded"):
             message = (
-                f"no answer within {_seconds(timeout_s) if timeout_s else 'the time limit'}"
+                _no_answer(deadline)
                 if code == "DEADLINE_EXCEEDED"
                 else f"the server gave the status {code} without a text"
             )
@@ -292,9 +309,8 @@ class Connection:
         await self._channel.close(None)
 
 
-def _seconds(timeout_s: float) -> str:
-    """Round the rest of a timeout: the user who gave 0.4 s expects that, not 0.399 s."""
-    return f"{max(round(timeout_s, 1), 0.1):g} s"
+def _no_answer(deadline: Deadline | None) -> str:
+    return f"no answer within {deadline.limit_s:g} s" if deadline else "no answer within the time limit"
 
 
 def _texts(trailing: Any) -> dict[str, str]:

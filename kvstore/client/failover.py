@@ -20,7 +20,7 @@ from typing import Any, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from kvstore.client.arguments import check_seconds
-from kvstore.client.connection import REQUIRE_LEADER, Connection, Metadata, Method, NoConnection
+from kvstore.client.connection import REQUIRE_LEADER, Connection, Deadline, Metadata, Method, NoConnection
 from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
 
 _ROUND_PAUSE_S_MIN = 0.05
@@ -89,8 +89,8 @@ class Failover:
         if connection is None:
             raise ValueError(f"{endpoint!r} is not an endpoint of this client")
         deadline = self._deadline(timeout_s)
-        await connection.connect(_left(deadline))
-        return await connection.call(method, request, _left(deadline))
+        await connection.connect(deadline)
+        return await connection.call(method, request, deadline)
 
     async def write(
         self,
@@ -107,8 +107,8 @@ class Failover:
             errors: list[Unavailable] = []
             for connection in self._in_order():
                 try:
-                    await connection.connect(_left(deadline))
-                    answer = await connection.call_with_trailers(method, request, _left(deadline), metadata)
+                    await connection.connect(deadline)
+                    answer = await connection.call_with_trailers(method, request, deadline, metadata)
                 except Unavailable as error:
                     errors.append(error)
                 except OutcomeUnknown:
@@ -163,14 +163,14 @@ class Failover:
         """Yield the responses to a read. `timeout_s` applies to the first one, and then to each. After the
         first one, no other endpoint is tried."""
         deadline = self._deadline(timeout_s)
-        silence_s = max(_left(deadline), _ROUND_S_MIN)
+        silence_s = max(deadline.left_s, _ROUND_S_MIN)
         pause_s = _ROUND_PAUSE_S_MIN
         while True:
             errors: list[Unavailable] = []
             for connection in self._in_order():
                 has_begun = False
                 try:
-                    await connection.connect(_left(deadline))
+                    await connection.connect(deadline)
                     stream = connection.stream(method, request, silence_s, REQUIRE_LEADER)
                     async with aclosing(stream):
                         async for response in stream:
@@ -201,7 +201,7 @@ class Failover:
             for connection in self._in_order():
                 is_heard = False
                 try:
-                    await connection.connect(self._connect_timeout_s if has_begun else _left(deadline))
+                    await connection.connect(Deadline(self._connect_timeout_s) if has_begun else deadline)
                     stream = connection.subscribe(
                         method,
                         next_request(),
@@ -243,7 +243,7 @@ class Failover:
         method: Method[Response],
         request: Message,
         metadata: Metadata,
-        deadline: float,
+        deadline: Deadline,
         errors: list[Unavailable],
         patience_s: float | None,
     ) -> Response | None:
@@ -254,8 +254,8 @@ class Failover:
         """
 
         async def attempt(connection: Connection) -> Response:
-            await connection.connect(_left(deadline))
-            response = await connection.call(method, request, _left(deadline), metadata)
+            await connection.connect(deadline)
+            response = await connection.call(method, request, deadline, metadata)
             self._preferred = connection.endpoint
             return response
 
@@ -302,21 +302,15 @@ class Failover:
         position = self._endpoints.index(endpoint) + 1
         self._preferred = self._endpoints[position % len(self._endpoints)]
 
-    def _deadline(self, timeout_s: float | None) -> float:
-        """Return when a call that begins now must end, as a time of the event loop."""
+    def _deadline(self, timeout_s: float | None) -> Deadline:
         if timeout_s is None:
             timeout_s = self._timeout_s
         check_seconds("timeout_s", timeout_s)
-        return asyncio.get_running_loop().time() + timeout_s
-
-
-def _left(deadline: float) -> float:
-    """Return the seconds left, but at least 0, with which a call fails at once."""
-    return max(0.0, deadline - asyncio.get_running_loop().time())
+        return Deadline(timeout_s)
 
 
 async def _pause_or_raise(
-    errors: Sequence[Unavailable], deadline: float, pause_s: float, *, is_write: bool = False
+    errors: Sequence[Unavailable], deadline: Deadline, pause_s: float, *, is_write: bool = False
 ) -> float:
     """Wait before the next round, and return the pause after it. Raise the errors of this round if another
     one is pointless.
@@ -324,7 +318,7 @@ async def _pause_or_raise(
     A further round helps only if a server answered that it may serve later.
     """
     answers = [error for error in errors if not isinstance(error, NoConnection)]
-    if not answers or _left(deadline) < pause_s + _ROUND_S_MIN:
+    if not answers or deadline.left_s < pause_s + _ROUND_S_MIN:
         _raise_summary(errors, answers, is_write)
     await asyncio.sleep(pause_s)
     return min(2 * pause_s, _ROUND_PAUSE_S_MAX)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes
-from kvstore.client.connection import Connection
+from kvstore.client.connection import Connection, Deadline
 from kvstore.client.errors import ClientError, RequestRefused
 from kvstore.client.failover import Failover
 from kvstore.client.results import Header, KeyValue, RangeResult, key_value_from
@@ -133,7 +133,7 @@ class _Gap:
         read = rpc_pb2.RangeRequest(key=b"\0", count_only=True)
         while self.is_open:
             with suppress(ClientError):
-                found = await connection.call(wire.RANGE, read, PROGRESS_S, wire.REQUIRE_LEADER)
+                found = await connection.call(wire.RANGE, read, Deadline(PROGRESS_S), wire.REQUIRE_LEADER)
                 self._needed = found.header.revision
                 yield rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
             await asyncio.sleep(PROGRESS_S)

@@ -278,6 +278,15 @@ async def test_without_a_leader_the_time_limit_ends_it() -> None:
             assert caught.value.applied == "no"
 
 
+async def test_an_error_names_the_whole_time_limit_and_not_its_rest() -> None:
+    async with (
+        ScriptedServer(never) as server,
+        Client(server.endpoint, timeout_s=2.25, connect_timeout_s=60) as client,
+    ):
+        with pytest.raises(OutcomeUnknown, match=r"no answer within 2\.25 s"):
+            await client.put("k", "v")
+
+
 async def test_no_write_is_sent_without_time_for_its_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.client.failover._ROUND_S_MIN", 5.0)
     no_leader = failing("UNAVAILABLE", "etcdserver: no leader")

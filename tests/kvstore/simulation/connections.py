@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 
-from kvstore.client.connection import Metadata, Method, NoConnection, Response
+from kvstore.client.connection import Deadline, Metadata, Method, NoConnection, Response
 from kvstore.client.errors import Unavailable, classify
 from kvstore.errors import ApiError, Code
 from raft.testing.world.clock import TICK, Time
@@ -101,17 +101,17 @@ class Connection:
         self._world = world
         self._member_id = int(endpoint.rpartition(":")[2])
 
-    async def connect(self, timeout_s: float) -> None:
+    async def connect(self, deadline: Deadline) -> None:
         self.has_failed = not self._world.nodes[self._member_id].up
         if self.has_failed:
             raise NoConnection("connection refused", code="UNAVAILABLE", endpoint=self.endpoint)
 
     async def call(
-        self, method: Method[Response], request: Message, timeout_s: float, metadata: Metadata = ()
+        self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata = ()
     ) -> Response:
         call = self._begin(method, request, metadata)
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(deadline.left_s):
                 return method.response_type.FromString(await call.next())
         except TimeoutError:
             raise self._error(method, ApiError(Code.DEADLINE_EXCEEDED, "", applied="unknown")) from None
@@ -121,9 +121,9 @@ class Connection:
             call.cancel()
 
     async def call_with_trailers(
-        self, method: Method[Response], request: Message, timeout_s: float, metadata: Metadata = ()
+        self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata = ()
     ) -> tuple[Response, dict[str, str]]:
-        return await self.call(method, request, timeout_s, metadata), {}
+        return await self.call(method, request, deadline, metadata), {}
 
     async def subscribe(
         self,
