@@ -88,7 +88,7 @@ def _numbers(field: str, low: int, high: int, names: Sequence[str] = (), first: 
         if text in names:
             return names.index(text) + first
         if not (text.isascii() and text.isdecimal() and len(text) < 3 and low <= int(text) <= high):
-            raise ValueError(f"{text!r} in {field!r} is no number from {low} to {high}")
+            raise ValueError(f"{text!r} in {field!r} is not a number from {low} to {high}")
         return int(text)
 
     found: set[int] = set()

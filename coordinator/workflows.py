@@ -257,7 +257,7 @@ class Workflows:
                 return Ended(stored.transaction, await workflows.result(kv, stored))
             item = await kv.get(key)
             if item is None:
-                raise NotFound(f"transaction {gid} is no workflow of {service}")
+                raise NotFound(f"transaction {gid} is not a workflow of {service}")
             run, revision = workflows.run(item.value), item.revision
             if run.process != process:  # else this request is repeated
                 known = self._services.get(service, _Service())

@@ -84,7 +84,7 @@ cdef int _varint(Text* rest, uint64_t* value) noexcept:
 
 
 cdef int _field(Text* rest, Field* field) noexcept:
-    """Take a field from the beginning of `rest`. Returns 0 if it is none, or of a kind that is not used here."""
+    """Take a field from the beginning of `rest`. Returns 0 if it is invalid, or of an unused kind."""
     cdef uint64_t tag, size
     if not _varint(rest, &tag) or tag > 0xFFFFFFFF:
         return 0

@@ -39,7 +39,7 @@ FIRST_KINDS_MAX = 5
 """Every release knows the kinds up to this one."""
 
 KINDS_MAX = 127
-"""Larger numbers are no commands of any release."""
+"""No release has a command with a larger number."""
 
 
 def later_kinds() -> bytes:

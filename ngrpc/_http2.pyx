@@ -769,7 +769,7 @@ cdef class Connection:
         if self.error is not None:
             raise ConnectionFault("an error on this side") from self.error
         if code == NGHTTP2_ERR_BAD_CLIENT_MAGIC:
-            raise NotHttp2("what came first is no HTTP/2")
+            raise NotHttp2("what came first is not HTTP/2")
         raise ConnectionFault(nghttp2_strerror(<int>code).decode())
 
     def take_news(self):

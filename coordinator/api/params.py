@@ -42,7 +42,7 @@ class Params:
     def choice(self, name: str, choices: Mapping[str, T]) -> T:
         """Return the value of the chosen text. The choice "" is the default."""
         text = self.text(name)
-        text = plain(text).lower() or text  # a blank is no choice, least of all the default
+        text = plain(text).lower() or text  # a blank must not select the default
         if text not in choices:
             raise BadRequest(f"{name} must be one of {', '.join(filter(None, choices))}")
         return choices[text]

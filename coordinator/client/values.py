@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 
 class NotStorable(TypeError, ValueError):
-    """A value cannot be stored: it is no JSON, or too large."""
+    """A value cannot be stored: it is not JSON, or too large."""
 
 
 def to_json(value: Any, what: str) -> str:

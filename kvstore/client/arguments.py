@@ -16,7 +16,7 @@ _ARGUMENTS = {"ID": "member_id", "isLearner": "is_learner", "peerURLs": "peer_ur
 
 
 def to_bytes(name: str, value: StrOrBytes) -> bytes:
-    """Raises TypeError, or ValueError for what is no text in UTF-8, such as some file names."""
+    """Raises TypeError, or ValueError for text that UTF-8 cannot encode, such as some file names."""
     if isinstance(value, bytes):
         return value
     if not isinstance(value, str):

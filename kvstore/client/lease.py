@@ -36,7 +36,7 @@ _SLEEPING_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """It goes on while the machine sleeps. The clocks of event loops stand still then."""
 
 SLEEP_S_MIN: Final = 0.01
-"""Less than this is no sleep, but the time between two looks at clocks."""
+"""Less than this is not a sleep, but the time between two looks at clocks."""
 
 REVOKE_S_MAX: Final = 2.0
 """How long the end of the block waits until the lease is revoked. If it takes longer, the code after `async

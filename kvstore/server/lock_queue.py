@@ -65,7 +65,7 @@ class Candidates:
 
     async def join(self, name: bytes, lease_id: int, value: bytes, call: Call) -> Candidate:
         """Become a candidate, with `value`. Whoever is one already with this lease keeps its place. If the
-        caller goes away before, it is no candidate."""
+        caller goes away before, it is not a candidate."""
         if not lease_id:
             lease_id = (await self._leases.grant(LeaseGrantRequest(TTL=SESSION_TTL_S), call)).ID
         joining = asyncio.create_task(self._put(prefix_of(name) + b"%x" % lease_id, lease_id, value, call))

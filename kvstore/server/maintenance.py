@@ -108,7 +108,7 @@ class MaintenanceService:
 
     async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
         """List the members that are short of space. DEACTIVATE changes nothing, since the alarm ends by
-        itself once there is space. It is no error, so that scripts made for etcd work."""
+        itself once there is space. It is not an error, so that scripts made for etcd work."""
         if request.action not in (AlarmRequest.GET, AlarmRequest.DEACTIVATE):
             raise ALARM_UNSUPPORTED.error()
         context = self._context

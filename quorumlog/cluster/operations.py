@@ -164,7 +164,7 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
     if not has_majority:
         _say(
             output,
-            f"{running} of {len(voting)} nodes run, which is no majority: waiting for serializable reads "
+            f"{running} of {len(voting)} nodes run, less than a majority: waiting for serializable reads "
             "only",
         )
     wait_until_serving(cluster, [node], linearizable=has_majority and not has_faults(cluster, output))

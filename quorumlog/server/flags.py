@@ -479,7 +479,7 @@ def load_new_member(arguments: argparse.Namespace, environ: Mapping[str, str]) -
 def _collect(
     arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
 ) -> Mapping[str, str]:
-    """Return the text of each setting. Raises ConfigError if one is no text."""
+    """Return the text of each setting. Raises ConfigError if one is not text."""
     path = arguments.config_file or plain_setting(environ, ENV_PREFIX + "CONFIG_FILE")
     from_file = _read_file(path, faults) if path else {}
     values: dict[str, str] = {}

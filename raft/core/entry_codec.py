@@ -79,7 +79,7 @@ def encode_entries(
 
 
 def decode_entries(block: bytes) -> list[Entry]:
-    """Return the entries of `block`. Raises ValueError if it is no valid block."""
+    """Return the entries of `block`. Raises ValueError if the block is invalid."""
     entries: list[Entry] = []
     add = entries.append
     unpack = _HEADER.unpack_from

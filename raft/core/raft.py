@@ -30,7 +30,7 @@ What is durable before what (paper Figure 2, dissertation 10.2.1)
     Answers to pre-votes and heartbeats promise nothing and leave at once. (A heartbeat's answer says that no
     higher term had been voted for *until now*, which no crash can undo.)
   * A candidate counts its own vote, and a leader its own entries, only when `append_done` says so.
-  * A request for votes waits there too, though it is no answer, until the term, its own vote and the whole
+  * A request for votes waits there too, like an answer, until the term, its own vote and the whole
     log that it refers to are durable. If it left earlier and we crashed, we could come back with a shorter
     log in an older term and campaign in the same term again. Late grants of the first request, given for a
     log that is lost, would elect us without a committed entry (found by the simulator).
@@ -469,7 +469,7 @@ class Raft:
     def campaign(self) -> None:
         """Begin an election, with a pre-vote if that is on.
 
-        Nothing happens at a leader, or at a member that is no voter (trap 27), that is recovering or holds
+        Nothing happens at a leader, or at a member without a vote (trap 27), that is recovering or holds
         its votes, or whose log is stalled, so that its own vote could not count.
 
         A voter that was removed campaigns until it knows that its removal is committed, without counting
@@ -653,7 +653,7 @@ class Raft:
             self._reconfigure()
 
     def _append_control(self, leadership: Leadership, kind: int, data: bytes) -> LogIndex:
-        """Append an entry of the leader's own that is no command."""
+        """Append an entry of the leader's own that is not a command."""
         entry = Entry(self.log.last_index + 1, self.term, kind, data)
         self._append([entry])
         leadership.control_appended(entry)
@@ -1018,7 +1018,7 @@ class Raft:
     # remembered, since the newest configuration and the commit index say all. So a new leader continues where
     # the former one was, and a leave that could not be appended is appended at the next occasion.
     #
-    # A leader that is no voter any more leads until that is committed, without counting itself (dissertation
+    # A leader that has lost its vote leads until that is committed, without counting itself (dissertation
     # 4.2.2). Then it hands over like one that was asked to.
     #
     # Source: dissertation 4.1 to 4.3; its errata on the single-server change (trap 41).

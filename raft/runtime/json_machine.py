@@ -111,7 +111,7 @@ class _Image(NamedTuple):
 
 
 def _unpack(data: bytes, path: str) -> _Image:
-    """Raises FormatTooNew; ValueError if this is no image, or a damaged one."""
+    """Raises FormatTooNew; ValueError if this is not an image, or a damaged one."""
     first, _, text = data.partition(b"\n")
     header = json.loads(first)
     if not isinstance(header, dict) or not isinstance(header.get("format"), int):

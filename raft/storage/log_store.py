@@ -192,7 +192,7 @@ class LogStore:
         self._maker: SegmentMaker | None = None
         self._segments = SegmentTable(scan.ends, scan.dropped_through, scan.positions.first_after)
         state = scan.hard_state
-        # The commit index is a hint. One above the end of the log is no error, but must not be used (trap
+        # The commit index is a hint. One above the end of the log is allowed, but must not be used (trap
         # 17).
         commit_index = max(min(state.commit_index, scan.terms.last_index), scan.terms.first_index - 1)
         self._hard_state = state._replace(commit_index=commit_index)

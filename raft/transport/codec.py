@@ -88,7 +88,7 @@ _flat: Any = _load_flat()
 
 
 class CodecError(ValueError):
-    """Bytes from a peer that are no message of this protocol, or violate its rules."""
+    """Bytes from a peer that are not a message of this protocol, or violate its rules."""
 
 
 class BlockCache:

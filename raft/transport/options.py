@@ -100,7 +100,7 @@ class TransportOptions:
     last."""
 
     probe_timeout_s: float = 0.5
-    """For one probe: longer than a round trip around the world. Silence is no answer."""
+    """For one probe: longer than a round trip around the world. Silence proves nothing."""
 
     guest_grace_s: float = 5.0
     """An unlisted peer (unlisted_peers.py) is forgotten after this long without a stream to this member."""

@@ -80,8 +80,8 @@ def test_every_minute_of_a_year_is_due_or_not_as_its_clock_says() -> None:
     ("cron", "zone", "problem"),
     [
         ("* * * *", "UTC", "has no five fields"),
-        ("60 * * * *", "UTC", "'60' in '60' is no number from 0 to 59"),
-        ("* * 0 * *", "UTC", "no number from 1 to 31"),
+        ("60 * * * *", "UTC", "'60' in '60' is not a number from 0 to 59"),
+        ("* * 0 * *", "UTC", "not a number from 1 to 31"),
         ("*/0 * * * *", "UTC", "'[*]/0' means no number"),
         ("5-1 * * * *", "UTC", "'5-1' means no number"),
         ("0 0 30 2 *", "UTC", "never comes"),

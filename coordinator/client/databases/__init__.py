@@ -92,7 +92,7 @@ _CONFLICTS: Final = frozenset(
 
 _WRONG_TYPES: Final = frozenset(
     {
-        1292,  # MySQL and MariaDB: a text that is no number
+        1292,  # MySQL and MariaDB: a text that is not a number
         "42883",  # PostgreSQL: a number for a column with texts. Class 22 has the opposite
     }
 )

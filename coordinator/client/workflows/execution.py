@@ -104,7 +104,7 @@ class Branches:
             inner.close()
 
     async def unless_closed(self, waiting: Awaitable[Result]) -> Result:
-        # Wait for something that is no work, unless no further step may follow it.
+        # Wait for something other than work, unless no further step may follow it.
         task, closed = asyncio.ensure_future(waiting), asyncio.ensure_future(self._closed.wait())
         try:
             await asyncio.wait([task, closed], return_when=asyncio.FIRST_COMPLETED)

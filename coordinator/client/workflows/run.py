@@ -376,7 +376,7 @@ def _check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_un
     # Raises TypeError if the function does not take these arguments. A step would fail for ever because of
     # that.
     if not callable(function):
-        raise TypeError(f"pass f, 3 instead of f(3): this is no function, but {type(function).__name__}")
+        raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
     with suppress(ValueError):  # some of those in C have no signature
         named = _with_result(function, None) if is_undo else {}
         inspect.signature(function, follow_wrapped=False).bind(*arguments, **named)

@@ -2,11 +2,11 @@
 
 With `before_apply`, in the state SYNC, the policy is a gate before a commit:
 
-    commit index = min(what a majority has, max(what the policy allows, the last entry that is no command))
+    commit index = min(what a majority has, max(what the policy allows, the last control entry))
 
-The core knows nothing of this rule: it is given the result, by `Raft.limit_commits`. The limit must be set by
-the Ready that hands out the policy's entry, or a new leader's first entry. Before that no disk has the entry,
-so it cannot be committed.
+A control entry is any entry but a command. The core knows nothing of this rule: it is given the result, by
+`Raft.limit_commits`. The limit must be set by the Ready that hands out the policy's entry, or a new leader's
+first entry. Before that no disk has the entry, so it cannot be committed.
 
 Everything else is information. The leader tells the members by Acks what each of them has, and each member
 judges its own waiting writes (waits.py). What a follower knows comes from the leader of this very term: an
@@ -398,8 +398,8 @@ class AckWatch:
         """Return how far of `majority_index`, which a majority has, may be committed.
 
         The configuration at `majority_index` decides, not the newest one: a configuration that lifts the gate
-        does so for earlier entries only when a majority has it. Entries that are no commands are never held
-        up, and release all entries before them (ADR 0015).
+        does so for earlier entries only when a majority has it. Control entries are never held up, and
+        release all entries before them (ADR 0015).
         """
         if majority_index <= commit_index:
             return commit_index

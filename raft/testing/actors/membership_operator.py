@@ -98,11 +98,11 @@ class Operator:
 
     def _end_member(self, node_id: NodeId) -> None:
         if node_id in self._world.nodes:
-            self._world.note(node_id, "is no member any more, and ends for good")
+            self._world.note(node_id, "is no longer a member, and ends for good")
             self._end(node_id)
 
     def end_non_members(self) -> None:
-        """In the liveness phase: end nodes that are no members and will not become any. An entry that was
+        """In the liveness phase: end nodes that are not members and never will be. An entry that was
         replaced may have named them, and nobody would ever tell them."""
         cluster = self._world.cluster
         members = cluster.configurations.newest.members

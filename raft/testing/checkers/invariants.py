@@ -182,7 +182,7 @@ def commit_by_configuration(
 
 def policy_is_met(cluster: Cluster, record: NodeRecord, index: LogIndex) -> None:
     """With `before_apply`, in the state SYNC, a leader commits a command only if the members that the policy
-    asks for have it durably, or if an entry that is no command follows it. (5.3 and 5.4 ask for less; ADR
+    asks for have it durably, or if a control entry follows it. (5.3 and 5.4 ask for less; ADR
     0015.)"""
     membership, entry = record.configurations.at(index), record.log[index]
     policy = membership.ack.policy

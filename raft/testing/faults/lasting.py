@@ -8,7 +8,7 @@ stop for a quorum only, as in TigerBeetle's simulator. The other nodes stay like
     cut_off             linked to nobody.
     mute                hears everyone, and nobody hears it.
     deaf                everyone hears it, and it hears nobody: it keeps asking for votes (trap 24, 25 c).
-    few_links           linked to so few that these and it are no majority (trap 25 a).
+    few_links           linked to so few that these and it lack a majority (trap 25 a).
     slow                has a disk fifty times as slow; but it is linked, and must catch up like everyone.
     stalled             has a disk that never answers, and so must not lead (trap 31). Real nodes only.
 

@@ -6,7 +6,7 @@ from raft.storage.disk import Disk, File
 
 
 class PowerCut(BaseException):
-    """The machine is off: nothing happens after this point. This is no Exception, because no handler of the
+    """The machine is off: nothing happens after this point. It is not an Exception, since no handler of the
     code under test may catch it, as none sees a real power cut."""
 
 

@@ -71,7 +71,7 @@ class VirtualNetwork:
             self._clock.call_later(self._delay(message), self._arrive, message)
 
     def hop_delay(self) -> Time:
-        """Draw the delay of something that is no message and has a stream of its own."""
+        """Draw the delay of something that is not a message and has a stream of its own."""
         return self._random.randrange(self.faults.delay_min, self.faults.delay_max + 1)
 
     def _delay(self, message: Message) -> Time:

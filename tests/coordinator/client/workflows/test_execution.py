@@ -618,16 +618,16 @@ async def test_models_come_back_in_lists_and_from_other_workflows(world: World) 
 
 
 MISTAKES: dict[str, tuple[Callable[[Run], Awaitable[object]], str]] = {
-    "called": (lambda run: run.step(abs(-3)), "pass f, 3 instead of f(3): this is no function, but int"),
+    "called": (lambda run: run.step(abs(-3)), "pass f, 3 instead of f(3): expected a function, got int"),
     "other arguments": (lambda run: run.step(put_back, 3, 4), "too many positional"),
-    "undo called": (lambda run: run.step(abs, 3, undo=abs(-3)), "but int"),
+    "undo called": (lambda run: run.step(abs, 3, undo=abs(-3)), "got int"),
     "undo takes other arguments": (lambda run: run.step(abs, 3, undo=lambda: None), "too many positional"),
     "transaction": (lambda run: run.transaction(lambda: None, put_back, 3), "too many positional"),
     "transaction undo": (
         lambda run: run.transaction(lambda: None, lambda cursor, kilos: None, 3, undo=put_back),
         "too many positional",
     ),
-    "gather": (lambda run: run.gather([put_back]), "but list"),
+    "gather": (lambda run: run.gather([put_back]), "got list"),
     "sleep": (lambda run: run.sleep(timedelta(days=1)), "timedelta"),
     "event": (lambda run: run.event("paid", timeout_s=timedelta(days=1)), "timedelta"),
 }
