@@ -105,12 +105,12 @@ def _raft(node: Node) -> Iterator[Metric]:
     times = node.write_times
     yield _histogram(
         "quorumlog_write_committed_seconds",
-        "Time until a majority has a write, for one every half second.",
+        "Time until a majority has a write. Sampled every half second.",
         times.committed,
     )
     yield _histogram(
         "quorumlog_write_applied_seconds",
-        "Time from the commit of a write until it is applied, for one every half second.",
+        "Time from the commit of a write until it is applied. Sampled every half second.",
         times.applied,
     )
     yield gauge("quorumlog_log_stalled", "Whether a write of the log hangs.", status.is_log_stalled)
@@ -159,8 +159,10 @@ def _watches(context: ApiContext) -> Iterator[Metric]:
 
 def _leases(counts: LeaseCounts) -> Iterator[Metric]:
     prefix = "etcd_debugging_"
-    yield counter(prefix + "lease_granted", "Leases that were granted, at any member.", counts.granted)
-    yield counter(prefix + "lease_renewed", "Renewals of leases, at any member.", counts.renewed)
+    yield counter(
+        prefix + "lease_granted", "Leases that were granted. Each member counts all.", counts.granted
+    )
+    yield counter(prefix + "lease_renewed", "Renewals of leases. Each member counts all.", counts.renewed)
     yield counter(prefix + "lease_revoked", "Leases that have ended. Each member counts all.", counts.revoked)
     yield counter(
         prefix + "server_lease_expired",

@@ -163,7 +163,7 @@ class Leadership:
         self.commit_limit: LogIndex | None = None
         """Nothing beyond it is committed (`Raft.limit_commits`)."""
         self.refuses_commands = membership.ack.refuses_commands
-        """The newest configuration says so."""
+        """What the newest configuration says. Kept here, since every proposal asks."""
         self.command_index: LogIndex = 0
         """Index of the last command of this term."""
         self.control_indexes: list[LogIndex] = []

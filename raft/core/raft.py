@@ -469,7 +469,7 @@ class Raft:
     def campaign(self) -> None:
         """Begin an election, with a pre-vote if that is on.
 
-        Nothing happens at a leader, or at a member without a vote (trap 27), that is recovering or holds
+        Nothing happens at a leader, or at a member that is not a voter (trap 27), is recovering or holds
         its votes, or whose log is stalled, so that its own vote could not count.
 
         A voter that was removed campaigns until it knows that its removal is committed, without counting
@@ -1018,7 +1018,7 @@ class Raft:
     # remembered, since the newest configuration and the commit index say all. So a new leader continues where
     # the former one was, and a leave that could not be appended is appended at the next occasion.
     #
-    # A leader that has lost its vote leads until that is committed, without counting itself (dissertation
+    # A leader that is no longer a voter leads until that is committed, without counting itself (dissertation
     # 4.2.2). Then it hands over like one that was asked to.
     #
     # Source: dissertation 4.1 to 4.3; its errata on the single-server change (trap 41).

@@ -5,8 +5,8 @@ With `before_apply`, in the state SYNC, the policy is a gate before a commit:
     commit index = min(what a majority has, max(what the policy allows, the last control entry))
 
 A control entry is any entry but a command. The core knows nothing of this rule: it is given the result, by
-`Raft.limit_commits`. The limit must be set by the Ready that hands out the policy's entry, or a new leader's
-first entry. Before that no disk has the entry, so it cannot be committed.
+`Raft.limit_commits`. The limit must be set at the latest when a Ready hands out the policy's entry, or a new
+leader's first entry. Before that no disk has the entry, so it cannot be committed.
 
 Everything else is information. The leader tells the members by Acks what each of them has, and each member
 judges its own waiting writes (waits.py). What a follower knows comes from the leader of this very term: an
@@ -81,10 +81,10 @@ class AckTracker:
     """One member's part in ack policies: what it knows about the entries that each member has, and whom it
     tells. It is as pure as the core, so the simulator and tests drive it too.
 
-    The driver passes ticks and messages (except Propose, if it likes) to the core through it, and calls
-    `append_done` and `apply_done` after the core's. It takes a Ready also if `has_news`, and shows each Ready
-    to `take`. While `is_needed` is false, only ticks, ACK_MESSAGES and a Ready with `soft_state` or
-    `membership` must come here.
+    The driver passes ticks and messages to the core through it; only Propose may go there directly. It calls
+    `append_done` and `apply_done` after the core's, takes a Ready also if `has_news`, and shows each Ready to
+    `take`. While `is_needed` is false, only ticks, ACK_MESSAGES and a Ready with `soft_state` or `membership`
+    must come here.
     """
 
     def __init__(self, core: Raft) -> None:
@@ -322,20 +322,13 @@ class AckTracker:
         ack = self._core.configurations.newest.membership.ack
         if ack.state is not AckState.SYNC and not ack.policy.is_on:
             raise InvariantViolation(f"the ack policy is off, and {ack.state.value}")
-        is_watched, limit, refuses = (
-            self.watch is not None,
-            leadership.commit_limit,
-            leadership.refuses_commands,
-        )
-        if (
-            ack.refuses_commands is not refuses
-            or (ack.policy.is_on and not is_watched)
-            or (ack.gates_commits and limit is None)
-        ):
-            raise InvariantViolation(
-                f"the ack policy is {ack}; commands are {'refused' if refuses else 'taken'},"
-                f" {'' if is_watched else 'not '}watched, and the limit of commits is {limit}"
-            )
+        if ack.policy.is_on and self.watch is None:
+            raise InvariantViolation(f"the ack policy is {ack}, and not watched")
+        if ack.gates_commits and leadership.commit_limit is None:
+            raise InvariantViolation(f"the ack policy is {ack}, and the limit of commits is None")
+        if ack.refuses_commands is not leadership.refuses_commands:
+            treated = "refused" if leadership.refuses_commands else "taken"
+            raise InvariantViolation(f"the ack policy is {ack}, and commands are {treated}")
 
 
 class AckWatch:
