@@ -204,7 +204,6 @@ class AckTracker:
                 self._watching(core.leadership)
         if self.watch is not None:
             self.watch.configured(membership)
-            self.is_needed |= self.watch.is_gating
         self.has_news = self._is_active
 
     def append_done(self) -> None:

@@ -495,3 +495,17 @@ async def test_labels_are_set_even_if_an_old_log_already_shows_them(
         await old.set_labels(old.node_id, {"zone": "a"}, timeout_s=TIMEOUT_S)
     await known(cluster, lambda n: n.members[old.node_id].labels == (("zone", "a"),), "the label is set")
     await leader.set_labels(old.node_id, {"zone": "a"}, timeout_s=TIMEOUT_S)
+
+
+async def test_members_report_what_they_apply_without_waiting_for_a_tick(
+    cluster: GrowingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    applied = AckRequirement(replicas=2, stage=AckStage.APPLIED)
+    leader, _, _ = await with_policy(cluster, policy(applied, wait_timeout_ms=10_000))
+    await put(leader)  # now all of them know that they are asked
+    # Neither a tick nor the leader's Acks may remind them.
+    for node in cluster.nodes.values():
+        monkeypatch.setattr(node._driver.tracker, "tick", lambda: None)
+    assert cluster.network is not None
+    cluster.network.fault = lambda message: DROP if isinstance(message, m.Acks) else 0.0
+    assert (await put(leader)).is_met

@@ -131,6 +131,30 @@ def test_an_entry_that_is_no_command_is_not_held_up_and_releases_earlier_ones(
     assert (cluster[1].core.commit_index == behind) is is_lifted
 
 
+def test_the_tracker_is_needed_until_the_gate_is_lifted() -> None:
+    """A driver that left it out earlier would never raise the limit again."""
+    cluster = group(GATE)
+    cluster.cut(2, 3)
+    cluster.change(1, MembershipChange(ack=AckPolicy()))
+    cluster.tick()
+    assert cluster[1].tracker.is_needed
+    cluster.heal()
+    cluster.tick(3)
+    assert not cluster[1].tracker.is_needed
+    index = write(cluster)
+    assert cluster[1].core.commit_index == index
+
+
+@pytest.mark.parametrize("policy", [None, TWO])
+def test_under_a_policy_members_hear_of_a_commit_at_once(policy: AckPolicy | None) -> None:
+    cluster = Group(3, options={"delays_commits": True})
+    cluster.elect(1)
+    if policy is not None:
+        cluster.change(1, MembershipChange(ack=policy))
+    index = write(cluster)
+    assert cluster[2].core.commit_index == (index if policy else index - 1)
+
+
 def test_the_gate_is_lifted_when_a_majority_has_the_change_not_when_it_is_appended() -> None:
     """If the entry that lifts the gate is lost, an earlier commit would have no justification left."""
     cluster = group(replace(GATE, requirement=AckRequirement(4)), 5)
