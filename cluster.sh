@@ -11,4 +11,4 @@ case ${1:-help} in
     *) [[ -x $top/.venv/bin/python ]] || "$top/setup.sh" ;;
 esac
 # -P: a directory called quorumlog, where the user is, is not this program.
-exec "$top/.venv/bin/python" -P -m quorumlog.cluster_sh "$@"
+exec "$top/.venv/bin/python" -P -m quorumlog_cli.cluster_sh "$@"

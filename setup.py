@@ -1,7 +1,7 @@
-"""What pyproject.toml cannot say: the description on a package page.
+"""What pyproject.toml cannot say: the list of packages, and the description on a package page.
 
-It is the README. Its links to other files of the repository would lead nowhere there. So they get the address
-of the repository, which is `Source` in [project.urls], or remain as plain text if there is none.
+The description is the README. Its links to other files of the repository would lead nowhere there. So they
+get the address of the repository, which is `Source` in [project.urls], or remain plain text if there is none.
 """
 
 from __future__ import annotations
@@ -11,7 +11,13 @@ import tomllib
 from pathlib import Path
 from urllib.parse import urljoin
 
-from setuptools import setup
+from setuptools import find_packages, setup
+
+_SERVER = ["ngrpc*", "raft*", "kvstore*", "coordinator*", "quorumlog_cli*"]
+_LIBRARY = "packages/client"
+"""The library for services. This distribution includes it, since it is not published to depend on."""
+_MANUAL = {f"quorumlog_cli.{directory}": directory for directory in ("docs", "deploy", "examples")}
+"""What `quorumlog manual` prints."""
 
 _LINK = re.compile(r"\[([^]\n]*)\]\((?!https?://)([^)\s]+)\)")
 
@@ -30,6 +36,8 @@ if __name__ == "__main__":
     here = Path(__file__).parent
     project = tomllib.loads((here / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     setup(
+        packages=[*find_packages(include=_SERVER), *find_packages(_LIBRARY), *_MANUAL],
+        package_dir={"quorumlog": f"{_LIBRARY}/quorumlog", **_MANUAL},
         long_description=for_package_page(
             (here / "README.md").read_text(encoding="utf-8"), project.get("urls", {}).get("Source")
         ),

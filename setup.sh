@@ -48,6 +48,7 @@ find_python() {
 }
 
 python_of_venv() { "$venv/bin/python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])'; }
+site_packages() { "$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 has_headers() { "$venv/bin/python" -c 'import os, sys, sysconfig; sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))'; }
 
 # plyvel-next, which takes plyvel's place from Python 3.12 on, has good wheels. plyvel has one for x86_64, whose
@@ -155,7 +156,9 @@ install_all() {
         pip_install --no-deps "${plyvel_source[@]}" --config-settings editable_mode=compat -e "$top" -r /dev/stdin &
     compiling=$!
     grep -v ^plyvel <<<"$needed" | pip_install -r /dev/stdin || { wait "$compiling"; return 1; }
-    wait "$compiling"
+    wait "$compiling" || return 1
+    # The editable installation puts the top of the tree on Python's path, but not the library for services.
+    printf '%s\n' "$top/packages/client" >"$(site_packages)/quorumlog-library.pth"
 }
 
 install() {

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.grpc_driver import DriverError
-from quorumlog.cluster.child import start_child
+from quorumlog_cli.cluster.child import start_child
 from tests.ports import free_port
 
 SIZE = 3

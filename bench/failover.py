@@ -42,7 +42,7 @@ from bench.conditions import Conditions, sentence
 from bench.distribution import as_svg, as_text
 from bench.figures import columns, write_json
 from kvstore.pb.rpc_pb2 import MoveLeaderRequest, PutRequest
-from quorumlog.history.rpc import Rpc, raw
+from quorumlog_cli.history.rpc import Rpc, raw
 from tests.cluster.cluster import Kind, LocalCluster, wait_until
 
 SCHEMA = "quorumlog-bench-failover/1"

@@ -6,12 +6,15 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Generator, Iterator
-from typing import Any
+from collections.abc import Callable, Generator, Iterator
+from typing import TYPE_CHECKING, Any
 
 import hypothesis
 import pytest
 from xdist.scheduler import LoadScopeScheduling
+
+if TYPE_CHECKING:
+    from tests.coordinator.databases.servers import Server
 
 # No deadline, because a busy machine is not a bug. CI always uses the same examples, so runs can be
 # repeated. Developers' machines search for new ones, where the finder can examine them.
@@ -95,6 +98,23 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
     with running_etcd(tmp_path_factory.mktemp("etcd")) as member:
         yield member.endpoint
+
+
+@pytest.fixture(scope="session")
+def servers() -> Iterator[Callable[[type[Server]], Server]]:
+    """The database servers, which tests share. Each starts when the first test needs it."""
+    running: dict[type[Server], Server] = {}
+
+    def get(kind: type[Server]) -> Server:
+        if kind.program is None:
+            pytest.skip(f"{kind.__name__} is not installed")
+        if kind not in running:
+            running[kind] = kind()
+        return running[kind]
+
+    yield get
+    for server in running.values():
+        server.stop()
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from quorumlog.cluster.ports import BLOCK_PORTS, RANGE, is_free, port_block
+from quorumlog_cli.cluster.ports import BLOCK_PORTS, RANGE, is_free, port_block
 
 __all__ = ["RANGE", "free_port", "free_ports", "is_free", "port_block"]
 

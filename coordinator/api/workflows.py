@@ -1,4 +1,4 @@
-"""What the processes of services ask that run workflows (`coordinator/client/workflows/`)."""
+"""What the processes of services ask that run workflows (`packages/client/quorumlog/workflows/`)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
-# The names under which programs import the decorators for aiohttp. New ones take them from `quorumlog`.
+"""The former names of `quorumlog.aiohttp_participant` and `quorumlog.aiohttp_check_back`."""
 
-from __future__ import annotations
-
-from .frameworks import aiohttp_check_back as check_back
-from .frameworks import aiohttp_participant as participant
+from quorumlog import aiohttp_check_back as check_back
+from quorumlog import aiohttp_participant as participant
 
 __all__ = ["check_back", "participant"]

@@ -12,7 +12,6 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
-from coordinator.client.answers import NEVER_CAME
 from coordinator.clock import Clock
 from coordinator.counts import Counts
 from coordinator.participants import Admission, Answer, Request, Slot, address_of
@@ -20,6 +19,7 @@ from coordinator.participants.target import parse_url
 from coordinator.payloads import MissingResult, fill_in_results
 from coordinator.storage.kv import KV
 from coordinator.transaction import CallKey, Result, Transaction
+from quorumlog.answers import NEVER_CAME
 
 REQUEST_TIMEOUT_S: Final = 3
 """DTM's default."""

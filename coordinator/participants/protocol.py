@@ -1,7 +1,7 @@
 """The protocol between the coordinator and participants: DTM's rules for HTTP and JSON-RPC.
 
 The query of a request says which call it is: gid, trans_type, branch_id, op. The status of the answer says
-what happened. 2xx is done, unless the text says otherwise (`coordinator.client.answers`). 409 is a refusal,
+what happened. 2xx is done, unless the text says otherwise (`quorumlog.answers`). 409 is a refusal,
 and 425 means that the participant is still working. Everything else is unclear, and the call is repeated;
 then the text counts for nothing, because error pages may have any.
 """
@@ -17,9 +17,9 @@ from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 
-from coordinator.client.answers import result_in
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
+from quorumlog.answers import result_in
 
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 """Text that URLs have as it is. Most ids are such text, and this is quicker to see than to quote them."""

@@ -1,4 +1,4 @@
-"""Notices that the disk under the log hangs. For the event loop, quorumlog/server/loop_watchdog.py does that.
+"""Notices that the disk under the log hangs. `quorumlog_cli.server.loop_watchdog` watches the event loop.
 
     well --one job takes `stall_ticks`--> stalled --it returns--> well
                                              |

@@ -10,9 +10,9 @@ from io import StringIO
 
 import pytest
 
-from quorumlog.demo import partition
-from quorumlog.demo.picture import as_svg
-from quorumlog.demo.record import (
+from quorumlog_cli.demo import partition
+from quorumlog_cli.demo.picture import as_svg
+from quorumlog_cli.demo.record import (
     Absence,
     Answer,
     Cut,
@@ -34,11 +34,11 @@ from quorumlog.demo.record import (
     reigns,
     shown_duration,
 )
-from quorumlog.demo.report import as_html
-from quorumlog.demo.run import STORIES
-from quorumlog.demo.screen import Screen
-from quorumlog.demo.semisync import COLUMNS
-from quorumlog.demo.style import STYLE
+from quorumlog_cli.demo.report import as_html
+from quorumlog_cli.demo.run import STORIES
+from quorumlog_cli.demo.screen import Screen
+from quorumlog_cli.demo.semisync import COLUMNS
+from quorumlog_cli.demo.style import STYLE
 
 HOSTILE = "<script>alert('x')</script>&\"'</style><img src=http://evil.example/>"
 UNMET_WORDS = "ABORTED: etcdserver: committed, ack policy unmet (acked 1 of 2, revision ...)"

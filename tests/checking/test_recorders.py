@@ -18,8 +18,8 @@ from kvstore.checking.history import Delete, History, Operation, Put, PutResult,
 from kvstore.checking.history_file import read_history, save_history
 from kvstore.checking.revision_checker import check_revisions
 from kvstore.client import AppliedWithFault, ClientError, OutcomeUnknown
-from quorumlog.demo.clients import _told, is_told_applied
-from quorumlog.history.calls import perform
+from quorumlog_cli.demo.clients import _told, is_told_applied
+from quorumlog_cli.history.calls import perform
 from tests.checking.histories import A, Scribe
 
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "examples" / "record_history.py"))

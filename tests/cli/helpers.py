@@ -18,10 +18,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from quorumlog.cli import main
+from quorumlog_cli.main import main
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["tests.cli.helpers", "kvstore.client", "quorumlog.commands.tx.client", "raft"])
+FORKS.set_forkserver_preload(
+    ["tests.cli.helpers", "kvstore.client", "quorumlog_cli.commands.tx.client", "raft"]
+)
 
 COMMAND_TIMEOUT_S = 60
 """This limit only ends commands that hang. All commands have shorter time limits of their own."""

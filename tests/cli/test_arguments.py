@@ -12,8 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client import prefix_range
-from quorumlog.cli import build_parser, command_in, main
-from quorumlog.commands.arguments import (
+from quorumlog_cli.commands.arguments import (
     ENDPOINTS_VARIABLE,
     count,
     duration_s,
@@ -22,7 +21,8 @@ from quorumlog.commands.arguments import (
     to_bytes,
     whole_seconds,
 )
-from quorumlog.commands.exits import UsageError
+from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.main import build_parser, command_in, main
 from tests.cli.helpers import assert_one_line, quorumlog
 
 
@@ -229,7 +229,7 @@ def test_the_usage_shows_where_a_program_stands(command: str, capsys: pytest.Cap
 def test_help_and_usage_errors_do_not_import_grpc_or_the_server() -> None:
     script = (
         "import sys\n"
-        "from quorumlog.cli import main\n"
+        "from quorumlog_cli.main import main\n"
         "for args in (['--help'], ['get', '--help'], ['get'], ['--version']):\n"
         "    try: main(args)\n"
         "    except SystemExit: pass\n"

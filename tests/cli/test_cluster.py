@@ -14,22 +14,22 @@ from typing import IO
 
 import pytest
 
-from coordinator.client.initiator import DEFAULT_URLS
 from coordinator.participants import AllowList
-from quorumlog.backup.restored_note import read_base
-from quorumlog.cli import main
-from quorumlog.cluster import operations, probe
-from quorumlog.cluster.commands import COMMANDS
-from quorumlog.cluster.launch import labels_of, last_words, launch, serve_command
-from quorumlog.cluster.names import node_called, numbers
-from quorumlog.cluster.node import ClusterError, process_state
-from quorumlog.cluster.record import Cluster, parse
-from quorumlog.cluster.restore import restore_nodes
-from quorumlog.cluster.settings import Settings, default_directory, settings_of
-from quorumlog.commands.exits import UsageError
-from quorumlog.commands.tx import options
-from quorumlog.ids import cluster_id
-from quorumlog.server.flags import add_options, load
+from quorumlog.initiator import DEFAULT_URLS
+from quorumlog_cli.backup.restored_note import read_base
+from quorumlog_cli.cluster import operations, probe
+from quorumlog_cli.cluster.commands import COMMANDS
+from quorumlog_cli.cluster.launch import labels_of, last_words, launch, serve_command
+from quorumlog_cli.cluster.names import node_called, numbers
+from quorumlog_cli.cluster.node import ClusterError, process_state
+from quorumlog_cli.cluster.record import Cluster, parse
+from quorumlog_cli.cluster.restore import restore_nodes
+from quorumlog_cli.cluster.settings import Settings, default_directory, settings_of
+from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.commands.tx import options
+from quorumlog_cli.ids import cluster_id
+from quorumlog_cli.main import main
+from quorumlog_cli.server.flags import add_options, load
 from raft import DataDirectory
 from tests.cli.test_snapshot import snapshot_file
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.cluster.commands import main
-from quorumlog.cluster.node import process_state
+from quorumlog_cli.cluster.commands import main
+from quorumlog_cli.cluster.node import process_state
 from raft import DataDirectory, InitialMember
 from tests.cluster.script import Script, started_at
 from tests.ports import port_block

@@ -14,13 +14,13 @@ from typing import IO
 
 import pytest
 
-from quorumlog.cluster import faults
-from quorumlog.cluster.commands import main
-from quorumlog.cluster.faults import groups_of
-from quorumlog.cluster.node import process_state
-from quorumlog.cluster.record import Cluster
-from quorumlog.commands.exits import UsageError
-from quorumlog.faults.client import socket_path
+from quorumlog_cli.cluster import faults
+from quorumlog_cli.cluster.commands import main
+from quorumlog_cli.cluster.faults import groups_of
+from quorumlog_cli.cluster.node import process_state
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.faults.client import socket_path
 
 CLUSTER = Cluster(Path("/nowhere"), "./cluster.sh", 4000, 4002, "token", 3, [1, 2, 3, 4, 7, 9])
 URLS = {node.number: node.peer_url for node in CLUSTER.nodes}
@@ -179,7 +179,7 @@ def run_to(output: int | IO[bytes], data_dir: Path, command: Sequence[str]) -> t
         listener.listen()
         listener.settimeout(30)
         with subprocess.Popen(
-            [sys.executable, "-m", "quorumlog.cluster_sh", *command],
+            [sys.executable, "-m", "quorumlog_cli.cluster_sh", *command],
             stdout=output,
             stderr=subprocess.PIPE,
             text=True,

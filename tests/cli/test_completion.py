@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from quorumlog.commands.completion import SHELLS, script
+from quorumlog_cli.commands.completion import SHELLS, script
 
 COMPLETE = """
 COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)) COMPREPLY=()

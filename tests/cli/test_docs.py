@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.commands.exits import Exit
+from quorumlog_cli.commands.exits import Exit
 
 from .helpers import quorumlog
 

@@ -12,11 +12,11 @@ import pytest
 
 from kvstore.client import Client, Header, Member, MemberStatus
 from kvstore.errors import MISSING, RECOVERING
-from quorumlog.doctor.cluster import Facts, Failing, Seen, diagnose
-from quorumlog.doctor.directory import diagnose as diagnose_directory
-from quorumlog.doctor.examination import _numbers
-from quorumlog.doctor.findings import Section
-from quorumlog.server.flags import ServeConfig
+from quorumlog_cli.doctor.cluster import Facts, Failing, Seen, diagnose
+from quorumlog_cli.doctor.directory import diagnose as diagnose_directory
+from quorumlog_cli.doctor.examination import _numbers
+from quorumlog_cli.doctor.findings import Section
+from quorumlog_cli.server.flags import ServeConfig
 from raft import Inspection, Verdict, inspect_directory
 from raft.storage.inspection import Finding as Fault
 from raft.transport.handshake import OTHER_DISK

@@ -14,8 +14,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog.cli import main
-from quorumlog.faults.client import (
+from quorumlog_cli.faults.client import (
     DELAY_MS_MAX,
     LINE_BYTES_MAX,
     LOSS_PERCENT_MAX,
@@ -26,7 +25,8 @@ from quorumlog.faults.client import (
     describe_links,
     peer_name,
 )
-from quorumlog.faults.control import CLIENTS_MAX, FaultControl, FaultSocket, MemberName
+from quorumlog_cli.faults.control import CLIENTS_MAX, FaultControl, FaultSocket, MemberName
+from quorumlog_cli.main import main
 from raft import Direction, FaultyTransport, Link, LinkRule, ListenError, MemoryNetwork
 
 N1, N2, N3 = (f"http://127.0.0.1:{port}" for port in (2380, 2390, 2400))

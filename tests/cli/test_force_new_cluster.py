@@ -15,11 +15,11 @@ import pytest
 
 from kvstore import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
-from quorumlog.backup import new_cluster
-from quorumlog.backup.interrupted import unfinished
-from quorumlog.backup.stopped_member import stopped_member
-from quorumlog.ids import cluster_id, member_id
-from quorumlog.server.data_directory import open_directory
+from quorumlog_cli.backup import new_cluster
+from quorumlog_cli.backup.interrupted import unfinished
+from quorumlog_cli.backup.stopped_member import stopped_member
+from quorumlog_cli.ids import cluster_id, member_id
+from quorumlog_cli.server.data_directory import open_directory
 from raft import DataDirectory, InitialMember, StorageError, WrongIdentity, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState, Membership
 from raft.runtime.membership.members import encode_details

@@ -8,10 +8,10 @@ import sys
 import pytest
 
 from kvstore.client import SyncClient, prefix_range
-from quorumlog.cli import build_parser
-from quorumlog.commands.kv import bounds
-from quorumlog.commands.output import range_json
-from quorumlog.commands.quick_get import quick_get
+from quorumlog_cli.commands.kv import bounds
+from quorumlog_cli.commands.output import range_json
+from quorumlog_cli.commands.quick_get import quick_get
+from quorumlog_cli.main import build_parser
 from tests.cli.helpers import ok, quorumlog
 from tests.endpoints import refusing_endpoint
 
@@ -35,7 +35,7 @@ def test_it_answers_without_asyncio_and_the_client(etcd: str) -> None:
     ok(quorumlog("put", "quick", "v", endpoints=etcd))
     script = (
         "import sys\n"
-        "from quorumlog.cli import main\n"
+        "from quorumlog_cli.main import main\n"
         "status = main(sys.argv[1:])\n"
         "loaded = {'asyncio', 'kvstore.client', 'dataclasses'} & set(sys.modules)\n"
         "sys.exit(f'loaded: {loaded}' if loaded else status)\n"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.cli import as_options, build_parser, main
-from quorumlog.commands.slips import did_you_mean
+from quorumlog_cli.commands.slips import did_you_mean
+from quorumlog_cli.main import as_options, build_parser, main
 
 COMMANDS = ("put", "get", "del", "txn", "compact", "status", "members", "member", "snapshot")
 

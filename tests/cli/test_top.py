@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 import pytest
 
 from kvstore.client import Header, Member, MemberStatus
-from quorumlog.commands.top import compare, frame
-from quorumlog.doctor.cluster import Facts, Seen
+from quorumlog_cli.commands.top import compare, frame
+from quorumlog_cli.doctor.cluster import Facts, Seen
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.endpoints import refusing_endpoint
 

@@ -15,16 +15,16 @@ import pytest
 
 from coordinator.api import Settings
 from coordinator.transaction import Branch, Status, Transaction
-from quorumlog import cli
-from quorumlog.commands.tx import top
-from quorumlog.commands.tx.client import CoordinatorClient
-from quorumlog.commands.tx.options import (
+from quorumlog_cli import main as cli
+from quorumlog_cli.commands.tx import top
+from quorumlog_cli.commands.tx.client import CoordinatorClient
+from quorumlog_cli.commands.tx.options import (
     COORDINATOR_VARIABLE,
     DEFAULT_URLS,
     TOKEN_VARIABLE,
     coordinator_urls,
 )
-from quorumlog.commands.tx.story import stop_warning
+from quorumlog_cli.commands.tx.story import stop_warning
 from tests.cli.helpers import Outcome, assert_one_line, ok
 from tests.coordinator.api.fake import FakeCoordinator as InMemoryCoordinator
 from tests.coordinator.api.serving import ApiServer

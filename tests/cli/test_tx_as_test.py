@@ -8,7 +8,7 @@ from runpy import run_path
 import pytest
 
 from quorumlog import Response
-from quorumlog.commands.tx.as_test import NotTestable, as_test
+from quorumlog_cli.commands.tx.as_test import NotTestable, as_test
 
 TEXT = 'it\'s "red"\nimport os # \\'
 CALLS = [

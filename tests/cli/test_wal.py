@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.cli import main
+from quorumlog_cli.main import main
 from raft import DataDirectory, InitialMember
 from raft.core.types import HardState
 from raft.storage import LogStore, open_log

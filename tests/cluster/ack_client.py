@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 
 from kvstore.pb import ack_pb2, rpc_pb2
-from quorumlog.history.rpc import CHANNEL_OPTIONS, raw
+from quorumlog_cli.history.rpc import CHANNEL_OPTIONS, raw
 from tests.cluster.cluster import LocalCluster, wait_until
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import grpc.aio
 
 from kvstore.pb import cluster_pb2, rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import ClusterError, LocalCluster
 
 PAUSE_S = 0.2

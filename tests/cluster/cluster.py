@@ -24,8 +24,8 @@ from typing import Literal, NamedTuple, TypeVar
 import grpc
 
 from kvstore.pb import rpc_pb2
-from quorumlog.cluster.child import start_child
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.cluster.child import start_child
+from quorumlog_cli.history.rpc import Rpc
 from tests.ports import free_port
 
 Kind = Literal["quorumlog", "etcd"]

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.checking.history import Operation, Put, Range
-from quorumlog.history.calls import perform
-from quorumlog.history.rpc import ALL, Rpc
+from quorumlog_cli.history.calls import perform
+from quorumlog_cli.history.rpc import ALL, Rpc
 from tests.cluster.changing_members import ChangingCluster
 from tests.cluster.cluster import wait_until
 from tests.cluster.cuts import Cuts, Judgement, Link, able, judge

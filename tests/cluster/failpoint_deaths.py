@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 import grpc.aio
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from raft import Verdict, inspect_directory
 from tests.cluster.changing_members import ChangingCluster
 from tests.cluster.cluster import Kind, Member, wait_until

@@ -193,7 +193,7 @@ def run() -> int:
     print(f"WARNING: failpoints can be armed in this process; now: {words or 'none'}", file=sys.stderr)
     if fifo:
         threading.Thread(target=_listen, args=(failpoints, fifo), daemon=True).start()
-    from quorumlog.cli import main
+    from quorumlog_cli.main import main
 
     return main(sys.argv[1:])
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import grpc.aio
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import HANG_S, LocalCluster, Member, wait_until
 from tests.cluster.judge import verify_equal_members
 from tests.cluster.workload import AFTER_ERROR_S

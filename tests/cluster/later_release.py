@@ -13,8 +13,8 @@ from kvstore import commands, store
 from kvstore.commands import CommandKind
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server import Method
-from quorumlog.cli import main
-from quorumlog.server import member
+from quorumlog_cli.main import main
+from quorumlog_cli.server import member
 
 LATER = max(CommandKind) + 1
 METHOD = "Later/Put"

@@ -25,7 +25,7 @@ def run() -> int:
     draw(OF_A_MOMENT, Random(seed))
     deletes.LARGE_DELETE_KEYS = LARGE_DELETE_KEYS
     chunks.PART_BYTES = max(chunks.PART_BYTES, PART_BYTES_MIN)
-    from quorumlog.cli import main
+    from quorumlog_cli.main import main
 
     return main(arguments)
 

@@ -19,8 +19,8 @@ from kvstore.checking.history import (
     Txn,
     TxnResult,
 )
-from quorumlog.history.calls import perform
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.calls import perform
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
 
 PAUSE_S = 0.004

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.cli import main
-from quorumlog.demo.commit_protocols import Fault
-from quorumlog.demo.outcomes import BREAKABLE, PATTERNS, STEPS
-from quorumlog.demo.patterns import run
-from quorumlog.demo.patterns_page import as_html
+from quorumlog_cli.demo.commit_protocols import Fault
+from quorumlog_cli.demo.outcomes import BREAKABLE, PATTERNS, STEPS
+from quorumlog_cli.demo.patterns import run
+from quorumlog_cli.demo.patterns_page import as_html
+from quorumlog_cli.main import main
 from tests.coordinator.page.browser import CHROMIUM, Browser
 
 VERDICTS = {"D": "done", "U": "undone", "H": "half done", "R": "reserved", "L": "locked", "T": "torn"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.demo.commit_protocols import (
+from quorumlog_cli.demo.commit_protocols import (
     THREE_PHASE,
     TIMEOUTS_ALONE,
     TWO_PHASE,
@@ -14,7 +14,7 @@ from quorumlog.demo.commit_protocols import (
     faults,
     play,
 )
-from quorumlog.demo.run import run
+from quorumlog_cli.demo.run import run
 
 
 def found(protocol: Protocol) -> dict[Fault, Run]:

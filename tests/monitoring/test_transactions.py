@@ -9,8 +9,8 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordinator.transaction import Result
-from quorumlog.monitoring.metrics import as_text
-from quorumlog.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
+from quorumlog_cli.monitoring.metrics import as_text
+from quorumlog_cli.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
 from tests.coordinator.world import World, message, saga, saga_at, tcc, virtually
 
 ROOT = Path(__file__).parents[2]

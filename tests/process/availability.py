@@ -23,7 +23,7 @@ from pathlib import Path
 import grpc.aio
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc, is_certainly_not_applied
+from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
 from tests.cluster import links
 from tests.cluster.cluster import ClusterError, LocalCluster, wait_until
 from tests.cluster.cuts import Link, apart, one_way

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, ClientError
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.bad_disk import (
     NO_ROOM,
     STATE_FULL,

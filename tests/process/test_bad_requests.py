@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc, raw
+from quorumlog_cli.history.rpc import Rpc, raw
 from tests.cluster.cluster import LocalCluster
 
 INVALID = grpc.StatusCode.INVALID_ARGUMENT

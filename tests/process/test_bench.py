@@ -12,7 +12,7 @@ import pytest
 
 from bench import embedded, failover, h2load_driver
 from bench.embedded import Embedding, fresh_cluster
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster, run
 from tests.ports import free_port
 

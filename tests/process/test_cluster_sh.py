@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.cluster.commands import COMMANDS
+from quorumlog_cli.cluster.commands import COMMANDS
 from tests.cluster.script import Script, table_of
 from tests.ports import port_block
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster, run
 from tests.cluster.script import Script
 

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.pb.rpc_pb2 import PutRequest
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster, Place
 from tests.ports import free_port
 

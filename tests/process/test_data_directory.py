@@ -17,7 +17,7 @@ import pytest
 from kvstore import Store
 from kvstore.mvcc.keys import LATEST
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from raft.storage.record import FRAME_BYTES, MAGIC
 from tests.cluster.cluster import LocalCluster, wait_until
 from tests.cluster.judge import verify_equal_members

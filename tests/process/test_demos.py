@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.checking.history_file import read_history
-from quorumlog.demo.scratch import scratch_directory
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.demo.scratch import scratch_directory
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import wait_until
 
 COMMAND = (sys.executable, "-m", "quorumlog", "demo")
@@ -201,7 +201,8 @@ async def test_the_next_demonstration_removes_the_files_of_a_killed_one(
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     source = (
-        "from quorumlog.demo.scratch import *\nwith scratch_directory() as d: print(d, flush=True); input()"
+        "from quorumlog_cli.demo.scratch import *\n"
+        "with scratch_directory() as d: print(d, flush=True); input()"
     )
     living = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", source),

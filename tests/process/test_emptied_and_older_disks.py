@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.changing_members import ChangingCluster
 from tests.cluster.cluster import LocalCluster, Member
 from tests.cluster.judge import verify_equal_members

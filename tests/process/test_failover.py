@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import wait_until
 from tests.cluster.peer_proxy import PeerProxy, ProxiedCluster, bad_weather
 

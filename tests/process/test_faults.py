@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.cuts import apart
 from tests.cluster.judge import verify

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.ours
 SPOILED = """
 import sys
 from raft.core.log import RaftLog
-from quorumlog.cli import main
+from quorumlog_cli.main import main
 
 real = RaftLog.commit_to
 

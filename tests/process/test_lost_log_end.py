@@ -10,7 +10,7 @@ import grpc.aio
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from raft.storage import DataDirectory, OsDisk
 from raft.storage.high_water import HighWater
 from raft.storage.recovery import LogScan, close_files, scan_log

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster, run, wait_until
 from tests.cluster.judge import verify, verify_equal_members
 from tests.cluster.workload import Workload

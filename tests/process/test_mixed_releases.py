@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc, is_certainly_not_applied, raw
+from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied, raw
 from tests.cluster.cluster import LocalCluster, wait_until
 from tests.cluster.judge import verify_equal_members
 from tests.cluster.later_release import METHOD

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc, raw
+from quorumlog_cli.history.rpc import Rpc, raw
 from tests.cluster.cluster import run
 from tests.etcd import ETCDCTL
 

@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import ALL, Rpc
+from quorumlog_cli.history.rpc import ALL, Rpc
 from tests.cluster.cluster import LocalCluster, Member, wait_until
 from tests.cluster.lagging_member import (
     INSTALLED,

@@ -16,8 +16,8 @@ import pytest
 
 from kvstore import StateFailed
 from kvstore.client import Client, ClientError
-from quorumlog.server import disk_reserve, full_disk
-from quorumlog.server import member as member_module
+from quorumlog_cli.server import disk_reserve, full_disk
+from quorumlog_cli.server import member as member_module
 from tests.server.members import config_for, running, served
 
 

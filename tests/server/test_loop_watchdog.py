@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.server import loop_watchdog
-from quorumlog.server.loop_watchdog import LoopWatchdog, queued_for_processor_s
+from quorumlog_cli.server import loop_watchdog
+from quorumlog_cli.server.loop_watchdog import LoopWatchdog, queued_for_processor_s
 
 
 async def test_a_blocked_loop_is_reported_once() -> None:

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from quorumlog.server import member as member_module
-from quorumlog.server.service_manager import tell
+from quorumlog_cli.server import member as member_module
+from quorumlog_cli.server.service_manager import tell
 from tests.server.members import config_for, running
 
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from kvstore import AutoCompaction
-from quorumlog.commands.arguments import ENDPOINTS_VARIABLE
-from quorumlog.commands.tx.options import COORDINATOR_VARIABLE, TOKEN_VARIABLE
-from quorumlog.environment import unknown_variables
-from quorumlog.ids import cluster_id, member_id
-from quorumlog.server.flags import OPTIONS, NewMember, ServeConfig, add_options, load, load_new_member
-from quorumlog.server.member import LEADER_ACK_STATEMENT
+from quorumlog_cli.commands.arguments import ENDPOINTS_VARIABLE
+from quorumlog_cli.commands.tx.options import COORDINATOR_VARIABLE, TOKEN_VARIABLE
+from quorumlog_cli.environment import unknown_variables
+from quorumlog_cli.ids import cluster_id, member_id
+from quorumlog_cli.server.flags import OPTIONS, NewMember, ServeConfig, add_options, load, load_new_member
+from quorumlog_cli.server.member import LEADER_ACK_STATEMENT
 from raft import ConfigError, DataDirectory, InitialMember
 from tests.ports import free_port
 from tests.saved_text import SAVED

@@ -21,9 +21,9 @@ from kvstore.client import Client, RequestRefused
 from kvstore.mvcc.keys import INDEX
 from kvstore.storage import repair
 from kvstore.storage.leveldb import mark_corrupt
-from quorumlog.release import release
-from quorumlog.server import member as member_module
-from quorumlog.server import serve
+from quorumlog_cli.release import release
+from quorumlog_cli.server import member as member_module
+from quorumlog_cli.server import serve
 from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved
 from raft.storage.errors import CorruptLog
 from tests.kvstore.files import active_slot

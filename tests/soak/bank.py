@@ -1,6 +1,6 @@
 """Moves money between banks through three nodes, while all of them are killed, paused and cut off.
 
-The banks are processes with databases of their own that use `coordinator.client`. Clients start sagas, TCCs
+The banks are processes with databases of their own that use `quorumlog`. Clients start sagas, TCCs
 and messages with that library, and also sagas with plain requests, as a client of DTM would. Some reserve the
 money before they begin, and some leave a message in the outbox of the bank. Where all databases can prepare
 transactions, there is also XA. Nodes are killed, paused and cut off from the others. Banks are killed and
@@ -37,7 +37,7 @@ from typing import Any
 
 import aiohttp
 
-from coordinator.client import (
+from quorumlog import (
     Coordinator,
     OutcomeUnknown,
     Refused,

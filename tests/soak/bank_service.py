@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from aiohttp import web
 
-from coordinator.client import aiohttp_reservations, answer_call, outbox, reservations
+from quorumlog import aiohttp_reservations, answer_call, outbox, reservations
 from tests.coordinator.bank import ledger
 from tests.coordinator.bank.audit import Sent
 from tests.coordinator.bank.ledger import Connection, Effect, Move

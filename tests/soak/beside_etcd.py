@@ -35,7 +35,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from quorumlog.history.rpc import Rpc, is_certainly_not_applied
+from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
 from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
 from tests.cluster.judge import verify_equal_members
 from tests.cluster.lagging_member import SMALL_LOG

@@ -20,7 +20,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.judge import verify_equal_members
 from tests.cluster.lagging_member import SENDS, Output

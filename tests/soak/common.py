@@ -20,7 +20,7 @@ import grpc.aio
 
 from kvstore.client import ClientError
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc, raw
+from quorumlog_cli.history.rpc import Rpc, raw
 from tests.cluster.cluster import LocalCluster, Member
 from tests.cluster.cluster import run as run_command
 from tests.cluster.judge import Judge

@@ -22,8 +22,8 @@ from typing import Any
 
 from aiohttp import web
 
-from coordinator.client import Coordinator, Saga
 from coordinator.participants.admission import CONCURRENT_CALLS_MAX
+from quorumlog import Coordinator, Saga
 from tests.cluster.coordinators import Coordinators
 from tests.ports import free_port
 

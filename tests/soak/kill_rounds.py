@@ -32,7 +32,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster, Member, wait_until
 from tests.cluster.judge import Judge
 from tests.cluster.lagging_member import SMALL_LOG, active_slot, incoming_bytes, leftovers, segments, wait_cut

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.changing_members import ChangingCluster
 from tests.cluster.cluster import wait_until
 from tests.cluster.lagging_member import segments

@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.judge import verify_equal_members
 from tests.soak import common

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from raft.testing.faults import partitions as shapes
 from tests.cluster.changing_members import ChangingCluster
 from tests.cluster.cut_trial import CutTrial, KeptLoad, cut_cluster

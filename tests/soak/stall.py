@@ -31,7 +31,7 @@ from typing import Any
 import grpc.aio
 
 from kvstore.pb import backup_pb2, rpc_pb2
-from quorumlog.history.rpc import ALL, CHANNEL_OPTIONS, Rpc, raw
+from quorumlog_cli.history.rpc import ALL, CHANNEL_OPTIONS, Rpc, raw
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.judge import verify_equal_members
 from tests.soak import common

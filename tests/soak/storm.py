@@ -32,7 +32,7 @@ from typing import Any, Final
 import grpc.aio
 
 from kvstore.pb import rpc_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.cluster import faults
 from tests.cluster.changing_members import ChangingCluster
 from tests.cluster.cluster import patiently

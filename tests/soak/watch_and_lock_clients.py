@@ -29,7 +29,7 @@ from kvstore.client import (
     WatchEvent,
 )
 from kvstore.pb import election_pb2, lock_pb2
-from quorumlog.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc
 from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, GUARDED, LEASED, LOCKS, Read, Told, Turn
 
 DATA_KEYS: Final = 30

@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FUNCTION_LINES_MAX = 70
 """From `def` to the last line, docstring included (TigerBeetle's limit)."""
 
-LAYERS = ("raft", "kvstore", "coordinator", "quorumlog")
+LAYERS = ("raft", "kvstore", "coordinator", "quorumlog_cli", "packages")
 
 
 class Source(NamedTuple):
@@ -46,7 +46,8 @@ class Source(NamedTuple):
     @property
     def is_program(self) -> bool:
         """A program may speak to its standard output; a library may not."""
-        return self.layer not in LAYERS or self.layer == "quorumlog" or self.path.endswith("/__main__.py")
+        is_entry_point = self.path.endswith(("/__main__.py", "/cli.py"))
+        return self.layer not in LAYERS or self.layer == "quorumlog_cli" or is_entry_point
 
 
 Rule: TypeAlias = Callable[[Source], Iterator[str]]

@@ -15,11 +15,11 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
-from coordinator.client import Refused, Rejected, RolledBack, Run, Schedule, Stopped, Workflows
-from coordinator.client.initiator import nodes_at
-from coordinator.client.io import LoopIo
-from coordinator.client.workflows.journal import Claim, HttpJournal
 from kvstore import Store
+from quorumlog import Refused, Rejected, RolledBack, Run, Schedule, Stopped, Workflows
+from quorumlog.initiator import nodes_at
+from quorumlog.io import LoopIo
+from quorumlog.workflows.journal import Claim, HttpJournal
 from tests.coordinator.api.conftest import SETTINGS
 from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on

@@ -1,6 +1,6 @@
 """Simulates banks that move money in distributed transactions, with all kinds of faults.
 
-    ledger      one bank: accounts, and all moves of money, behind the barrier of `coordinator.client`
+    ledger      one bank: accounts, and all moves of money, behind the barrier of `quorumlog`
     transfers   random transactions between banks
     audit       the rules that must hold at the end
     cluster     nodes in one process on virtual time: killed, frozen, cut off, with wrong clocks

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple, TypeAlias
 
-from coordinator.client import Barrier, Refused, create_table
-from coordinator.client.databases import Source
+from quorumlog import Barrier, Refused, create_table
+from quorumlog.databases import Source
 
 ACCOUNTS = 3
 START = 1_000

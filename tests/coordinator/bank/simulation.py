@@ -16,12 +16,12 @@ from unittest.mock import patch
 from coordinator import attention
 from coordinator.api.bodies import read_transaction
 from coordinator.api.fields import Fields
-from coordinator.client import Refused
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict, NotFound, Unavailable
 from coordinator.participants import Request
 from coordinator.storage import places, records
 from coordinator.transaction import Attempt, Branch, Result, Transaction
+from quorumlog import Refused
 from tests.bench.virtual_loop import run_virtually
 
 from . import audit, ledger, transfers

@@ -6,7 +6,7 @@ import json
 from random import Random
 from typing import Any, NamedTuple
 
-from coordinator.client import Message, Saga, Tcc
+from quorumlog import Message, Saga, Tcc
 
 from .ledger import ACCOUNTS, START, Move
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorumlog import cli
+from quorumlog_cli import main as cli
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
 from tests.coordinator.page.fake import FakeCoordinator, transaction
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from coordinator.client import reservations
-from tests.coordinator.client.fake_coordinator import FakeCoordinator
-from tests.coordinator.client.shelf import Shelf
+from quorumlog import reservations
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
+from tests.library.fake_coordinator import FakeCoordinator
+from tests.library.shelf import Shelf
 
 
 @pytest.fixture(params=[Postgres, Mariadb])

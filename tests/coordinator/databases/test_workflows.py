@@ -18,13 +18,13 @@ import psycopg
 import pymysql
 import pytest
 
-from coordinator.client import NeedsAttention, Run, Workflows
-from coordinator.client.databases.asyncpg import Asyncpg
-from coordinator.client.databases.dbapi import DbApi
-from coordinator.client.databases.sqlalchemy import Alchemy
-from tests.coordinator.client.workflows.serving import coordinator_in_thread
+from quorumlog import NeedsAttention, Run, Workflows
+from quorumlog.databases.asyncpg import Asyncpg
+from quorumlog.databases.dbapi import DbApi
+from quorumlog.databases.sqlalchemy import Alchemy
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
 from tests.coordinator.databases.test_xa import SOURCES, close, sql
+from tests.library.workflows.serving import coordinator_in_thread
 from tests.style.rules import ROOT
 
 Death = Literal["before the commit", "after the commit"]

@@ -24,7 +24,7 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from coordinator.client import (
+from quorumlog import (
     Barrier,
     Refused,
     answer_call,
@@ -33,12 +33,12 @@ from coordinator.client import (
     reservations,
     xa_branch,
 )
-from coordinator.client.databases import use
-from coordinator.client.databases.dbapi import recognize
-from coordinator.client.databases.prepared import NotPrepared, prepared
-from coordinator.client.reservations import Column
-from tests.coordinator.client.fake_coordinator import FakeCoordinator
+from quorumlog.databases import use
+from quorumlog.databases.dbapi import recognize
+from quorumlog.databases.prepared import NotPrepared, prepared
+from quorumlog.reservations import Column
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
+from tests.library.fake_coordinator import FakeCoordinator
 
 TAKE = "UPDATE account SET balance = balance - 30"
 GID = "g'%s:?"

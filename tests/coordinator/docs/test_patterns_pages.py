@@ -13,7 +13,7 @@ from coordinator.api import bodies
 from coordinator.api.fields import Fields
 from coordinator.api.lint import late_refusals
 from coordinator.transaction import Options
-from quorumlog.cli import build_parser
+from quorumlog_cli.main import build_parser
 from tests.style.rules import ROOT
 
 ENGLISH, CHINESE = ((ROOT / "docs" / name).read_text("utf-8") for name in ("patterns.md", "patterns.zh.md"))

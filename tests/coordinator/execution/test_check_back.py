@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.client.answers import NEVER_CAME
 from coordinator.participants import Answer
 from coordinator.transaction import CallKey, Result, Status
+from quorumlog.answers import NEVER_CAME
 from tests.coordinator.world import World, saga, virtually
 
 ASKED = "http://a.example/what-became-of-it"

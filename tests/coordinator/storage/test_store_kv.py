@@ -12,7 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordinator.client.testing.virtual_loop import run_virtually
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write
 from coordinator.storage.store_kv import (
     ENTRY_BYTES_MAX,
@@ -23,6 +22,7 @@ from coordinator.storage.store_kv import (
 )
 from kvstore import CommandKind, Store, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest, TxnResponse
+from quorumlog.testing.virtual_loop import run_virtually
 from raft import AckState, OutcomeUnknown, Overloaded, PolicyUnmet
 from tests.kvstore.replicas import LocalReplica
 

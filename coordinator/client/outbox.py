@@ -1,0 +1,3 @@
+"""The former import path of `quorumlog.outbox`."""
+
+from quorumlog.outbox import *  # noqa: F403

@@ -1,0 +1,109 @@
+"""Distributed transactions for Python services: begin them, and take part in them.
+
+* To begin one, pass a `Saga`, a `Tcc`, an `Xa` or a `Message` to a `Coordinator`.
+* To take part, decorate a request handler with `flask_participant`, or the same for aiohttp, Django or
+  FastAPI. It runs behind a `Barrier`, which makes it idempotent. It raises `Refused` to reject the work.
+* `Workflows` runs durable functions, which resume after a crash.
+* `quorumlog.outbox` is a transactional outbox, and `quorumlog.reservations` has ready-made TCC participants.
+* `quorumlog.testing` crashes your workflows and sagas at every point, and checks what is left.
+
+`quorumlog.errors` explains the exceptions.
+"""
+
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from . import outbox, reservations
+from .barrier import Barrier, create_table, forget
+from .errors import (
+    NeedsAttention,
+    OutcomeUnknown,
+    Refused,
+    Rejected,
+    RolledBack,
+    RollingBack,
+    Stopped,
+    TransactionError,
+    Unavailable,
+)
+from .frameworks import (
+    aiohttp_check_back,
+    aiohttp_participant,
+    aiohttp_reservations,
+    django_check_back,
+    django_participant,
+    django_reservations,
+    fastapi_check_back,
+    fastapi_participant,
+    fastapi_reservations,
+    flask_check_back,
+    flask_participant,
+    flask_reservations,
+)
+from .initiator import Coordinator, Found, SyncCoordinator, run_sync
+from .outcomes import Outcome, outcomes
+from .responses import Response, answer_call, answer_check_back
+from .transactions import Message, Saga, Tcc, Xa
+from .workflows import Run, Schedule, SyncRun, SyncWorkflow, SyncWorkflows, Workflow, Workflows
+from .xa import xa_branch
+
+__all__ = [
+    "Barrier",
+    "Coordinator",
+    "Found",
+    "Message",
+    "NeedsAttention",
+    "Outcome",
+    "OutcomeUnknown",
+    "Refused",
+    "Rejected",
+    "Response",
+    "RolledBack",
+    "RollingBack",
+    "Run",
+    "Saga",
+    "Schedule",
+    "Stopped",
+    "SyncCoordinator",
+    "SyncRun",
+    "SyncWorkflow",
+    "SyncWorkflows",
+    "Tcc",
+    "TransactionError",
+    "Unavailable",
+    "Workflow",
+    "Workflows",
+    "Xa",
+    "aiohttp_check_back",
+    "aiohttp_participant",
+    "aiohttp_reservations",
+    "answer_call",
+    "answer_check_back",
+    "create_table",
+    "django_check_back",
+    "django_participant",
+    "django_reservations",
+    "fastapi_check_back",
+    "fastapi_participant",
+    "fastapi_reservations",
+    "flask_check_back",
+    "flask_participant",
+    "flask_reservations",
+    "forget",
+    "outbox",
+    "outcomes",
+    "reservations",
+    "run_sync",
+    "xa_branch",
+]
+
+if TYPE_CHECKING:
+    from . import testing as testing
+else:
+
+    def __getattr__(name: str) -> ModuleType:
+        """Import `quorumlog.testing` on first use, since only tests need it."""
+        if name != "testing":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module(".testing", __name__)

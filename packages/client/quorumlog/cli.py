@@ -1,0 +1,26 @@
+"""The command line: all commands if the server is installed, and otherwise only `outbox`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib.util import find_spec
+
+_WITHOUT_SERVER = """\
+quorumlog: only the library for services is installed, and it has one command: python -m quorumlog outbox.
+The others come with the server. To install it, run `pip install .` in a clone of quorumlog's repository."""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run one command and return its exit status. `argv` defaults to the arguments of this process."""
+    arguments = list(sys.argv[1:] if argv is None else argv)
+    if find_spec("quorumlog_cli") is not None:
+        from quorumlog_cli.main import main as run_command
+
+        return run_command(arguments)
+    if arguments[:1] != ["outbox"]:
+        print(_WITHOUT_SERVER, file=sys.stderr)
+        return 1
+    from .outbox.command import main as run_outbox_command
+
+    return run_outbox_command(arguments[1:], "python -m quorumlog outbox")

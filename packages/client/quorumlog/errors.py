@@ -1,0 +1,84 @@
+"""The exceptions of this library. All can be pickled, so they pass through process pools and task queues.
+
+A participant raises `Refused`. Whoever begins a transaction gets a `TransactionError`:
+
+    TransactionError      will the work be done?   what to do
+      Rejected            no                       correct the request: a retry is rejected again
+      Unavailable         no                       retry later
+      RolledBack          no, all is compensated   tell your customer; `reason` says why
+        RollingBack       no                       the same, but some compensations are still running
+        Stopped           partly                   tell an operator: nothing is compensated automatically
+      OutcomeUnknown      perhaps                  retry with the same id, or ask `Coordinator.find`
+      NeedsAttention      perhaps                  tell an operator: a workflow is blocked
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class Refused(Exception):
+    """A terminal error: a participant or a step rejects the work, and a retry would not change that.
+
+    Raise it with the reason, such as `Refused("not enough money")`. The local database transaction is rolled
+    back, the coordinator gets status 409 with the reason, and it rolls the distributed transaction back. Any
+    other exception counts as transient, and the call is retried.
+    """
+
+
+class TransactionError(Exception):
+    """The base class of all errors that the initiator of a transaction or workflow gets."""
+
+    def __init__(self, gid: str, text: str) -> None:
+        super().__init__(f"transaction {gid}: {text}" if gid else text)
+        self.gid = gid
+        """The id of the transaction, or "" if the error concerns no single one."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default calls the class with `args`, which has the finished message, not its arguments.
+        return Exception.__new__, (type(self), *self.args), self.__dict__
+
+
+class Rejected(TransactionError):
+    """The request is invalid or not authorized, and had no effect. A retry is rejected again."""
+
+
+class Unavailable(TransactionError):
+    """No node of the coordinator could take the request, and it had no effect. It is safe to retry."""
+
+
+class RolledBack(TransactionError):
+    """The transaction failed, and all its steps are compensated.
+
+    The subclasses promise less: see `RollingBack` and `Stopped`. To tell them apart, catch them first.
+    """
+
+    _STATE = "rolled back"
+
+    def __init__(self, gid: str, reason: str) -> None:
+        super().__init__(gid, f"{self._STATE}: {reason}")
+        self.reason = reason
+        """Why it failed, such as the text of a participant's `Refused`."""
+
+
+class RollingBack(RolledBack):
+    """The transaction failed, and some compensations have not finished. The coordinator retries them."""
+
+    _STATE = "being rolled back"
+
+
+class Stopped(RolledBack):
+    """An operator stopped the transaction. Despite the base class, its finished steps are not compensated."""
+
+    _STATE = "ended as it was"
+
+
+class NeedsAttention(TransactionError):
+    """A workflow is blocked until its code is corrected or an operator intervenes. The message says why."""
+
+
+class OutcomeUnknown(TransactionError):
+    """No definite answer arrived in time. If the coordinator accepted the transaction, it will finish it.
+
+    Requests are idempotent, so it is safe to retry with the same id.
+    """

@@ -1,8 +1,0 @@
-"""`python -m quorumlog`: the same as the command `quorumlog`."""
-
-import sys
-
-from quorumlog.cli import main
-
-if __name__ == "__main__":
-    sys.exit(main())

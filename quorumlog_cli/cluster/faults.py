@@ -1,0 +1,180 @@
+"""Puts faults on the links between the nodes.
+
+Both ends of a link are told of a cut. So the cut holds even if one of them cannot be told, or restarts, which
+removes its own faults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from kvstore.text.words import split_list
+from quorumlog_cli.cluster.names import node_called
+from quorumlog_cli.cluster.node import Node
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.output import Output, OutputError
+from quorumlog_cli.commands.runner import report_output_failure
+from quorumlog_cli.faults.client import (
+    AskError,
+    NotRunning,
+    Question,
+    delay_ms,
+    describe_counters,
+    describe_links,
+    loss_percent,
+)
+
+TIMEOUT_S: Final = 3.0
+
+Request: TypeAlias = dict[str, Any]
+Requests: TypeAlias = dict[Node, Request]
+Answers: TypeAlias = dict[Node, dict[str, Any] | AskError]
+
+
+def set_of(*links: dict[str, Any]) -> Request:
+    return {"op": "set", "links": list(links)}
+
+
+def groups_of(text: str, cluster: Cluster) -> list[list[Node]]:
+    """Return the groups of "1,2|3,4,5". Nodes that are not named form another group. Raises UsageError."""
+    named_groups = [split_list(group) or [""] for group in text.split("|")]
+    groups = [[node_called(name, cluster) for name in names] for names in named_groups]
+    named = [node for group in groups for node in group]
+    for node in named:
+        if named.count(node) > 1:
+            raise UsageError(f"node {node.number} occurs twice in {text!r}")
+    rest = [node for node in cluster.nodes if node not in named]
+    groups += [rest] if rest else []
+    if len(groups) < 2:
+        raise UsageError(f"{text!r} is a single group of all nodes: there is nothing to cut")
+    return groups
+
+
+def partition(groups: Sequence[Sequence[Node]]) -> Requests:
+    """Cut the links between the groups, and remove all other cuts."""
+    requests = {}
+    for group in groups:
+        others = [node.peer_url for other in groups if other is not group for node in other]
+        for node in group:
+            requests[node] = set_of({"peers": "all", "cut": False}, {"peers": others, "cut": True})
+    return requests
+
+
+def isolate(cluster: Cluster, own: Node) -> Requests:
+    told = set_of({"peers": [own.peer_url], "cut": True})
+    return dict.fromkeys(cluster.nodes, told) | {own: set_of({"peers": "all", "cut": True})}
+
+
+def cut(_: Cluster, sender: Node, to: Node) -> Requests:
+    """Cut the link in one direction. Raises UsageError."""
+    if sender == to:
+        raise UsageError("a node has no link to itself")
+    return {
+        sender: set_of({"peers": [to.peer_url], "direction": "out", "cut": True}),
+        to: set_of({"peers": [sender.peer_url], "direction": "in", "cut": True}),
+    }
+
+
+def slow(_: Cluster, own: Node, delay: str) -> Requests:
+    """Raises UsageError."""
+    try:
+        return {own: set_of({"peers": "all", "delay_ms": delay_ms(delay)})}
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+
+
+def flaky(_: Cluster, own: Node, share: str) -> Requests:
+    """Raises UsageError."""
+    try:
+        return {own: set_of({"peers": "all", "loss_percent": loss_percent(share)})}
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+
+
+def heal(cluster: Cluster) -> Requests:
+    return {node: {"op": "heal"} for node in cluster.nodes}
+
+
+def show(cluster: Cluster) -> Requests:
+    return {node: {"op": "show"} for node in cluster.nodes}
+
+
+def ask(requests: Mapping[Node, Request]) -> Answers:
+    """Ask all running nodes at once. Return their answers."""
+    questions: dict[Node, Question] = {}
+    answers: Answers = {}
+    for node, request in requests.items():
+        if node.state == "running":
+            try:
+                questions[node] = Question(str(node.data_dir), request, TIMEOUT_S)
+            except NotRunning:
+                answers[node] = NotRunning("it is still starting, or was started without fault injection")
+    for node, question in questions.items():
+        try:
+            answers[node] = question.answer()
+        except AskError as error:
+            answers[node] = error
+    return answers
+
+
+def in_force(cluster: Cluster) -> dict[int, str]:
+    """Return the faults of each node that answers, as one word: "none" or e.g. cut=n2;slow=100ms:n3."""
+    return {
+        node.number: describe_links(answer["links"])
+        for node, answer in ask(show(cluster)).items()
+        if isinstance(answer, dict) and answer.get("ok")
+    }
+
+
+def tell(requests: Requests, output: Output, program: str, *, first_line: str = "") -> int:
+    """Send the requests, say what became of them, and return the exit status.
+
+    0: all running nodes were told. 1: one was not. 6 or 141: all were told, and only the output failed."""
+    answers = ask(requests)  # and only then report: the reader may be gone, or the disk full
+    asks_only = all(request["op"] == "show" for request in requests.values())
+    report = _Report(output, program)
+    if first_line:
+        report.say(first_line)
+    for node in sorted(requests, key=lambda node: node.number):
+        answer, state = answers.get(node), node.state
+        if isinstance(answer, dict) and answer.get("ok"):
+            counters = f"  ({describe_counters(answer['counters'])})" if asks_only else ""
+            report.say(f"{node.name}  {describe_links(answer['links'])}{counters}")
+        elif answer is not None:
+            reason = answer if isinstance(answer, AskError) else answer.get("error")
+            report.refuse(f"{node.name} could not be {'asked' if asks_only else 'told'}: {reason}")
+        elif state == "paused":
+            report.refuse(f"{node.name} is paused, and keeps its faults")
+        else:
+            report.say(f"{node.name}  {state}: will start without faults of its own")
+    return report.end()
+
+
+class _Report:
+    """Prints the results, line by line."""
+
+    def __init__(self, output: Output, program: str) -> None:
+        self._program = program
+        self._output = output
+        self._failure: OutputError | None = None
+        self._was_refused = False
+
+    def say(self, text: str) -> None:
+        """Print a line on standard output. If that fails, complaints are still printed."""
+        if self._failure is None:
+            try:
+                self._output.line(text)
+                self._output.flush()  # complaints may follow
+            except OutputError as error:
+                self._failure = error
+
+    def refuse(self, text: str) -> None:
+        complain(self._program, text)
+        self._was_refused = True
+
+    def end(self) -> int:
+        """Return the exit status."""
+        status = Exit.OK if self._failure is None else report_output_failure(self._program, self._failure)
+        return Exit.REFUSED if self._was_refused else status

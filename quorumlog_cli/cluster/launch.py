@@ -1,0 +1,79 @@
+"""Starts the process of a node, and finds what it has said since."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from quorumlog_cli.cluster.node import Node
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.environment import plain_setting
+
+LAST_LINES_MAX: Final = 12
+_STARTING: Final = " quorumlog.cluster: starting "
+
+
+def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
+    """Start a node, and write down its process. It continues when this process ends."""
+    node.home.mkdir(exist_ok=True)
+    command = [*serve_command(cluster, node), *labels_of(node, environ)]
+    with node.log.open("ab") as log:
+        log.write(f"{_first_line(node)}\n".encode())
+        log.flush()
+        # In a session of its own, the node survives Ctrl-C and the end of the terminal.
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
+    node.note(process.pid)
+
+
+def last_words(node: Node) -> list[str]:
+    """Return the last lines that this node has written since its last start."""
+    lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
+    starts = [number for number, line in enumerate(lines) if _STARTING in line]
+    return lines[starts[-1] + 1 if starts else 0 :][-LAST_LINES_MAX:]
+
+
+def _first_line(node: Node) -> str:
+    """Return a line like those that the node writes, for a process that dies before its first one."""
+    import logging  # takes time, which commands that start nothing save
+
+    from quorumlog_cli.server.log_lines import LineFormatter
+
+    fields = {"name": "quorumlog.cluster", "levelname": "INFO", "msg": f"starting {node.name}"}
+    return LineFormatter().format(logging.makeLogRecord(fields))
+
+
+def serve_command(cluster: Cluster, node: Node) -> list[str]:
+    """Return the command line that makes a process this node."""
+    # The first nodes always get the original members, and nodes that were added later the current ones.
+    joins = node.number in cluster.joined
+    members = cluster.nodes if joins else [cluster.node(number) for number in range(1, cluster.size + 1)]
+    flags = {
+        "--name": node.name,
+        "--data-dir": str(node.data_dir),
+        "--listen-client-urls": node.client_url,
+        "--advertise-client-urls": node.client_url,
+        "--listen-peer-urls": node.peer_url,
+        "--initial-advertise-peer-urls": node.peer_url,
+        "--initial-cluster": _initial_cluster(members),
+        "--initial-cluster-token": cluster.token,
+        "--initial-cluster-state": "existing" if joins else "new",
+        "--listen-coordinator-urls": node.coordinator_url,
+        "--participant-allow": "127.0.0.0/8,[::1]",
+    }
+    # -P: a directory called quorumlog, where the user is, is not this program.
+    program = [sys.executable, "-P", "-m", "quorumlog", "serve", "--enable-fault-injection"]
+    return [*program, *(word for flag in flags.items() for word in flag)]
+
+
+def labels_of(node: Node, environ: Mapping[str, str]) -> list[str]:
+    """Return the flag for the labels of this node, if the user gave it any: one word for each node."""
+    words = (plain_setting(environ, "QUORUMLOG_CLUSTER_LABELS") or "").split()
+    return ["--labels", words[node.number - 1]] if node.number <= len(words) else []
+
+
+def _initial_cluster(members: Iterable[Node]) -> str:
+    return ",".join(f"{member.name}={member.peer_url}" for member in members)

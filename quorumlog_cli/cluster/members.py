@@ -1,0 +1,68 @@
+"""The members that a local cluster lists, and their changes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from kvstore.client import Client, ClientError, OutcomeUnknown, Unavailable
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.record import Cluster
+
+T = TypeVar("T")
+
+REQUEST_S: Final = 5.0
+PAUSE_S: Final = 0.2
+
+
+def request(cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: str) -> T:
+    """Let `action` ask the cluster. Raises ClusterError, which begins with `failed`."""
+
+    async def connected() -> T:
+        endpoints = [node.client_url for node in cluster.nodes]
+        async with Client(endpoints, timeout_s=REQUEST_S) as client:
+            return await action(client)
+
+    try:
+        return asyncio.run(connected())
+    except OutcomeUnknown as error:
+        raise ClusterError(f"{failed}, or that is unknown: {error.message}; repeat the command") from error
+    except ClientError as error:
+        raise ClusterError(f"{failed}: {error.message}") from error
+
+
+def member_of(cluster: Cluster, node: Node) -> int | None:
+    """Return the id of the member with this node's peer URL; None if there is none. Raises ClusterError."""
+    found = request(
+        cluster,
+        lambda client: client.member_list(),
+        f"cannot list the members; is there a majority? {cluster.program} ctl doctor says more",
+    )
+    return next((one.member_id for one in found.members if node.peer_url in one.peer_urls), None)
+
+
+def voters(cluster: Cluster) -> list[Node]:
+    """Return the nodes with a vote, or all nodes if none can list the members."""
+    try:
+        found = request(cluster, lambda client: client.member_list(linearizable=False), "no list")
+    except ClusterError:
+        return cluster.nodes
+    voting = {url for member in found.members if not member.is_learner for url in member.peer_urls}
+    return [node for node in cluster.nodes if node.peer_url in voting]
+
+
+def promote(cluster: Cluster, node: Node, timeout_s: float) -> None:
+    """Give a learner its vote as soon as it has caught up. Raises ClusterError."""
+    member = member_of(cluster, node)
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            request(cluster, lambda client: client.member_promote(member or 0), f"{node.name} has no vote")
+            return
+        except ClusterError as error:
+            lags = "in sync with leader" in str(error) or isinstance(error.__cause__, Unavailable)
+            if not lags or time.monotonic() >= deadline:
+                raise
+        time.sleep(PAUSE_S)

@@ -1,0 +1,340 @@
+"""What the commands of a local cluster do. Each prints its result, and raises ClusterError if it fails."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from quorumlog_cli.cluster import faults
+from quorumlog_cli.cluster.launch import last_words, launch
+from quorumlog_cli.cluster.node import ClusterError, Node, State
+from quorumlog_cli.cluster.ports import check_ports
+from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT, Cluster, check_unused
+from quorumlog_cli.cluster.settings import SIZE_MAX
+from quorumlog_cli.commands.exits import UsageError, complain
+from quorumlog_cli.commands.output import Output
+
+START_S: Final = 60.0
+"""Enough to replay a long log. If a node dies, the wait ends at once."""
+LOST_DATA: Final = "quorumlog member replace"
+"""The last words of a node that others refuse have this command."""
+STOP_S: Final = 20.0
+
+_ROW: Final = "{:<5} {:<8} {:<8} {:<23} {:<23} {:<11} {:>5} {:>9} {}"
+_HEADER: Final = ("NODE", "STATE", "PID", "CLIENT", "PEER", "ROLE", "TERM", "APPLIED", "FAULTS")
+
+
+def start(cluster: Cluster, output: Output, size: int | None = None) -> None:
+    """Start a new cluster, or everything that does not run in an existing one."""
+    is_new = cluster.size == 0
+    if is_new:
+        _plan(cluster, size)
+    elif size not in (None, len(cluster.numbers)):
+        raise ClusterError(_how_to_resize(cluster, size))
+    read_is_linearizable = not has_faults(cluster, output)
+    check_ports(node for node in cluster.nodes if node.state == "stopped")
+    if is_new or all(node.state == "stopped" for node in cluster.nodes):
+        cluster.save()  # the user may have chosen other ports for transactions
+    for node in cluster.nodes:
+        if node.state == "stopped":
+            launch(cluster, node, os.environ)
+        elif node.state == "paused":
+            node.signal(signal.SIGCONT)
+            _say(output, f"resuming {node.name}")
+    wait_until_serving(cluster, cluster.nodes, linearizable=read_is_linearizable)
+    status(cluster, output)
+    if is_new and sys.stderr is not None and sys.stderr.isatty():
+        print(f"\n{_next_steps(cluster)}", file=sys.stderr)
+
+
+def _how_to_resize(cluster: Cluster, size: int) -> str:
+    now, program = len(cluster.numbers), cluster.program
+    change = f"add {size - now}" if size > now else f"remove {now - size}"
+    command = f"{program} add" if size > now else f"{program} remove NODE"
+    return (
+        f"the cluster in {cluster.directory} has {now} node{'s' * (now > 1)}, not {size}. To keep its data, "
+        f"{change} with `{command}`. To begin anew, delete it with `{program} wipe`"
+    )
+
+
+def _next_steps(cluster: Cluster) -> str:
+    text = f"The data is in {cluster.directory}. Try: {_client(cluster)} put greeting hello"
+    if cluster.coordinator_port != FIRST_COORDINATOR_PORT:
+        text += f"\nYour services need QUORUMLOG_COORDINATOR={cluster.nodes[0].coordinator_url}"
+    return text
+
+
+def _client(cluster: Cluster) -> str:
+    """Return the command that asks this cluster."""
+    return "quorumlog" if cluster.port == FIRST_PORT else f"{cluster.program} ctl"
+
+
+def _plan(cluster: Cluster, size: int | None) -> None:
+    """Decide what a new cluster will be. Raises ClusterError if it cannot run here."""
+    cluster.size = size or 3
+    cluster.numbers = list(range(1, cluster.size + 1))
+    cluster.token = os.urandom(8).hex()
+    check_ports(cluster.nodes)
+
+
+def restore(cluster: Cluster, output: Output, backup: str, size: int | None = None) -> None:
+    """Start a new cluster that begins with the content of a backup."""
+    from coordinator.storage.records import FORMAT
+    from quorumlog_cli.cluster.probe import has_key
+    from quorumlog_cli.cluster.restore import restore_nodes
+
+    _plan(cluster, size)
+    summary = restore_nodes(cluster, backup)
+    cluster.save()
+    _say(output, f"restored {backup}: revision {summary.header.revision}")
+    start(cluster, output)
+    if has_key(cluster.nodes[0], FORMAT):
+        tx = f"{_client(cluster)} tx"
+        _say(
+            output,
+            f"Its distributed transactions wait for `{tx} resume`. `{tx} list --stuck 1s` shows what would "
+            "continue. Never resume them in a copy of a cluster that still runs",
+        )
+
+
+def status(cluster: Cluster, output: Output) -> int:
+    """Print a table of the nodes. Return 0 if all of them run, and 1 otherwise."""
+    from quorumlog_cli.cluster.probe import LOOK_S, Serving, ask
+
+    processes = {node: node.process() for node in cluster.nodes}
+    running = [node for node, (_, state) in processes.items() if state == "running"]
+    answers = ask(running, LOOK_S, linearizable=False)
+    links = faults.in_force(cluster)
+    _say(output, _ROW.format(*_HEADER))
+    for node, (pid, state) in processes.items():
+        answer = answers.get(node.number)
+        role = answer if isinstance(answer, Serving) else ("unanswering" if answer else "-", "-", "-")
+        urls = node.client_url, node.peer_url
+        _say(output, _ROW.format(node.name, state, pid or "-", *urls, *role, links.get(node.number, "-")))
+    return int(len(running) < len(processes))
+
+
+def stop(cluster: Cluster, output: Output, node: Node | None = None) -> None:
+    """Stop one node or all of them, cleanly if possible."""
+    nodes = cluster.nodes if node is None else [node]
+    # Tell all nodes before waiting for any, or a leader that stops last would lose its followers first.
+    told = [one for one in nodes if one.signal(signal.SIGTERM)]
+    for one in told:
+        one.signal(signal.SIGCONT)
+    for one in told:
+        _await_end(one, output)
+    _say(output, "stopped" if node is None else f"{node.name} is stopped")
+
+
+def _await_end(node: Node, output: Output) -> None:
+    """Wait for a node that was told to stop. It is told only once: on a second SIGTERM it exits at once."""
+    if not node.wait_for("stopped", STOP_S):
+        node.signal(signal.SIGKILL)
+        _say(output, f"{node.name} did not stop within {STOP_S:g} s: killed")
+        _await_kill(node)
+
+
+def _await_kill(node: Node) -> None:
+    if not node.wait_for("stopped", STOP_S):
+        raise ClusterError(f"{node.name} does not end after SIGKILL; its disk may hang")
+
+
+def send(output: Output, node: Node, number: int, expected: State) -> None:
+    """Signal a node that runs, and wait until the signal has taken effect."""
+    if not node.signal(number):
+        raise ClusterError(f"{node.name} is not running")
+    if not node.wait_for(expected, STOP_S):
+        raise ClusterError(f"{node.name} is {node.state}, not {expected}, after {STOP_S:g} s")
+    _say(output, f"{node.name} is {expected}")
+
+
+def restart(cluster: Cluster, output: Output, node: Node) -> None:
+    from quorumlog_cli.cluster.members import voters
+
+    voting = voters(cluster)
+    _end(node, output)
+    check_ports([node])
+    launch(cluster, node, os.environ)
+    running = sum(one.state == "running" for one in voting)
+    has_majority = 2 * running > len(voting)
+    if not has_majority:
+        _say(
+            output,
+            f"{running} of {len(voting)} nodes run, less than a majority: waiting for serializable reads "
+            "only",
+        )
+    wait_until_serving(cluster, [node], linearizable=has_majority and not has_faults(cluster, output))
+    _say(output, f"{node.name} serves at {node.client_url}")
+
+
+def _end(node: Node, output: Output) -> None:
+    """Stop a node if it runs, and say nothing if all goes well."""
+    if node.signal(signal.SIGTERM):
+        node.signal(signal.SIGCONT)
+        _await_end(node, output)
+
+
+def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
+    """Add a node and start it. It gets a vote, unless the option is --learner."""
+    from quorumlog_cli.cluster.members import member_of, promote, request
+
+    if option not in (None, "--learner"):
+        raise UsageError("add takes nothing but --learner")
+    number = next((one for one in range(1, SIZE_MAX + 1) if one not in cluster.numbers), None)
+    if number is None:
+        raise ClusterError(f"there are {SIZE_MAX} nodes already, which is the limit")
+    node = cluster.node(number)
+    check_ports([node])
+    check_unused(node)
+    # The member exists already if an earlier call was killed after adding it. A new member has no vote at
+    # first, since it must catch up.
+    if member_of(cluster, node) is None:
+        request(
+            cluster,
+            lambda client: client.member_add([node.peer_url], is_learner=True),
+            f"{node.name} was not added (if there is a learner already, promote or remove that one first)",
+        )
+    _remove(node.data_dir)
+    cluster.joins(number)
+    launch(cluster, node, os.environ)
+    wait_until_serving(cluster, [node], linearizable=False)
+    if option is None:
+        promote(cluster, node, START_S)
+        wait_until_serving(cluster, [node], linearizable=True)
+    status(cluster, output)
+
+
+def remove(cluster: Cluster, output: Output, node: Node) -> None:
+    """Remove a node from the cluster, with its data but not its log."""
+    from quorumlog_cli.cluster.members import member_of, request
+
+    if len(cluster.numbers) == 1:
+        raise ClusterError(f"{node.name} is the only node; to delete the cluster: {cluster.program} wipe")
+    member = member_of(cluster, node)
+    if member is not None:  # None if an earlier call was killed after removing it
+        request(cluster, lambda client: client.member_remove(member), f"{node.name} was not removed")
+    _end(node, output)  # most removed nodes end by themselves as soon as they learn of it
+    check_unused(node)
+    cluster.leaves(node.number)
+    _remove(node.data_dir)
+    node.pid_file.unlink(missing_ok=True)
+    _say(output, f"{node.name} is removed; its log is in {node.log}")
+
+
+def replace(cluster: Cluster, output: Output, node: Node) -> None:
+    """Put a new, empty member in the place of a node."""
+    from quorumlog_cli.cluster.members import member_of, request
+
+    member = member_of(cluster, node)
+    if member is None:
+        raise ClusterError(
+            f"no member is at {node.peer_url}: {cluster.program} remove {node.number}, then add"
+        )
+    was_stopped = node.state == "stopped"
+    _end(node, output)
+    check_unused(node)
+    check_ports([node])
+    try:
+        request(
+            cluster,
+            lambda client: client.member_replace(member, [node.peer_url]),
+            f"{node.name} was not replaced",
+        )
+    except ClusterError:
+        if not was_stopped:
+            launch(cluster, node, os.environ)
+        raise
+    cluster.joins(node.number)
+    _remove(node.data_dir)
+    launch(cluster, node, os.environ)
+    wait_until_serving(cluster, [node], linearizable=True)
+    status(cluster, output)
+
+
+def wipe(cluster: Cluster, output: Output, node: Node | None = None) -> None:
+    """Delete the data of a node that is stopped, or end all nodes and delete the cluster."""
+    if node is not None:
+        _wipe_node(cluster, output, node)
+        return
+    for one in cluster.nodes:
+        if one.state == "stopped":
+            check_unused(one)
+    for one in cluster.nodes:
+        one.signal(signal.SIGKILL)
+    for one in (*cluster.nodes, *map(cluster.node, cluster.gone)):
+        _await_kill(one)
+        _remove(one.home)
+    _remove(cluster.restoring)
+    (cluster.directory / "cluster").unlink()
+    if not any(cluster.directory.iterdir()):  # other files in it are not ours
+        cluster.directory.rmdir()
+    _say(output, "wiped")
+
+
+def _wipe_node(cluster: Cluster, output: Output, node: Node) -> None:
+    if node.state != "stopped":
+        raise ClusterError(f"{node.name} is running: stop it first ({cluster.program} stop {node.number})")
+    check_unused(node)
+    _remove(node.home)
+    _say(
+        output,
+        f"the data of {node.name} is gone; the others know that and will not take it back under its old "
+        "identity",
+    )
+    _say(output, f"(to have a new member in its place: {cluster.program} replace {node.number})")
+
+
+def _say(output: Output, text: str) -> None:
+    """Print at once: a command may take a while."""
+    output.line(text)
+    output.flush()
+
+
+def _remove(directory: os.PathLike[str]) -> None:
+    if os.path.lexists(directory):
+        shutil.rmtree(directory)
+
+
+def has_faults(cluster: Cluster, output: Output) -> bool:
+    """Say so if a running node has faults. Linearizable reads may then be slow or impossible."""
+    if all(links == "none" for links in faults.in_force(cluster).values()):
+        return False
+    _say(
+        output,
+        f"faults are in force ({cluster.program} faults), and a node that starts has none of its own: "
+        "waiting for serializable reads only",
+    )
+    return True
+
+
+def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable: bool) -> None:
+    """Show why a node does not serve, if one does not, and raise ClusterError."""
+    from quorumlog_cli.cluster.probe import Silent, ask
+
+    failed = []
+    lost = []
+    for number, answer in ask(nodes, START_S, linearizable=linearizable).items():
+        if isinstance(answer, Silent):
+            failed.append(cluster.node(number))
+            words = last_words(failed[-1])
+            has_said = "Its last words:" if words else "It has said nothing"
+            complain(cluster.name, f"{failed[-1].name} does not serve: {answer.reason}. {has_said}")
+            for line in words:
+                complain(failed[-1].name, line)
+            if words and LOST_DATA in words[-1]:
+                lost.append(number)
+    if lost:
+        commands = ", ".join(f"{cluster.program} replace {number}" for number in lost)
+        raise ClusterError(
+            f"the others refuse a node that has lost its data. If they are a majority: {commands}. If not, "
+            "see `quorumlog manual recovery`"
+        )
+    if failed:
+        raise ClusterError(
+            f"on a busy machine, run {cluster.program} start again to wait longer; "
+            f"to see more: {cluster.program} logs {failed[0].number}, or {cluster.program} ctl doctor"
+        )

@@ -1,0 +1,57 @@
+"""Makes the nodes of a new cluster from a backup.
+
+    DIR/cluster.restoring/nI/     the nodes are built here, which takes as long as the backup is large
+    DIR/nI/                       then they move here
+
+If the command is killed before the nodes move, there is no cluster yet, and the next `restore` begins anew.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+from kvstore.snapshots.backup import SnapshotDamaged, SnapshotSummary, SnapshotVersionUnknown
+from kvstore.storage.errors import StateError
+from quorumlog_cli.backup.restore import restore
+from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.ids import member_id
+from raft import InitialMember, StorageError
+
+
+def restore_nodes(cluster: Cluster, backup: str) -> SnapshotSummary:
+    """Give all nodes of a cluster that never ran the content of a backup. Return a summary of it.
+
+    Raises ClusterError, and then has changed nothing."""
+    for node in cluster.nodes:
+        if os.path.lexists(node.home):
+            raise ClusterError(
+                f"{node.home} is there already, though there is no cluster: nothing was restored. Move it "
+                "away, or delete it if nobody needs it"
+            )
+    members = {
+        member_id([node.peer_url], cluster.token): InitialMember(node.name, (node.peer_url,))
+        for node in cluster.nodes
+    }
+    work, moved = cluster.restoring, list[Path]()
+    shutil.rmtree(work, ignore_errors=True)  # of a command that was killed
+    try:
+        with open(backup, "rb") as file:
+            for node, member in zip(cluster.nodes, members, strict=True):
+                file.seek(0)
+                built = replace(node, home=work / node.name)
+                summary = restore(file, str(built.data_dir), member, members)
+        for node in cluster.nodes:
+            (work / node.name).rename(node.home)
+            moved.append(node.home)
+    except (SnapshotDamaged, SnapshotVersionUnknown, StateError, StorageError, OSError) as error:
+        for home in moved:
+            shutil.rmtree(home, ignore_errors=True)
+        reason = error.strerror if isinstance(error, OSError) else None
+        raise ClusterError(f"nothing was restored: {reason or error}") from error
+    finally:
+        shutil.rmtree(work, ignore_errors=True)
+    return summary

@@ -1,0 +1,70 @@
+"""Where a local cluster is: its directory and ports, from the environment."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.environment import given, plain_setting
+
+SIZE_MAX: Final = 9
+"""Nodes of a cluster. Each has a number of one digit."""
+
+PORTS_PER_NODE: Final = 10
+
+PORT_VARIABLE: Final = "QUORUMLOG_CLUSTER_PORT"
+COORDINATOR_PORT_VARIABLE: Final = "QUORUMLOG_COORDINATOR_PORT"
+
+_ABOVE: Final = Path(__file__).parents[2]
+SOURCE_TREE: Final = _ABOVE if (_ABOVE / "cluster.sh").exists() else None
+"""The source tree, or None if the package is installed."""
+
+PROGRAM: Final = "./cluster.sh" if SOURCE_TREE else "quorumlog cluster"
+"""What a reader of a page should type to run the commands of this package."""
+
+
+class Settings(NamedTuple):
+    directory: Path
+    port: int | None = None
+    """The first client port, if the user chose one."""
+    coordinator_port: int | None = None
+    program: str = "quorumlog cluster"
+    """What the user typed to get here. Hints name it."""
+
+
+def settings_of(environ: Mapping[str, str], program: str) -> Settings:
+    """Raises UsageError."""
+    directory = plain_setting(environ, "QUORUMLOG_CLUSTER_DIR")
+    return Settings(
+        Path(os.path.abspath(directory)) if directory else default_directory(environ),
+        _port(environ, PORT_VARIABLE),
+        _port(environ, COORDINATOR_PORT_VARIABLE),
+        program,
+    )
+
+
+def default_directory(environ: Mapping[str, str], source_tree: Path | None = SOURCE_TREE) -> Path:
+    """Return `.cluster` in a source tree, as cluster.sh does, and otherwise a directory of the user's.
+    Raises UsageError if the user has no home."""
+    if source_tree is not None:
+        return source_tree / ".cluster"
+    state = given(environ, "XDG_STATE_HOME")
+    if state is None or not os.path.isabs(state):  # the XDG specification ignores relative paths
+        state = os.path.expanduser("~/.local/state")
+    if not os.path.isabs(state):
+        raise UsageError("there is no home directory: choose a directory with QUORUMLOG_CLUSTER_DIR")
+    return Path(state, "quorumlog", "cluster")
+
+
+def _port(environ: Mapping[str, str], name: str) -> int | None:
+    text = plain_setting(environ, name)
+    if text is None:
+        return None
+    above = PORTS_PER_NODE * SIZE_MAX
+    if not re.fullmatch(r"[1-9][0-9]{0,4}", text, re.ASCII) or int(text) + above > 65535:
+        raise UsageError(f"{name} is not a port with {above} more above it: {text}")
+    return int(text)

@@ -1,0 +1,15 @@
+"""`quorumlog cluster` under the name of cluster.sh, which runs this module."""
+
+import sys
+
+from quorumlog_cli.cluster.commands import main
+from quorumlog_cli.commands.exits import Exit, complain
+from quorumlog_cli.streams import occupy_standard_streams
+
+if __name__ == "__main__":
+    occupy_standard_streams()
+    try:
+        sys.exit(main(sys.argv[1:], "./cluster.sh"))
+    except KeyboardInterrupt:
+        complain("cluster.sh", "interrupted")
+        sys.exit(Exit.INTERRUPTED)

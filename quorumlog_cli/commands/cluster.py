@@ -1,0 +1,25 @@
+"""cluster: a cluster on this machine. quorumlog_cli/cluster has all of it."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+
+def add_arguments(subparsers: Any) -> None:
+    from quorumlog_cli.cluster.commands import COMMANDS
+
+    parser = subparsers.add_parser(
+        "cluster", help="start, stop and break a cluster on this machine", add_help=False
+    )
+    parser.add_argument("-h", "--help", action="store_true")
+    # `ctl` and `logs` pass on any options, so argparse must not look for them after a command. The
+    # choices are for the completion of shells: argparse does not check them here.
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, choices=list(COMMANDS))
+    parser.set_defaults(run=run)
+
+
+def run(args: argparse.Namespace) -> int:
+    from quorumlog_cli.cluster.commands import main
+
+    return main(["help"] if args.help else args.arguments, "quorumlog cluster")

@@ -1,0 +1,97 @@
+"""compact and defrag: free space."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, Any, Final
+
+from quorumlog_cli.commands.arguments import add_command, count
+from quorumlog_cli.commands.exits import Exit, complain
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.runner import run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+_HELP = """\
+Drop the history before REVISION, or all history. Every key keeps its current value. Each member then frees
+the space in the background.
+"""
+
+_EXAMPLES = """\
+examples:
+  quorumlog compact                              everything that was overwritten or deleted so far
+  quorumlog compact 4711                         reads at revision 4711 and later still work
+  quorumlog compact --physical --timeout 10m     wait until the asked member has freed the space
+"""
+
+_DEFRAG_HELP = """\
+Make every endpoint give unused space back to its disk. Members of quorumlog do this by themselves after a
+compaction, and serve meanwhile. A member of etcd needs the command, and serves nobody until it is done.
+"""
+
+_DEFRAG_EXAMPLES = """\
+example:
+  quorumlog compact && quorumlog defrag --timeout 1m
+"""
+
+_COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register compact and defrag."""
+    parser = add_command(
+        subparsers, "compact", run_compact, "drop old history to free space", _HELP, _EXAMPLES
+    )
+    parser.add_argument("revision", metavar="REVISION", nargs="?", type=count)
+    parser.add_argument(
+        "--physical", action="store_true", help="wait until the asked member has freed the space"
+    )
+
+    add_command(
+        subparsers, "defrag", run_defrag, "return unused space to the disk", _DEFRAG_HELP, _DEFRAG_EXAMPLES
+    )
+
+
+def run_compact(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import RequestRefused
+
+        revision = args.revision
+        if revision is None:
+            revision = (await client.range(b"\0", keys_only=True)).header.revision
+        try:
+            await client.compact(revision, physical=args.physical)
+        except RequestRefused as error:
+            if args.revision is not None or error.message != _COMPACTED:
+                raise  # otherwise nothing was written since the last compaction: there is nothing to drop
+        if output.is_json:
+            output.json({"revision": revision})
+        else:
+            output.line(f"compacted revision {revision}")
+        return Exit.OK
+
+    return run(args, action, is_write=True)
+
+
+def run_defrag(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import ClientError
+
+        failed = []
+        for endpoint in client.endpoints:  # one after the other: a member of etcd pauses
+            try:
+                await client.defragment(endpoint)
+            except ClientError as error:
+                failed.append(error)
+                complain("quorumlog defrag", f"{endpoint}: {error.message}")
+            else:
+                if not output.is_json:
+                    output.line(f"defragmented {endpoint}")
+        if output.is_json:
+            output.json({"defragmented": len(client.endpoints) - len(failed), "failed": len(failed)})
+        if not failed:
+            return Exit.OK
+        return Exit.UNAVAILABLE if all(error.retryable for error in failed) else Exit.REFUSED
+
+    return run(args, action, is_write=False)

@@ -1,0 +1,70 @@
+"""completion: prints the script with which a shell completes commands, options and values.
+
+The script knows them all, so that completing a word starts no Python.
+"""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any, Final
+
+from quorumlog_cli.commands.arguments import add_command
+from quorumlog_cli.commands.exits import Exit
+from quorumlog_cli.commands.runner import print_locally
+
+SHELLS: Final = ("bash", "zsh", "fish")
+
+_HELP = """\
+Print the script with which SHELL completes commands, options, values and file names. Save it where your shell
+looks for such scripts, and begin a new shell. After an upgrade, save it again.
+"""
+
+_EXAMPLES = """\
+examples:
+  bash:  mkdir -p ~/.local/share/bash-completion/completions
+         quorumlog completion bash > ~/.local/share/bash-completion/completions/quorumlog
+  zsh:   quorumlog completion zsh > "${fpath[1]}/_quorumlog"
+  fish:  quorumlog completion fish > ~/.config/fish/completions/quorumlog.fish
+  now:   source <(quorumlog completion bash)
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    parser = add_command(
+        subparsers,
+        "completion",
+        run_completion,
+        "print a script for your shell",
+        _HELP,
+        _EXAMPLES,
+        asks_endpoints=False,
+    )
+    parser.add_argument("shell", metavar="SHELL", choices=SHELLS, help=", ".join(SHELLS))
+
+
+def run_completion(args: argparse.Namespace) -> Exit:
+    return print_locally(
+        args, lambda output: output.write(script(args.shell).encode()), default_output="simple"
+    )
+
+
+def script(shell: str) -> str:
+    import shtab
+
+    from quorumlog_cli.main import build_parser
+
+    parser = build_parser(with_server=True)
+    _prepare(parser, {"FILE": shtab.FILE, "PATH": shtab.FILE, "DIR": shtab.DIRECTORY})
+    return f"{shtab.complete(parser, shell)}\n"
+
+
+def _prepare(parser: argparse.ArgumentParser, kinds: dict[str, Any]) -> None:
+    """Tell shtab which arguments are files, by their names in the help, and describe each command briefly."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for summary in action._choices_actions:
+                command = action.choices[summary.dest]
+                command.description = summary.help
+                _prepare(command, kinds)
+        elif isinstance(action.metavar, str) and action.metavar in kinds:
+            action.complete = kinds[action.metavar]  # type: ignore[attr-defined]

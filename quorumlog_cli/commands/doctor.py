@@ -1,0 +1,116 @@
+"""doctor: what is wrong, and what to do about it."""
+
+from __future__ import annotations
+
+import argparse
+import ssl
+from typing import TYPE_CHECKING, Any
+
+from quorumlog_cli.commands.arguments import add_command, tls_files
+from quorumlog_cli.commands.exits import Exit, UsageError
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.runner import print_locally, run
+from quorumlog_cli.commands.wal import inspect
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from kvstore.client import Client
+    from quorumlog_cli.doctor.findings import Finding
+
+_HELP = """\
+Examine a running cluster, or the data directory DIR of a member. Print what is wrong, and what to do about
+it. Nothing is changed. One endpoint is enough: it knows the other members.
+"""
+_EPILOG = """\
+examples:
+  quorumlog doctor --endpoints 10.0.0.1:2379
+  quorumlog doctor n1.data
+  quorumlog doctor -o json                      # for a monitor
+
+exit status:
+  0  all is well, or the findings can wait (in JSON: "urgent": false)
+  1  something needs attention
+  2  bad argument
+  3  no member answers
+"""
+
+_SOUND = "the log is sound, and the disk has room. If the member still ends, its last log lines say why"
+"""The doctor does not open the state: that would change it."""
+
+
+def add_arguments(subparsers: Any) -> None:
+    parser = add_command(
+        subparsers, "doctor", run_doctor, "find out what is wrong, and what to do", _HELP, _EPILOG
+    )
+    parser.add_argument("dir", metavar="DIR", nargs="?", help="data directory of a member")
+
+
+def run_doctor(args: argparse.Namespace) -> Exit:
+    return _cluster(args) if args.dir is None else _directory(args)
+
+
+def _directory(args: argparse.Namespace) -> Exit:
+    from quorumlog_cli.doctor.directory import diagnose
+
+    found = diagnose(inspect(args.dir))
+    printed = print_locally(args, lambda output: _show(output, found, _SOUND), default_output="table")
+    return printed if printed != Exit.OK else _status(found)
+
+
+def _cluster(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        from quorumlog_cli.doctor.cluster import diagnose
+        from quorumlog_cli.doctor.examination import examine
+
+        facts = await examine(client, args.timeout, tls_context(args))
+        found = diagnose(facts)
+        _show(output, found, "all is well")
+        return _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE
+
+    return run(args, action, is_write=False, default_output="table")
+
+
+def tls_context(args: argparse.Namespace) -> ssl.SSLContext | None:
+    """Return what HTTPS connections to members need; None without TLS files. Raises UsageError."""
+    authorities, certificate, key = tls_files(args)
+    if not (authorities or certificate):
+        return None
+    try:
+        context = ssl.create_default_context(cafile=authorities or None)
+        if certificate:
+            context.load_cert_chain(certificate, key or None)
+    except (OSError, ValueError) as error:
+        raise UsageError(f"the TLS files cannot be used: {error}") from None
+    return context
+
+
+def _status(found: Sequence[Finding]) -> Exit:
+    return Exit.REFUSED if any(finding.is_urgent for finding in found) else Exit.OK
+
+
+def _show(output: Output, found: Sequence[Finding], otherwise: str) -> None:
+    if output.is_json:
+        output.json(
+            [
+                {
+                    "where": one.where,
+                    "what": one.what,
+                    "advice": one.advice,
+                    "section": one.section.heading if one.section else None,
+                    "page": one.section.page if one.section else None,
+                    "urgent": one.is_urgent,
+                }
+                for one in found
+            ]
+        )
+        return
+    if not found:
+        output.line(otherwise)
+    for number, finding in enumerate(found):
+        if number:
+            output.line("")
+        output.line(f"{finding.where}: {finding.what}" if finding.where else finding.what)
+        output.line(f"    {finding.advice}")
+        if finding.section:
+            output.line(f'    See "{finding.section.heading}" in {finding.section.command}.')

@@ -1,0 +1,194 @@
+"""fault show, cut, slow, flaky and heal: disturb the links of a member that runs on this machine.
+
+The commands talk to the member through the socket in its data directory.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from quorumlog_cli.commands.arguments import add_command, word
+from quorumlog_cli.commands.exits import Exit, complain
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.runner import print_locally
+from quorumlog_cli.faults.client import (
+    DELAY_MS_MAX,
+    LOSS_PERCENT_MAX,
+    NoAnswer,
+    NotRunning,
+    Question,
+    delay_ms,
+    describe_counters,
+    loss_percent,
+    peer_name,
+)
+
+_HELP = """\
+Disturb everything that a member on this machine exchanges with other members: messages, forwarded requests
+and snapshots. DIR is its data directory. The member must run with --enable-fault-injection. It forgets all
+faults when it ends.
+
+To cut a link, telling the member at one end is enough. If you tell both, the cut also survives a restart of
+one. For a whole local cluster use
+`quorumlog cluster partition`, `isolate`, `cut`, `slow`, `flaky` and `heal`.
+"""
+_EPILOG = """\
+examples:
+  quorumlog fault cut --data-dir n1.data n2 n3
+  quorumlog fault cut --data-dir n1.data --direction out http://10.0.0.2:2380
+  quorumlog fault slow --data-dir n1.data 200           # to and from all others; 0 ends it
+  quorumlog fault flaky --data-dir n1.data 5 n2
+  quorumlog fault heal --data-dir n1.data
+
+exit status:
+  0  done
+  1  refused by the member, e.g. because it knows no such peer; nothing was changed
+  2  bad argument
+  3  no member with fault injection runs in this directory, or it did not answer `show`; nothing was changed
+  4  no answer: a paused member may still obey when it continues
+  6  done, but the output could not be written
+"""
+
+_ALL: Final = "all"
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register fault and its commands."""
+    fault = subparsers.add_parser(
+        "fault",
+        help="cut, slow down or lose messages between members, for tests",
+        description=_HELP,
+        epilog=_EPILOG,
+    )
+    commands = fault.add_subparsers(title="commands", dest="fault_command", metavar="COMMAND", required=True)
+
+    def add(name: str, text: str, run: Any) -> argparse.ArgumentParser:
+        parser = add_command(commands, f"fault {name}", run, text, _HELP, _EPILOG, asks_endpoints=False)
+        parser.add_argument(
+            "--data-dir", metavar="DIR", required=True, help="data directory of the member to disturb"
+        )
+        return parser
+
+    add("show", "show the faults in force, and what they did", run_show)
+    cut = add("cut", "drop everything", run_cut)
+    cut.add_argument("--only", action="store_true", help="remove all other cuts")
+    slow = add("slow", "delay everything, and keep its order", run_slow)
+    slow.add_argument(
+        "delay_ms",
+        metavar="MILLISECONDS",
+        type=_argument(delay_ms),
+        help=f"0 to {DELAY_MS_MAX}, e.g. 100 or 100ms; 0 ends it",
+    )
+    flaky = add("flaky", "lose a random share", run_flaky)
+    flaky.add_argument(
+        "loss_percent",
+        metavar="PERCENT",
+        type=_argument(loss_percent),
+        help=f"0 to {LOSS_PERCENT_MAX}, e.g. 5, 2.5 or 5%%; 0 ends it",
+    )
+    for parser, peers in ((cut, "+"), (slow, "*"), (flaky, "*")):
+        parser.add_argument(
+            "peers",
+            metavar="PEER",
+            nargs=peers,
+            help=f"name, id in hexadecimal or peer URL of another member, or {_ALL}"
+            + ("" if peers == "+" else f" (default: {_ALL})"),
+        )
+        parser.add_argument(
+            "--direction",
+            type=word,
+            choices=("both", "out", "in"),
+            default="both",
+            help="direction as this member sees it (default: both)",
+        )
+    add("heal", "remove all faults", run_heal)
+
+
+def run_show(args: argparse.Namespace) -> Exit:
+    return _ask(args, {"op": "show"})
+
+
+def run_heal(args: argparse.Namespace) -> Exit:
+    return _ask(args, {"op": "heal"})
+
+
+def run_cut(args: argparse.Namespace) -> Exit:
+    lifted: list[dict[str, Any]] = [{"peers": _ALL, "cut": False}] if args.only else []
+    return _set(args, lifted, {"cut": True})
+
+
+def run_slow(args: argparse.Namespace) -> Exit:
+    return _set(args, [], {"delay_ms": args.delay_ms})
+
+
+def run_flaky(args: argparse.Namespace) -> Exit:
+    return _set(args, [], {"loss_percent": args.loss_percent})
+
+
+def _set(args: argparse.Namespace, first: list[dict[str, Any]], change: dict[str, Any]) -> Exit:
+    peers = _ALL if _ALL in (args.peers or [_ALL]) else args.peers
+    return _ask(
+        args, {"op": "set", "links": [*first, {"peers": peers, "direction": args.direction, **change}]}
+    )
+
+
+def _ask(args: argparse.Namespace, request: Mapping[str, Any]) -> Exit:
+    command = f"quorumlog {args.command}"
+    try:
+        answer = Question(args.data_dir, request, args.timeout).answer()
+    except NotRunning as error:
+        complain(command, str(error))
+        return Exit.UNAVAILABLE
+    except NoAnswer as error:
+        if request["op"] == "show":
+            complain(command, f"unavailable: {error}")
+            return Exit.UNAVAILABLE
+        complain(command, f"outcome unknown: {error}")
+        return Exit.UNKNOWN
+    if not answer.get("ok"):
+        complain(command, f"refused: {answer.get('error')}")
+        return Exit.REFUSED
+
+    def show(output: Output) -> None:
+        if output.is_json:
+            output.json({name: answer[name] for name in ("member", "links", "counters")})
+        else:
+            _print(output, answer)
+
+    return print_locally(args, show, default_output="table")
+
+
+def _print(output: Output, answer: Mapping[str, Any]) -> None:
+    rows = [
+        (
+            peer_name(link["peer"]),
+            link["direction"],
+            "yes" if link["cut"] else "no",
+            f"{link['delay_ms']} ms",
+            f"{link['loss_percent']:g} %",
+            str(link["waiting"]),
+        )
+        for link in answer["links"]
+    ]
+    if not rows:
+        output.line("no faults")
+    elif output.is_table:
+        output.table(("PEER", "DIRECTION", "CUT", "DELAY", "LOSS", "WAITING"), rows)
+    else:
+        for row in rows:
+            output.line(", ".join(row))
+    output.line(f"since the start: {describe_counters(answer['counters'])}")
+
+
+def _argument(parse: Callable[[str], float]) -> Callable[[str], float]:
+    """Return `parse` as an argument type: argparse would hide the text of its ValueError."""
+
+    def parsed(text: str) -> float:
+        try:
+            return parse(text)
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return parsed

@@ -1,0 +1,155 @@
+"""lock and elect: hold what only one can have, until interrupted, or while a program runs."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
+
+from quorumlog_cli.commands.arguments import CommandParser, add_command, whole_seconds
+from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.program import (
+    check_program,
+    run_program,
+    sigterm_event,
+    take_sigterm_for_ctrl_c,
+)
+from quorumlog_cli.commands.runner import run
+
+if TYPE_CHECKING:
+    from asyncio import TimerHandle
+
+    from kvstore.client import Client
+
+NOTICE_S: Final = 1.0
+"""After that, somebody at a terminal wants to know why nothing happens."""
+
+_LOCK_HELP = """\
+Wait until nobody else has the lock NAME, take it, print its key and its fencing token, and hold it until
+interrupted. `etcdctl lock` uses the same locks.
+
+With "-- PROGRAM", run PROGRAM without a shell instead, and release the lock when it ends. It finds the token
+in its environment, as QUORUMLOG_LOCK_TOKEN. If the lock is lost, PROGRAM is terminated.
+
+The token of each holder is larger than those of all holders before. Send it with every write to other
+systems, and let them refuse smaller ones: a holder may be paused, and go on when somebody else has the lock.
+"""
+
+_LOCK_EXAMPLES = """\
+examples:
+  quorumlog lock backup -- ./backup.sh           never two at a time
+  quorumlog lock backup --ttl 60                 if this holder dies, others wait for up to a minute
+"""
+
+_ELECT_HELP = """\
+Stand for the election NAME, and wait until elected. Then print the key, VALUE and the fencing token, and lead
+until interrupted. VALUE tells others who leads, such as an address. `etcdctl elect` takes part in the same
+elections.
+
+With "-- PROGRAM", run PROGRAM without a shell instead, and resign when it ends. It finds the token in its
+environment, as QUORUMLOG_ELECT_TOKEN. If the leadership is lost, PROGRAM is terminated.
+
+The token of each leader is larger than those of all leaders before. `quorumlog lock --help` says what it is
+for.
+"""
+
+_ELECT_EXAMPLES = """\
+examples:
+  quorumlog elect scheduler 10.0.0.7:80 -- ./scheduler     runs on one machine at a time
+  quorumlog elect scheduler --listen                       who leads, now and after each change
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register lock and elect."""
+
+    def command(name: str, run: Any, text: str, description: str, examples: str) -> CommandParser:
+        parser = add_command(subparsers, name, run, text, description, examples)
+        parser.takes_program = True
+        parser.add_argument("name", metavar="NAME")
+        parser.add_argument(
+            "--ttl",
+            type=whole_seconds,
+            default=10,
+            metavar="SECONDS",
+            help="how long others wait if this holder dies (10)",
+        )
+        return parser
+
+    command("lock", run_lock, "hold a lock, also while a program runs", _LOCK_HELP, _LOCK_EXAMPLES)
+    elect = command(
+        "elect", run_elect, "lead when elected, also while a program runs", _ELECT_HELP, _ELECT_EXAMPLES
+    )
+    elect.add_argument("value", metavar="VALUE", nargs="?")
+    elect.add_argument(
+        "-l", "--listen", action="store_true", help="only show who leads, now and after each change"
+    )
+
+
+def run_lock(args: argparse.Namespace) -> Exit:
+    return _hold(args, None)
+
+
+def run_elect(args: argparse.Namespace) -> Exit:
+    if not args.listen:
+        return _hold(args, os.fsencode(args.value or ""))
+    if args.value is not None or args.program:
+        raise UsageError("--listen takes neither VALUE nor a program: it does not stand for the election")
+
+    async def action(client: Client, output: Output) -> Exit:
+        async with aclosing(client.watch_leader(os.fsencode(args.name))) as leaders:
+            async for leader in leaders:
+                _print(output, leader.key, leader.value, leader.create_revision)
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
+    """Hold a lock, or lead with `value`."""
+    check_program(args.program)
+    if not args.ttl:
+        raise UsageError("--ttl must be at least 1")
+
+    async def action(client: Client, output: Output) -> Exit:
+        take_sigterm_for_ctrl_c()  # so that who waits leaves the queue
+        notice = _say_later(f"quorumlog {args.command}", "waiting: others were first, or no leader answers")
+        async with client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl) as held:
+            notice.cancel()
+            if args.program:
+                prefix = b"QUORUMLOG_" + args.command.upper().encode()
+                variables = {prefix + b"_KEY": held.key, prefix + b"_TOKEN": b"%d" % held.token}
+                return await run_program(args.program, args.command, variables)
+            with sigterm_event() as terminated:
+                _print(output, held.key, value, held.token)
+                await terminated.wait()
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+def _say_later(command: str, text: str) -> TimerHandle:
+    """Say it on a terminal after NOTICE_S, unless that is cancelled."""
+    import asyncio
+
+    def say() -> None:
+        if sys.stderr is not None and sys.stderr.isatty():
+            complain(command, text)
+
+    return asyncio.get_running_loop().call_later(NOTICE_S, say)
+
+
+def _print(output: Output, key: bytes, value: bytes | None, token: int) -> None:
+    """Print what is held, and by whom. A lock has no value."""
+    if output.is_json:
+        shown = {} if value is None else {"value": value.decode(errors="replace")}
+        output.json({"key": key.decode(errors="replace"), **shown, "token": token})
+    else:
+        output.line(output.text(key))
+        if value is not None:
+            output.line(output.text(value))
+        output.line(f"token {token}")
+    output.flush()

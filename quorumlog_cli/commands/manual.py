@@ -1,0 +1,81 @@
+"""manual: prints the pages of the manual, the files with which to deploy members, and the example programs.
+
+All are installed with the program.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+from collections.abc import Iterator
+from glob import glob
+from typing import Any, Final
+
+from quorumlog_cli.commands.arguments import add_command
+from quorumlog_cli.commands.exits import Exit, UsageError
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.runner import print_locally
+from quorumlog_cli.commands.slips import did_you_mean
+
+_HELP = """\
+Print a page of the manual, or an example file: a unit for systemd, settings, a container, or a program that
+uses transactions. Without PAGE, list them all.
+"""
+
+_EXAMPLES = """\
+examples:
+  quorumlog manual
+  quorumlog manual operations | less
+  quorumlog manual quorumlog.service > /etc/systemd/system/quorumlog.service
+  quorumlog manual shop.py > shop.py
+"""
+
+_PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
+_FILES: Final = _PACKAGE if os.path.isdir(os.path.join(_PACKAGE, "docs")) else os.path.dirname(_PACKAGE)
+"""Where docs/, deploy/ and examples/ are: in this package once it is installed, beside it in a clone."""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register manual."""
+    parser = add_command(
+        subparsers, "manual", run_manual, "print a page of the manual", _HELP, _EXAMPLES, asks_endpoints=False
+    )
+    parser.add_argument("page", metavar="PAGE", nargs="?")
+
+
+def run_manual(args: argparse.Namespace) -> Exit:
+    pages = dict(_pages())
+    if args.page is None:
+        titles = [(name, _title(path)) for name, path in pages.items()]
+        return print_locally(
+            args, lambda output: output.table(("PAGE", "ABOUT"), titles), default_output="table"
+        )
+    name = args.page.removeprefix("docs/").removeprefix("examples/").removesuffix(".md")
+    if name not in pages:
+        raise UsageError(f"no page {args.page!r}{did_you_mean(name, pages)}")
+
+    def show(output: Output) -> None:
+        with open(pages[name], "rb") as page:
+            output.write(page.read())
+
+    return print_locally(args, show, default_output="simple")
+
+
+def _pages() -> Iterator[tuple[str, str]]:
+    """Yield the name and the path of each page, and of each example file."""
+    patterns = (("docs", "*.md"), ("docs", "*.json"), ("deploy", "*"), ("examples", "**/*.py"))
+    for directory, pattern in patterns:
+        place = os.path.join(_FILES, directory)
+        for name in sorted(glob(pattern, root_dir=place, recursive=True)):
+            yield name.removesuffix(".md"), os.path.join(place, name)
+
+
+def _title(path: str) -> str:
+    """Return the title of a schema. Of other files, return the first line: a heading, a comment or a
+    docstring."""
+    with open(path, encoding="utf-8") as page:
+        if path.endswith(".json"):
+            schema = json.load(page)
+            return str(schema.get("info", schema)["title"])
+        return page.readline().strip('#" \n')

@@ -1,0 +1,342 @@
+"""members, member and move-leader: list the members, change them, and choose the leader."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.text.words import split_list
+from quorumlog_cli.commands import output as out
+from quorumlog_cli.commands.arguments import add_command, word
+from quorumlog_cli.commands.exits import Exit, UsageError
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.runner import run
+from quorumlog_cli.environment import stray_part
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, Member, MemberAddResult, MemberListResult
+
+_LIST_HELP = "List the members of the cluster and their addresses."
+
+_LIST_EXAMPLES = """\
+examples:
+  quorumlog members
+  quorumlog members --consistency s      as one member knows them; works without a majority
+"""
+
+_MEMBER_HELP = """\
+Change the members of the cluster. MEMBER is a name, or an id in hexadecimal as `members` prints it.
+`quorumlog manual members` shows how to grow, shrink and repair a cluster step by step.
+"""
+
+_MEMBER_EXAMPLES = """\
+examples:
+  quorumlog member add n4 --peer-urls http://127.0.0.1:2410 --learner
+  quorumlog member promote n4
+  quorumlog member remove n1
+"""
+
+_ADD_HELP = """\
+Add a member, and print the settings with which to start it.
+
+Use --learner: a learner receives the log, but has no vote until you promote it. A new voter counts towards
+the majority at once, even while it is not running or still has to catch up. A cluster of one stops serving
+until its second voter runs.
+"""
+
+_ADD_EXAMPLES = """\
+example:
+  quorumlog member add n4 --peer-urls http://127.0.0.1:2410 --learner > n4.env
+  (set -a; . ./n4.env; quorumlog serve --listen-peer-urls http://127.0.0.1:2410 \\
+    --listen-client-urls http://127.0.0.1:2409) &
+  quorumlog member promote n4
+"""
+
+_REMOVE_HELP = """\
+Remove a member for good. Its process ends as soon as it learns of that, and its data directory is useless
+then. The cluster refuses if the reachable members among the remaining ones would be no majority.
+"""
+
+_UPDATE_HELP = """\
+Tell the other members a new address of MEMBER. It must listen there: restart it with other
+--listen-peer-urls, or let it listen at both addresses beforehand.
+"""
+
+_PROMOTE_HELP = """\
+Turn a learner into a voter. The cluster refuses while the learner lacks much of the log: try again later.
+"""
+
+_REPLACE_HELP = """\
+Replace MEMBER by a new member in one step, for example after its disk was lost. Print the settings with
+which to start the new one, as `add` does. It may have the same peer URLs, but always gets a new id. etcd
+does not support this: there, remove the old member and add the new one.
+"""
+
+_MOVE_HELP = """\
+Hand leadership over to MEMBER, a name or an id in hexadecimal. The command finds the leader itself. A rolling
+restart does not need this: a leader that is stopped by SIGTERM hands over before it ends.
+"""
+
+_MOVE_EXAMPLES = """\
+example:
+  quorumlog move-leader n2
+"""
+
+_SHELL_ACTIVE: Final = re.compile(r'["$`\\]')
+"""Characters with a meaning to the shell inside double quotes. Names come from other members."""
+_BACKSLASHED: Final = r"\\\g<0>"
+
+_PEER_URLS: Final = ("--peer-urls", "http://HOST:PORT,...")
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register members, member with its commands, and move-leader."""
+    members = add_command(subparsers, "members", run_list, "list the members", _LIST_HELP, _LIST_EXAMPLES)
+    _add_list_options(members)
+
+    member = subparsers.add_parser(
+        "member", help="add, remove, replace members", description=_MEMBER_HELP, epilog=_MEMBER_EXAMPLES
+    )
+    commands = member.add_subparsers(
+        title="commands", dest="member_command", metavar="COMMAND", required=True
+    )
+
+    _add_list_options(add_command(commands, "member list", run_list, "list the members", _LIST_HELP))
+
+    add = add_command(commands, "member add", run_add, "add a member", _ADD_HELP, _ADD_EXAMPLES)
+    add.add_argument("name", metavar="NAME", help="name of the new member")
+    _add_peer_urls(add)
+    add.add_argument("--learner", action="store_true", help="add it without a vote, until it is promoted")
+
+    remove = add_command(commands, "member remove", run_remove, "remove a member for good", _REMOVE_HELP)
+    remove.add_argument("member", metavar="MEMBER")
+
+    update = add_command(commands, "member update", run_update, "change a member's peer URLs", _UPDATE_HELP)
+    update.add_argument("member", metavar="MEMBER")
+    _add_peer_urls(update)
+
+    promote = add_command(commands, "member promote", run_promote, "give a learner its vote", _PROMOTE_HELP)
+    promote.add_argument("member", metavar="MEMBER")
+
+    replace = add_command(
+        commands, "member replace", run_replace, "replace a member by a new one", _REPLACE_HELP
+    )
+    replace.add_argument("member", metavar="MEMBER")
+    replace.add_argument("name", metavar="NAME", help="name of the new member")
+    _add_peer_urls(replace)
+
+    move = add_command(
+        subparsers,
+        "move-leader",
+        run_move_leader,
+        "hand leadership to another member",
+        _MOVE_HELP,
+        _MOVE_EXAMPLES,
+    )
+    move.add_argument("member", metavar="MEMBER")
+
+
+def _add_peer_urls(parser: argparse.ArgumentParser) -> None:
+    flag, metavar = _PEER_URLS
+    parser.add_argument(
+        flag, metavar=metavar, required=True, type=_urls, help="addresses at which the other members reach it"
+    )
+
+
+def _add_list_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--consistency",
+        type=word,
+        choices=("l", "s"),
+        default="l",
+        help="l: linearizable (default); s: as one member knows them, which may be old",
+    )
+
+
+def _urls(text: str) -> tuple[str, ...]:
+    urls = tuple(split_list(text))
+    if not all(map(str.isprintable, urls)):  # this excludes invalid UTF-8 as well
+        raise argparse.ArgumentTypeError(f"{text!r} is not a list of URLs")
+    return urls
+
+
+def run_list(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        result = await client.member_list(linearizable=args.consistency == "l")
+        if output.is_json:
+            output.json(out.members_json(result))
+            return Exit.OK
+        rows = [
+            (
+                f"{member.member_id:x}",
+                "started" if member.name else "unstarted",
+                member.name,
+                " ".join(member.peer_urls),
+                " ".join(member.client_urls),
+                "learner" if member.is_learner else "voter",
+            )
+            for member in result.members
+        ]
+        if output.is_table:
+            output.table(("ID", "STATE", "NAME", "PEER URLS", "CLIENT URLS", "KIND"), rows)
+        else:
+            for row in rows:
+                output.line(", ".join(row))
+        return Exit.OK
+
+    return run(args, action, is_write=False, default_output="table")
+
+
+def run_add(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        result = await client.member_add(args.peer_urls, is_learner=args.learner)
+        kind = "learner" if result.member.is_learner else "voter"
+        _print_added(output, args.name, result, f"added as {kind} to")
+        return Exit.OK
+
+    _check_name(args.name)
+    return run(args, action, is_write=True)
+
+
+def run_replace(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        old_id = await find_member(client, args.member)
+        result = await client.member_replace(old_id, args.peer_urls)
+        _print_added(output, args.name, result, f"takes the place of {old_id:x} in")
+        return Exit.OK
+
+    _check_name(args.name)
+    return run(args, action, is_write=True)
+
+
+def run_remove(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        member_id = await find_member(client, args.member)
+        result = await client.member_remove(member_id)
+        _print_changed(output, result, f"member {member_id:x} removed from")
+        return Exit.OK
+
+    return run(args, action, is_write=True)
+
+
+def run_update(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        member_id = await find_member(client, args.member)
+        result = await client.member_update(member_id, args.peer_urls)
+        _print_changed(output, result, f"member {member_id:x} updated in")
+        return Exit.OK
+
+    return run(args, action, is_write=True)
+
+
+def run_promote(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        member_id = await find_member(client, args.member)
+        result = await client.member_promote(member_id)
+        _print_changed(output, result, f"member {member_id:x} is a voter now in")
+        return Exit.OK
+
+    return run(args, action, is_write=True)
+
+
+def run_move_leader(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        members = (await client.member_list()).members
+        target = _found_in(members, args.member)
+        old = await _move(client, members, target)
+        if output.is_json:
+            output.json({"from": old, "to": target})
+        else:
+            output.line(f"leadership moved from {old:x} to {target:x}")
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+async def _move(client: Client, members: Iterable[Member], target: int) -> int:
+    """Ask the leader, wherever it is, to hand over; return its id. Raises ClientError."""
+    from kvstore.client import ClientError, Unavailable
+
+    answers = await client.status_all()
+    heard = [answer for answer in answers.values() if not isinstance(answer, ClientError)]
+    newest = max(heard, key=lambda answer: (bool(answer.leader), answer.raft_term), default=None)
+    if newest is None or not newest.leader:
+        raise Unavailable("no leader is known to any endpoint", code="UNAVAILABLE")
+    leader = newest.leader
+    for endpoint, answer in answers.items():
+        if not isinstance(answer, ClientError) and answer.header.member_id == leader:
+            await client.move_leader(endpoint, target)
+            return leader
+    # The leader is not among the endpoints, but the members know its address.
+    urls = next((member.client_urls for member in members if member.member_id == leader), ())
+    if not urls:
+        raise Unavailable(f"the leader, {leader:x}, has published no client URL", code="UNAVAILABLE")
+    async with client.elsewhere(urls) as there:
+        await there.move_leader(there.endpoints[0], target)
+    return leader
+
+
+async def find_member(client: Client, text: str) -> int:
+    """Return the id of the member with this name or id. Raises UsageError, ClientError."""
+    return _found_in((await client.member_list()).members, text)
+
+
+def _found_in(members: Sequence[Member], text: str) -> int:
+    """Prefer an id to a name. Return an unknown id as it is: the server will refuse it."""
+    try:
+        member_id = int(text, 16) if not text.startswith(("-", "+")) else 0
+    except ValueError:
+        member_id = 0
+    named = [member.member_id for member in members if member.name == text]
+    if any(member.member_id == member_id for member in members):
+        return member_id
+    if len(named) == 1:
+        return named[0]
+    if named:
+        ids = ", ".join(f"{member_id:x}" for member_id in named)
+        raise UsageError(f"several members are called {text}: {ids}; give the id")
+    if not 0 < member_id < 2**64:
+        nameless = [f"{m.member_id:x} ({', '.join(m.peer_urls)})" for m in members if not m.name]
+        hint = f". A new member has no name until it has started: {'; '.join(nameless)}" if nameless else ""
+        raise UsageError(f"no member is called {text}, and it is not an id in hexadecimal{hint}")
+    return member_id
+
+
+def _check_name(name: str) -> None:
+    if not name or any(c in name for c in "=,/"):
+        raise UsageError(f"{name!r} cannot be the name of a member: names must not contain = , or /")
+    if stray := stray_part(name):
+        raise UsageError(f"{name!r} cannot be the name of a member: it has {stray}")
+
+
+def _print_added(output: Output, name: str, result: MemberAddResult, done: str) -> None:
+    """Print the result and, as etcdctl does, the settings with which to start the new member."""
+    if output.is_json:
+        output.json(out.member_add_json(result))
+        return
+    new = result.member
+
+    def name_of(member: Member) -> str:
+        """Return a name that no other member has: `serve` takes one name for one member."""
+        if member.member_id == new.member_id:
+            return name
+        return member.name if member.name not in ("", name) else f"{member.member_id:x}"
+
+    cluster = [f"{name_of(member)}={url}" for member in result.members for url in member.peer_urls]
+    output.line(f"# member {new.member_id:x} {done} cluster {result.header.cluster_id:x}")
+    for setting, value in (
+        ("NAME", name),
+        ("INITIAL_CLUSTER", ",".join(cluster)),
+        ("INITIAL_ADVERTISE_PEER_URLS", ",".join(new.peer_urls)),
+        ("INITIAL_CLUSTER_STATE", "existing"),
+    ):
+        output.line(f'QUORUMLOG_{setting}="{_SHELL_ACTIVE.sub(_BACKSLASHED, value)}"')
+
+
+def _print_changed(output: Output, result: MemberListResult, done: str) -> None:
+    if output.is_json:
+        output.json(out.members_json(result))
+    else:
+        output.line(f"{done} cluster {result.header.cluster_id:x}")

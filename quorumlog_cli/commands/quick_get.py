@@ -1,0 +1,64 @@
+"""The quick way of `quorumlog get`: one request on a plain connection.
+
+Scripts call `get` often. Without the client and asyncio, the command takes 65 ms of processor time instead of
+140. This way asks only the first endpoint. If the answer is not plainly there, the caller asks again with the
+client, which tries the others and explains failures. Repeating a read does no harm.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from typing import TYPE_CHECKING, Final, cast
+
+from kvstore.text.words import split_list
+from quorumlog_cli.commands.arguments import endpoints_text, tls_files
+
+if TYPE_CHECKING:
+    from kvstore.client import RangeResult
+
+_PATH: Final = "/etcdserverpb.KV/Range"
+_SILENCE_S: Final = 0.5
+"""Much longer than a read takes, and much shorter than anybody waits."""
+_KEYS_MAX: Final = 1000
+"""The client reads more in pages."""
+_PLAIN_ENDPOINT: Final = re.compile(r"(?:http://)?([\w.-]+|\[[0-9a-f:]+\]):([0-9]{1,5})", re.ASCII)
+
+
+def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeResult | None:
+    """Return the result of a `get` without a sort order, or None."""
+    endpoints = [_PLAIN_ENDPOINT.fullmatch(endpoint) for endpoint in split_list(endpoints_text(args))]
+    if not all(endpoints) or not endpoints[0] or any(tls_files(args)) or args.sort_by or args.order:
+        return None
+    import ngrpc
+
+    if ngrpc.WHY_GRPCIO is not None:
+        return None
+    from google.protobuf.message import DecodeError
+
+    from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
+    from ngrpc.one_call import one_call
+
+    is_serializable = args.consistency == "s"
+    request = RangeRequest(
+        key=key,
+        range_end=range_end,
+        limit=args.limit or (_KEYS_MAX if range_end and not args.count_only else 0),
+        revision=args.rev,
+        serializable=is_serializable,
+        keys_only=args.keys_only,
+        count_only=args.count_only,
+    )
+    host, port = endpoints[0].groups()
+    headers = [] if is_serializable else [(b"hasleader", b"true")]
+    silence_s = min(_SILENCE_S, args.timeout)
+    answer = one_call(host, int(port), _PATH, request.SerializeToString(), headers, silence_s)
+    if answer is None:
+        return None
+    try:
+        found = RangeResponse.FromString(answer)
+    except DecodeError:
+        return None
+    if found.more and not args.limit:
+        return None
+    return cast("RangeResult", found)  # which has the same fields

@@ -1,0 +1,163 @@
+"""service: registers services, and finds them by name."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any
+
+from kvstore.text.words import split_pair
+from quorumlog_cli.commands.arguments import add_command, whole_seconds
+from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.program import check_program, run_program, sigterm_event
+from quorumlog_cli.commands.runner import run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, ServiceInstance
+
+_HELP = """\
+Services register their addresses under a name, and others find them. An instance that dies disappears by
+itself.
+"""
+
+_REGISTER_HELP = """\
+Register an instance of a service at ADDRESS, which is HOST:PORT, until interrupted. With "-- PROGRAM", run
+PROGRAM without a shell, and register the instance until it ends.
+"""
+
+_EXAMPLES = """\
+examples:
+  quorumlog service register pay 10.0.0.7:8080 --label zone=a -- ./pay-server
+  quorumlog service resolve pay                  its addresses, one on each line
+  quorumlog service watch pay                    all addresses in one line, now and after each change
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register service with its commands."""
+    service = subparsers.add_parser(
+        "service", help="register services, and find them", description=_HELP, epilog=_EXAMPLES
+    )
+    commands = service.add_subparsers(
+        title="commands", dest="service_command", metavar="COMMAND", required=True
+    )
+
+    register = add_command(
+        commands, "service register", run_register, "register an instance of a service", _REGISTER_HELP
+    )
+    resolve = add_command(commands, "service resolve", run_resolve, "print the addresses of a service")
+    watch = add_command(commands, "service watch", run_watch, "follow the addresses of a service")
+    for parser in (register, resolve, watch):
+        parser.add_argument("name", metavar="NAME", type=_service_name)
+    register.takes_program = True
+    register.add_argument("address", metavar="ADDRESS")
+    register.add_argument(
+        "--label", action="append", default=[], metavar="KEY=VALUE", help="tell more about it; repeatable"
+    )
+    register.add_argument(
+        "--ttl",
+        type=whole_seconds,
+        default=10,
+        metavar="SECONDS",
+        help="how long it is found after it has died (10)",
+    )
+    add_command(commands, "service list", run_list, "list the instances of all services")
+
+
+def run_register(args: argparse.Namespace) -> Exit:
+    from kvstore.registry import ServiceInstance
+
+    check_program(args.program)
+    if not args.ttl:
+        raise UsageError("--ttl must be at least 1")
+    labels = dict(map(_label, args.label))
+    try:
+        ServiceInstance(args.name, args.address, labels).check()
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+
+    async def action(client: Client, output: Output) -> Exit:
+        registered = client.service_register(args.name, args.address, labels, ttl_s=args.ttl)
+        async with registered as registration:
+            if args.program:
+                return await run_program(args.program, args.command, {})
+            with sigterm_event() as terminated:
+                _print(output, [registration.instance])
+                output.flush()
+                await terminated.wait()
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+def run_resolve(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        instances = await client.service_resolve(args.name)
+        _print(output, instances)
+        if not instances:
+            complain(f"quorumlog {args.command}", f"no instance of {args.name} is registered")
+            return Exit.REFUSED
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+def run_watch(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        async with aclosing(client.service_watch(args.name)) as states:
+            async for instances in states:
+                if output.is_json:
+                    output.json(_json(instances))
+                else:
+                    output.line(" ".join(instance.address for instance in instances))
+                output.flush()
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+def run_list(args: argparse.Namespace) -> Exit:
+    return run(args, _list, is_write=False, default_output="table")
+
+
+async def _list(client: Client, output: Output) -> Exit:
+    _print(output, await client.service_list())
+    return Exit.OK
+
+
+def _print(output: Output, instances: Sequence[ServiceInstance]) -> None:
+    if output.is_json:
+        output.json(_json(instances))
+    elif output.is_table:
+        rows = [(each.name, each.address, _labels_text(each)) for each in instances]
+        output.table(("SERVICE", "ADDRESS", "LABELS"), rows)
+    else:
+        for instance in instances:
+            output.line(instance.address)
+
+
+def _json(instances: Sequence[ServiceInstance]) -> list[dict[str, Any]]:
+    return [{"name": each.name, "address": each.address, "labels": each.labels} for each in instances]
+
+
+def _labels_text(instance: ServiceInstance) -> str:
+    return ",".join(f"{key}={value}" for key, value in instance.labels.items())
+
+
+def _label(text: str) -> tuple[str, str]:
+    key, separator, value = split_pair(text)
+    if not separator:
+        raise UsageError(f"--label {text!r} is not KEY=VALUE")
+    return key, value
+
+
+def _service_name(text: str) -> str:
+    from kvstore.registry import check_name
+
+    try:
+        check_name(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    return text

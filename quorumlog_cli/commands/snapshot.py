@@ -1,0 +1,364 @@
+"""snapshot save, status and restore: backups of the whole store, and new clusters made from them."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+from quorumlog_cli.commands.arguments import add_command, count
+from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through
+from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.progress import Progress
+from quorumlog_cli.commands.runner import print_locally, run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.snapshots.backup import SnapshotSummary
+    from quorumlog_cli.backup.part_file import PartFile
+    from quorumlog_cli.server.flags import NewMember
+    from raft import ReplayedLog
+
+_SAVE_HELP = """\
+Save the whole store of the cluster, with its history, to FILE. Writes go on meanwhile. The backup shows the
+store at one moment, and has every write that was acknowledged before the command began. FILE appears only
+once it is complete, verified and on disk; until then it is FILE.part. --timeout limits each piece, not the
+whole transfer.
+
+With --data-dir, save the store of a stopped member from its data directory, without asking the cluster.
+This includes the end of its log, of which the member never knew whether it was committed. The directory is
+not modified.
+"""
+_STATUS_HELP = """\
+Read FILE to its end, verify every checksum, and print what it holds. This needs no cluster.
+Exit status 2: FILE is not a complete snapshot.
+"""
+_RESTORE_HELP = """\
+Create the data directory of a member of a new cluster that begins with the content of FILE. This needs no
+running cluster. Repeat it for each member, with the same FILE and with the flags that you will give to
+`quorumlog serve`. Members refuse to talk to any that were restored from another file or not restored, and
+to the old cluster. Revisions continue from that of FILE. The directory must not exist yet, or must be
+empty.
+
+For a cluster on this machine, `quorumlog cluster restore FILE` does all of it.
+"""
+_RESTORE_EXAMPLES = """\
+example:
+  quorumlog snapshot restore backup.snap --name n1 --data-dir n1.data \\
+    --initial-advertise-peer-urls http://127.0.0.1:2380 \\
+    --initial-cluster n1=http://127.0.0.1:2380,n2=http://127.0.0.1:2390,n3=http://127.0.0.1:2400
+  quorumlog serve --name n1 --data-dir n1.data --listen-peer-urls http://127.0.0.1:2380 ...
+"""
+
+_MB: Final = 1_000_000
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register snapshot and its commands."""
+    snapshot = subparsers.add_parser(
+        "snapshot", help="save, inspect and restore a backup", description="Backups of the whole store."
+    )
+    commands = snapshot.add_subparsers(
+        title="commands", dest="snapshot_command", metavar="COMMAND", required=True
+    )
+
+    save = add_command(commands, "snapshot save", run_save, "save the store to a file", _SAVE_HELP)
+    save.add_argument("file", metavar="FILE")
+    save.add_argument("--force", action="store_true", help="replace FILE if it exists")
+    save.add_argument(
+        "--data-dir", metavar="PATH", help="save the store of a stopped member from its data directory"
+    )
+    save.add_argument(
+        "--without-log",
+        action="store_true",
+        help="with --data-dir, if the log is damaged: save only the state. The last writes may be missing",
+    )
+
+    status = add_command(
+        commands, "snapshot status", run_status, "verify a backup and show what it holds", _STATUS_HELP
+    )
+    status.add_argument("file", metavar="FILE")
+
+    restore = commands.add_parser(
+        "restore",
+        help="create a data directory from a backup",
+        description=_RESTORE_HELP,
+        epilog=_RESTORE_EXAMPLES,
+    )
+    restore.add_argument("file", metavar="FILE")
+    for flag, metavar, text in (
+        ("--name", "TEXT", "name of this member in --initial-cluster"),
+        ("--data-dir", "PATH", "directory to create (default: NAME.quorumlog)"),
+        ("--initial-cluster", "MEMBERS", "all members, as NAME=URL,NAME=URL,... (default: this one alone)"),
+        ("--initial-cluster-token", "TEXT", "text that makes the ids unique, as for `serve`"),
+        (
+            "--initial-advertise-peer-urls",
+            "URLS",
+            "addresses of this member (default: those in --initial-cluster)",
+        ),
+        ("--config-file", "PATH", "TOML file of `serve`, for settings that are not given here"),
+    ):
+        restore.add_argument(flag, metavar=metavar, help=text)
+    restore.add_argument(
+        "--bump-revision",
+        metavar="N",
+        type=count,
+        default=0,
+        help="raise the revision by N, beyond any that clients of the old cluster may have seen. Use the "
+        "same N for all members (default: 0)",
+    )
+    restore.set_defaults(run=run_restore, command="snapshot restore")
+
+
+# save
+
+
+def run_save(args: argparse.Namespace) -> Exit:
+    path: str = args.file
+    if path == "-":
+        raise UsageError("a backup cannot go to standard output. For a file with the name -, write ./-")
+    if not args.force and os.path.lexists(path):
+        raise UsageError(f"{path} exists already (--force replaces it)")
+    if os.path.exists(path) and not os.path.isfile(path):
+        raise UsageError(f"{path} is not a plain file, and would be replaced by one")
+    if args.data_dir:
+        return _save_stopped(args)
+    if args.without_log:
+        raise UsageError("--without-log needs --data-dir")
+
+    async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import RequestRefused
+
+        with _part_file(path) as part:
+            try:
+                await _receive(client, part.file)
+                summary = _verify(part.file)
+                part.commit(replaces=args.force)
+            except OSError as error:
+                complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
+                return Exit.AFTERWARDS
+            except UsageError as error:  # the stream or the disk is to blame
+                complain(f"quorumlog {args.command}", f"the received data is {error}")
+                return Exit.AFTERWARDS
+            except RequestRefused as error:
+                if error.code != "UNIMPLEMENTED":
+                    raise
+                complain(f"quorumlog {args.command}", f"refused: {error.message} ({error.endpoint}): {_ETCD}")
+                return Exit.REFUSED
+        _print_saved(output, path, summary)
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+def _part_file(path: str) -> PartFile:
+    from quorumlog_cli.backup.part_file import PartFile, PartFileBusy
+
+    try:
+        return PartFile(path)
+    except PartFileBusy as error:
+        raise UsageError(str(error)) from None
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror or error}") from None
+
+
+def _save_stopped(args: argparse.Namespace) -> Exit:
+    """Save the store of the stopped member in --data-dir."""
+    from kvstore.storage.errors import StateError
+    from quorumlog_cli.backup.stopped_member import stopped_member
+    from raft import StorageError
+
+    path: str = args.file
+    directory, name = os.path.split(os.path.abspath(path))
+    with _part_file(path) as part:
+        try:
+            held = stopped_member(args.data_dir, f"{name}.", directory, has_log=not args.without_log)
+            with held as stopped:
+                stopped.member.save(part.file)
+            summary = _verify(part.file)
+            part.commit(replaces=args.force)
+        except (StorageError, StateError) as error:
+            complain(f"quorumlog {args.command}", f"nothing was saved: {error}")
+            return Exit.REFUSED
+        except OSError as error:
+            complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
+            return Exit.AFTERWARDS
+    replayed = stopped.member.replayed
+
+    def show(output: Output) -> None:
+        if output.is_json:
+            output.json({"file": path, **_summary_json(summary, None), **replayed_json(replayed)})
+            return
+        _print_saved(output, path, summary)
+        output.line(replayed_text(replayed))
+
+    return print_locally(args, show, default_output="simple")
+
+
+def replayed_text(replayed: ReplayedLog) -> str:
+    """Say how much of the log a state includes, and what is uncertain about it."""
+    last = replayed.last_index
+    text = f"the log is in it up to entry {last}"
+    if replayed.last_term:
+        text += f" of term {replayed.last_term}"
+    if replayed.uncommitted == 1:
+        text += ", which was not known to be committed"
+    elif replayed.uncommitted:
+        text += f", of which entries {replayed.committed_index + 1} to {last} were not known to be committed"
+    if replayed.has_lost_data:
+        text += "; what came after that is lost: acknowledged writes may be missing"
+    return text
+
+
+def replayed_json(replayed: ReplayedLog) -> dict[str, int | bool]:
+    return {
+        "last_index": replayed.last_index,
+        "last_term": replayed.last_term,
+        "committed_index": replayed.committed_index,
+        "uncommitted": replayed.uncommitted,
+        "has_lost_data": replayed.has_lost_data,
+    }
+
+
+_ETCD: Final = "only quorumlog offers this; for etcd use `etcdctl snapshot save`"
+
+
+def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
+    if output.is_json:
+        output.json({"file": path, **_summary_json(summary, None)})
+    else:
+        output.line(
+            f"{path}: revision {summary.header.revision}, {summary.records} records, "
+            f"{summary.size_bytes} bytes, SHA-256 {summary.digest.hex()}"
+        )
+
+
+async def _receive(client: Client, file: BinaryIO) -> None:
+    """Write the stream to `file`, and show progress on a terminal."""
+    began = time.monotonic()
+    size = 0
+    with Progress() as progress:
+        async with aclosing(client.snapshot()) as pieces:
+            async for piece in pieces:
+                file.write(piece)
+                size += len(piece)
+                rate = size / _MB / max(time.monotonic() - began, 0.001)
+                progress.tell(f"{size / _MB:.0f} MB, {rate:.0f} MB/s")
+    file.flush()
+
+
+def _verify(file: BinaryIO) -> SnapshotSummary:
+    """Read the written file back. Raises UsageError, OSError."""
+    file.seek(0)
+    return read_through(file, "a file that")[0]
+
+
+# status
+
+
+def run_status(args: argparse.Namespace) -> Exit:
+    summary, keys = check_backup(args.file)
+
+    def show(output: Output) -> None:
+        if output.is_json:
+            output.json(_summary_json(summary, keys))
+            return
+        header = summary.header
+        rows = [
+            ("revision", str(header.revision)),
+            ("compacted", str(max(header.compact_revision, 0))),
+            ("keys", str(keys)),
+            ("records", str(summary.records)),
+            ("bytes", str(summary.size_bytes)),
+            ("sha-256", summary.digest.hex()),
+            ("raft index", str(header.raft_index)),
+            ("raft term", str(header.raft_term)),
+            ("cluster id", f"{header.cluster_id:x}"),
+            ("member id", f"{header.member_id:x}"),
+            ("time", _time_text(header.time_ms)),
+        ]
+        if output.is_table:
+            output.table(("WHAT", "VALUE"), rows)
+        else:
+            for name, value in rows:
+                output.line(f"{name}: {value}")
+
+    return print_locally(args, show, default_output="table")
+
+
+def _time_text(time_ms: int) -> str:
+    try:
+        return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time_ms / 1000))
+    except (OverflowError, ValueError, OSError):
+        return f"{time_ms} ms"
+
+
+def _summary_json(summary: SnapshotSummary, keys: int | None) -> dict[str, Any]:
+    header = summary.header
+    fields = {
+        "revision": header.revision,
+        "compact_revision": max(header.compact_revision, 0),
+        "keys": keys,
+        "records": summary.records,
+        "size": summary.size_bytes,
+        "sha256": summary.digest.hex(),
+        "raft_index": header.raft_index,
+        "raft_term": header.raft_term,
+        "cluster_id": header.cluster_id,
+        "member_id": header.member_id,
+        "time_ms": header.time_ms,
+    }
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+# restore
+
+
+def run_restore(args: argparse.Namespace) -> Exit:
+    config = _settings(args)
+    from kvstore.snapshots.backup import SnapshotDamaged, SnapshotVersionUnknown
+    from kvstore.storage.errors import StateError
+    from quorumlog_cli.backup.restore import check_is_new, restore
+    from raft import StorageError
+
+    command = f"quorumlog {args.command}"
+    with open_backup(args.file) as file:
+        try:
+            check_is_new(config.data_dir)
+            summary = restore(
+                file, config.data_dir, config.node_id, config.members, bump_revision=args.bump_revision
+            )
+        except (SnapshotDamaged, SnapshotVersionUnknown) as error:
+            raise UsageError(f"{args.file} is not a usable snapshot: {error}") from None
+        except FileExistsError as error:
+            raise UsageError(str(error)) from None
+        except ValueError as error:
+            raise UsageError(f"--bump-revision: {error}") from None
+        except OSError as error:
+            complain(command, f"{config.data_dir} was not created: {error.strerror or error}")
+            return Exit.AFTERWARDS
+        except (StateError, StorageError) as error:
+            complain(command, f"{config.data_dir} was not created: {error}")
+            return Exit.AFTERWARDS
+    revision = summary.header.revision + args.bump_revision
+    text = f"{config.data_dir}: member {config.name} of a new cluster, revision {revision}, "
+    text += f"{summary.records} records; restore all its members from the same file, and start each with "
+    text += "`quorumlog serve` and the same flags"
+    return print_locally(args, lambda output: output.line(text), default_output="simple")
+
+
+def _settings(args: argparse.Namespace) -> NewMember:
+    """Check the flags as `serve` does. Raises UsageError."""
+    from quorumlog_cli.server.flags import load_new_member
+    from raft import ConfigError
+
+    try:
+        config = load_new_member(args, os.environ)
+    except ConfigError as error:
+        raise UsageError("; ".join(error.faults)) from None
+    for warning in config.warnings:
+        complain(f"quorumlog {args.command}", warning)
+    return config

@@ -1,0 +1,135 @@
+"""status: the state of each endpoint."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from quorumlog_cli.commands import output as out
+from quorumlog_cli.commands.arguments import add_command
+from quorumlog_cli.commands.exits import Exit, complain
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.runner import run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, ClientError, MemberStatus
+
+_STATUS_HELP = """\
+Ask every endpoint for its own view, and print a row for each: member id, version of etcd's API, role, Raft
+term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" if it does not
+tell: etcd, and the first release). If an endpoint does not answer, its row has the reason.
+
+Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
+"""
+
+_HELP = ": `quorumlog doctor` says what to do"
+
+_STATUS_EXAMPLES = """\
+examples:
+  quorumlog status --endpoints 127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399
+  quorumlog status --cluster                     also the members that are not named
+  quorumlog status -o json
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register status."""
+    status = add_command(
+        subparsers, "status", run_status, "show the state of each endpoint", _STATUS_HELP, _STATUS_EXAMPLES
+    )
+    status.add_argument(
+        "--cluster", action="store_true", help="ask all members that the endpoints know, like etcdctl"
+    )
+
+
+def run_status(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import ClientError
+        from quorumlog_cli.member_status import ask_members
+
+        answers = (await ask_members(client))[0] if args.cluster else await client.status_all()
+        if output.is_json:
+            output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
+        elif output.is_table:
+            _status_table(output, answers)
+        else:
+            for endpoint, answer in answers.items():
+                output.line(", ".join(_status_cells(endpoint, answer)))
+        silent = [endpoint for endpoint, answer in answers.items() if isinstance(answer, ClientError)]
+        if silent:
+            complain("quorumlog status", f"{len(silent)} of {len(answers)} endpoints did not answer{_HELP}")
+            return Exit.UNAVAILABLE
+        leaderless = [e for e, a in answers.items() if not isinstance(a, ClientError) and not a.leader]
+        if leaderless:
+            complain("quorumlog status", f"no leader is known to {', '.join(leaderless)}{_HELP}")
+            return Exit.UNAVAILABLE
+        return Exit.OK
+
+    return run(args, action, is_write=False, default_output="table")
+
+
+_STATUS_HEADER = (
+    "ENDPOINT",
+    "ID",
+    "VERSION",
+    "ROLE",
+    "TERM",
+    "APPLIED",
+    "REVISION",
+    "SIZE",
+    "RELEASE",
+    "NOTE",
+)
+
+
+def _status_table(output: Output, answers: Mapping[str, MemberStatus | ClientError]) -> None:
+    rows = [_status_cells(endpoint, answer) for endpoint, answer in answers.items()]
+    width = len(_STATUS_HEADER) if any(row[-1] for row in rows) else len(_STATUS_HEADER) - 1
+    output.table(_STATUS_HEADER[:width], [row[:width] for row in rows])
+
+
+def _status_cells(endpoint: str, answer: MemberStatus | ClientError) -> tuple[str, ...]:
+    from kvstore.client import ClientError
+
+    if isinstance(answer, ClientError):
+        return (endpoint, "-", "-", "-", "-", "-", "-", "-", "-", f"unreachable: {answer.message}")
+    return (
+        endpoint,
+        f"{answer.header.member_id:x}",
+        answer.version,
+        role(answer),
+        str(answer.raft_term),
+        str(answer.raft_applied_index),
+        str(answer.header.revision),
+        size_text(answer.db_size_bytes),
+        answer.release or "-",
+        "; ".join(answer.errors),
+    )
+
+
+def role(status: MemberStatus) -> str:
+    """Return what a member is in its cluster."""
+    if status.is_learner:
+        return "learner"
+    if not status.leader:
+        return "no leader"
+    return "leader" if status.is_leader else "follower"
+
+
+def size_text(size_bytes: int) -> str:
+    """Return a readable size. The units are powers of 1000, as in etcdctl."""
+    size = float(size_bytes)
+    for unit in ("B", "kB", "MB", "GB"):
+        if size < 1000:
+            return f"{size:.0f} {unit}" if unit == "B" or size >= 10 else f"{size:.1f} {unit}"
+        size /= 1000
+    return f"{size:.1f} TB"
+
+
+def _status_entry(endpoint: str, answer: MemberStatus | ClientError) -> dict[str, Any]:
+    from kvstore.client import ClientError
+
+    if isinstance(answer, ClientError):
+        return {"Endpoint": endpoint, "Error": {"code": answer.code, "message": answer.message}}
+    return {"Endpoint": endpoint, "Status": out.status_json(answer)}

@@ -1,0 +1,211 @@
+"""top: shows what the members of a cluster do, live."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import ssl
+import time
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from kvstore.printable import printable
+from quorumlog_cli.commands.arguments import add_command, duration_s
+from quorumlog_cli.commands.doctor import tls_context
+from quorumlog_cli.commands.exits import Exit
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.runner import run
+from quorumlog_cli.commands.screen import whole_screen
+from quorumlog_cli.commands.status import role, size_text
+from quorumlog_cli.commands.tx.format import columns
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from quorumlog_cli.doctor.cluster import Facts
+
+_HELP = """\
+Show the members of a cluster, what they do, how long writes take, and whose disk is the slowest. One endpoint
+is enough: it knows the other members. The display is updated until Ctrl-C; without a terminal it is printed
+once. With -o json, each reading is a line.
+
+All times are means since the last reading. BEHIND counts the entries that a member has not applied yet.
+"""
+
+_EXAMPLES = """\
+examples:
+  quorumlog top --interval 5s
+  quorumlog top -o json | head -1        a single reading, for a monitor
+"""
+
+_SYNCS = "etcd_disk_wal_fsync_duration_seconds"
+_COMMITTED = "quorumlog_write_committed_seconds"
+_APPLIED = "quorumlog_write_applied_seconds"
+_REQUESTS = "grpc_server_handled_total"
+
+
+@dataclass(frozen=True, slots=True)
+class MemberReading:
+    """What a member did since the last reading. None: it does not say."""
+
+    name: str
+    role: str
+    requests_per_s: float | None = None
+    sync_s: float | None = None
+    """The mean time of a sync of its log."""
+    behind_entries: int | None = None
+    size_bytes: int | None = None
+    notes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    time: str
+    writes_per_s: float
+    write_s: float | None
+    """The mean time until a write is committed and applied."""
+    slowest_disk: str | None
+    """The member with the longest syncs."""
+    members: tuple[MemberReading, ...]
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register top."""
+    parser = add_command(subparsers, "top", run_top, "watch the members of a cluster", _HELP, _EXAMPLES)
+    parser.add_argument(
+        "--interval",
+        metavar="TIME",
+        type=duration_s,
+        default=2.0,
+        help="time between two readings (default: 2 s)",
+    )
+
+
+def run_top(args: argparse.Namespace) -> Exit:
+    tls = tls_context(args)
+
+    async def action(client: Client, output: Output) -> Exit:
+        import asyncio
+
+        async with aclosing(_readings(client, args.interval, args.timeout, tls)) as readings:
+            if output.is_json:
+                async for reading in readings:
+                    output.json(asdict(reading))
+                    output.flush()
+            elif not output.is_terminal:
+                for line in frame(await anext(readings)):
+                    output.line(line)
+            else:
+                first = await anext(readings)
+                with whole_screen(output) as show, suppress(asyncio.CancelledError):  # by Ctrl-C
+                    show(list(frame(first)))
+                    async for reading in readings:
+                        show(list(frame(reading)))
+        return Exit.OK
+
+    return run(args, action, is_write=False, default_output="table")
+
+
+async def _readings(
+    client: Client, interval_s: float, timeout_s: float, tls: ssl.SSLContext | None
+) -> AsyncGenerator[Reading, None]:
+    """Yield a reading after each interval. Raises Unavailable if no member answers at first."""
+    import asyncio
+
+    from kvstore.client import ClientError, Unavailable
+    from quorumlog_cli.doctor.examination import examine
+
+    before, before_s = await examine(client, timeout_s, tls), time.monotonic()
+    if not before.members:
+        raise Unavailable(f"no member answers: {before.seen[0].problem}", code="UNAVAILABLE")
+    while True:
+        await asyncio.sleep(interval_s)
+        try:
+            now, now_s = await examine(client, timeout_s, tls), time.monotonic()
+        except ClientError:  # the asked member has just died: the next reading says so
+            continue
+        yield compare(before, now, now_s - before_s, datetime.now().astimezone())
+        before, before_s = now, now_s
+
+
+def compare(before: Facts, now: Facts, passed_s: float, at: datetime) -> Reading:
+    """Return what happened between two looks at a cluster."""
+    old = {seen.status.header.member_id: seen for seen in before.seen if seen.status}
+    names = {member.member_id: member.name or f"{member.member_id:x}" for member in now.members}
+    newest = max((seen.status.raft_applied_index for seen in now.seen if seen.status), default=0)
+    members = []
+    write_s = None
+    for seen in now.seen:
+        if seen.status is None:
+            members.append(MemberReading(seen.endpoint, "unreachable", notes=(seen.problem,)))
+            continue
+        member_id = seen.status.header.member_id
+        grown = _growth(old[member_id].metrics, seen.metrics) if member_id in old else {}
+        if seen.status.is_leader:
+            committed_s, applied_s = _mean(grown, _COMMITTED), _mean(grown, _APPLIED)
+            write_s = None if committed_s is None else committed_s + (applied_s or 0)
+        members.append(
+            MemberReading(
+                names.get(member_id, seen.endpoint),
+                role(seen.status),
+                requests_per_s=grown[_REQUESTS] / passed_s if _REQUESTS in grown else None,
+                sync_s=_mean(grown, _SYNCS),
+                behind_entries=newest - seen.status.raft_applied_index,
+                size_bytes=seen.status.db_size_bytes,
+                notes=seen.status.errors,
+            )
+        )
+    slowest = max(members, key=lambda member: member.sync_s or 0, default=None)
+    return Reading(
+        at.isoformat(timespec="seconds"),
+        max(0, _revision(now) - _revision(before)) / passed_s,
+        write_s,
+        slowest.name if slowest and slowest.sync_s else None,
+        tuple(sorted(members, key=lambda member: member.name)),
+    )
+
+
+def _growth(before: Mapping[str, float], now: Mapping[str, float]) -> Mapping[str, float]:
+    """Return by how much each counter has grown. Those of a process that was started again are left out."""
+    return {name: value - before[name] for name, value in now.items() if value >= before.get(name, math.inf)}
+
+
+def _mean(grown: Mapping[str, float], histogram: str) -> float | None:
+    count = grown.get(f"{histogram}_count")
+    return grown[f"{histogram}_sum"] / count if count and f"{histogram}_sum" in grown else None
+
+
+def _revision(facts: Facts) -> int:
+    return max((seen.status.header.revision for seen in facts.seen if seen.status), default=0)
+
+
+def frame(reading: Reading) -> Iterator[str]:
+    """Return the lines of one screen."""
+    slowest = f", slowest disk: {printable(reading.slowest_disk)}" if reading.slowest_disk else ""
+    took = f", {_ms(reading.write_s)} each" if reading.write_s is not None else ""
+    yield f"{reading.time[11:19]}  {_rate(reading.writes_per_s)} writes a second{took}{slowest}"
+    yield ""
+    header = ("MEMBER", "ROLE", "REQUESTS/S", "LOG SYNC", "BEHIND", "SIZE", "NOTE")
+    yield from columns([header, *map(_row, reading.members)])
+
+
+def _row(member: MemberReading) -> Sequence[str]:
+    return (
+        printable(member.name),
+        member.role,
+        _rate(member.requests_per_s),
+        _ms(member.sync_s),
+        "-" if member.behind_entries is None else str(member.behind_entries),
+        "-" if member.size_bytes is None else size_text(member.size_bytes),
+        printable("; ".join(member.notes)),
+    )
+
+
+def _rate(per_s: float | None) -> str:
+    return "-" if per_s is None else f"{per_s:,.0f}" if per_s >= 10 else f"{per_s:.1f}"
+
+
+def _ms(seconds: float | None) -> str:
+    return "-" if seconds is None else f"{seconds * 1000:.1f} ms"

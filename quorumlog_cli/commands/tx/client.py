@@ -1,0 +1,258 @@
+"""An HTTP client for the coordinator. It uses http.client, which loads ten times as fast as an async
+client."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
+from datetime import UTC, datetime
+from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, RemoteDisconnected
+from typing import Any, Final, TypeAlias
+from urllib.parse import quote, urlencode, urlsplit
+
+from kvstore.text.words import split_list
+from quorumlog_cli.commands.exits import Exit, UsageError
+from quorumlog_cli.commands.tx.format import duration, short
+from quorumlog_cli.commands.tx.options import DEFAULT_PORT
+
+Json: TypeAlias = Mapping[str, Any]
+Query: TypeAlias = Iterable[tuple[str, str]]
+
+_ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+_CHUNK_BYTES: Final = 64 * 1024
+_EXAMPLE: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
+
+
+class AskError(Exception):
+    """The coordinator did not carry out the request. The text is one line for the user."""
+
+    def __init__(self, text: str, exit_status: Exit) -> None:
+        super().__init__(text)
+        self.exit_status = exit_status
+
+
+class UnknownTransaction(AskError):
+    """There is no transaction with this id."""
+
+
+class _NoAnswer(Exception):
+    """An address did not answer. `was_sent`: it may have received the request."""
+
+    def __init__(self, text: str, *, was_sent: bool) -> None:
+        super().__init__(text)
+        self.was_sent = was_sent
+
+
+class CoordinatorClient:
+    """Asks the nodes in turn. Any node answers any request, so the first answer is enough. Threads may share
+    it."""
+
+    def __init__(self, urls: str, *, token: str, timeout_s: float) -> None:
+        """Raises UsageError."""
+        self._addresses = [_address(url) for url in split_list(urls)]
+        if not self._addresses:
+            raise UsageError("no address of a coordinator is given")
+        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._timeout_s = timeout_s
+        self.now = datetime.now().astimezone()
+        """The coordinator's time at its last answer. With it, ages are right even if the local clock is
+        wrong."""
+
+    @property
+    def address(self) -> str:
+        """The address that answered last."""
+        return _text(self._addresses[0])
+
+    def transaction(self, gid: str, *, with_payloads: bool = False) -> Json:
+        """Raises AskError."""
+        return self._ask("GET", _path(gid) + "?payloads=true" * with_payloads, wants="gid")
+
+    def transactions(self, query: Query) -> Json:
+        """Return {"transactions": [...], "next_cursor": ""}. Raises AskError."""
+        return self._ask("GET", f"/v1/transactions?{urlencode(list(query))}", wants="transactions")
+
+    def status(self) -> Json:
+        """Raises AskError."""
+        return self._ask("GET", "/v1/status", wants="node")
+
+    def intervene(self, gid: str, name: str, reason: str = "") -> Json:
+        """Retry, rollback or stop a transaction, and return it. Raises AskError."""
+        query = f"?{urlencode({'reason': reason})}" if reason else ""
+        return self._ask("POST", f"{_path(gid)}/{name}{query}", wants="gid")
+
+    def repair(self, gid: str, how: str, **parameters: str) -> Json:
+        """Skip a call of a transaction, note that it was done, or redirect it. Raises AskError."""
+        return self._ask("POST", f"{_path(gid)}/{how}?{urlencode(parameters)}", wants="gid")
+
+    def resume(self) -> Json:
+        """Raises AskError."""
+        return self._ask("POST", "/v1/resume", wants="node")
+
+    def schedules(self) -> Json:
+        """Return {"schedules": [...]}. Raises AskError."""
+        return self._ask("GET", "/v1/schedules", wants="schedules")
+
+    def change_schedule(self, name: str, how: str) -> Json:
+        """Pause, resume or remove a schedule, and return those that there are. Raises AskError."""
+        return self._ask("POST", f"/v1/schedules/{quote(name, safe='')}/{how}", wants="schedules")
+
+    def export(self, query: Query) -> Iterator[Json]:
+        """Yield transactions as they arrive. Raises AskError, also if the stream breaks."""
+        with closing(self._open("GET", f"/v1/export?{urlencode(list(query))}")) as response:
+            try:
+                for line in _lines(response):
+                    yield self._parsed(line, wants="gid")
+            except (OSError, HTTPException) as error:
+                raise AskError(f"the export broke off: {_reason(error)}", Exit.UNAVAILABLE) from None
+
+    def _ask(self, method: str, path: str, *, wants: str) -> Json:
+        with closing(self._open(method, path)) as response:
+            return self._read(response, method, wants=wants)
+
+    def _open(self, method: str, path: str) -> HTTPResponse:
+        """Return the first good answer, with its body unread. Each address gets a share of the time."""
+        deadline = time.monotonic() + self._timeout_s
+        failures = []
+        refusal = None
+        for tried, address in enumerate(self._addresses):
+            left_s = max(deadline - time.monotonic(), 0.001)
+            try:
+                response = self._send(address, method, path, left_s / (len(self._addresses) - tried), left_s)
+            except _NoAnswer as error:
+                if error.was_sent and method != "GET":
+                    raise _outcome_unknown(f"{_text(address)}: {error}") from None
+                failures.append(f"{_text(address)}: {error}")
+                continue
+            self._addresses = [address, *(other for other in self._addresses if other != address)]
+            if response.status == 200:
+                return response
+            with closing(response):
+                refusal = self._refusal(response, method)
+            if refusal.exit_status is not Exit.UNAVAILABLE:
+                raise refusal
+        if refusal is not None:
+            raise refusal
+        hint = "is a coordinator running there? (--coordinator names another)"
+        raise AskError(f"no answer from {'; '.join(failures)}; {hint}", Exit.UNAVAILABLE)
+
+    def _send(
+        self, address: tuple[str, int], method: str, path: str, share_s: float, left_s: float
+    ) -> HTTPResponse:
+        connection = HTTPConnection(*address, timeout=share_s)
+        try:
+            connection.connect()
+        except OSError as error:
+            raise _NoAnswer(_reason(error, share_s), was_sent=False) from None
+        # A request with an effect goes to one address only, which may use all the time that is left.
+        answer_s = share_s if method == "GET" else left_s
+        with closing(connection.sock) as sock:  # the response keeps the socket open until it is closed
+            sock.settimeout(answer_s)
+            try:
+                connection.request(method, path, headers={**self._headers, "Connection": "close"})
+                response = connection.getresponse()
+            except (OSError, HTTPException) as error:
+                if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
+                    raise _no_coordinator(address) from None
+                raise _NoAnswer(_reason(error, answer_s), was_sent=True) from None
+        self.now = _date(response)
+        return response
+
+    def _refusal(self, response: HTTPResponse, method: str) -> AskError:
+        """Return the error that an answer other than 200 means for the caller."""
+        answer = self._read(response, method, wants="error")
+        text = short(str(answer["error"]))
+        if response.status == 401:
+            hint = "--token-file or QUORUMLOG_COORDINATOR_TOKEN gives a token"
+            return AskError(f"refused: {text} ({hint})", Exit.REFUSED)
+        if response.status == 404:
+            return UnknownTransaction(f"refused: {text}", Exit.REFUSED)
+        if answer.get("applied") == "unknown":
+            return _outcome_unknown(text)
+        if answer.get("applied") == "yes":
+            return AskError(f"done, but: {text}", Exit.AFTERWARDS)
+        if answer.get("retry"):
+            return AskError(f"unavailable, nothing was changed: {text}", Exit.UNAVAILABLE)
+        return AskError(f"refused: {text}", Exit.REFUSED)
+
+    def _read(self, response: HTTPResponse, method: str, *, wants: str) -> Json:
+        try:
+            body = response.read(_ANSWER_BYTES_MAX)
+        except (OSError, HTTPException) as error:
+            text = f"the answer of {self.address} broke off: {_reason(error)}"
+            raise AskError(text, Exit.UNAVAILABLE) if method == "GET" else _outcome_unknown(text) from None
+        return self._parsed(body, wants=wants)
+
+    def _parsed(self, body: bytes, *, wants: str) -> Json:
+        try:
+            answer = json.loads(body)
+        except ValueError:
+            answer = None
+        if not isinstance(answer, dict) or wants not in answer:
+            raise _no_coordinator(self._addresses[0])
+        return answer
+
+
+def _lines(response: HTTPResponse) -> Iterator[bytes]:
+    """Yield lines as they arrive. HTTPResponse.readline() would treat a broken stream as a complete one."""
+    rest = b""
+    while piece := response.read1(_CHUNK_BYTES):
+        *lines, rest = (rest + piece).split(b"\n")
+        yield from lines
+        if len(rest) > _ANSWER_BYTES_MAX:
+            break
+    if rest:
+        yield rest
+
+
+def _path(gid: str) -> str:
+    return f"/v1/transactions/{quote(gid, safe='')}"
+
+
+def _address(url: str) -> tuple[str, int]:
+    """Parse http://HOST[:PORT] or HOST[:PORT]. Raises UsageError."""
+    if url.lower().startswith("https://"):
+        raise UsageError(f"{url!r}: a coordinator speaks only plain HTTP")
+    try:
+        parts = urlsplit(url if "://" in url else f"http://{url}")
+        port = parts.port or DEFAULT_PORT
+    except ValueError:
+        raise UsageError(f"{url!r} is not the address of a coordinator: give e.g. {_EXAMPLE}") from None
+    is_plain = parts.scheme == "http" and parts.path in ("", "/") and "@" not in parts.netloc
+    if not is_plain or not parts.hostname or parts.query or parts.fragment or not url.isprintable():
+        raise UsageError(f"{url!r} is not the address of a coordinator: give e.g. {_EXAMPLE}")
+    return parts.hostname, port
+
+
+def _text(address: tuple[str, int]) -> str:
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _date(response: HTTPResponse) -> datetime:
+    from email.utils import parsedate_to_datetime
+
+    try:
+        return parsedate_to_datetime(response.headers["Date"]).astimezone()
+    except (TypeError, ValueError):  # missing or invalid
+        return datetime.now(UTC).astimezone()
+
+
+def _reason(error: Exception, timeout_s: float = 0) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no answer within {duration(timeout_s)}" if timeout_s else "no more came in time"
+    if isinstance(error, RemoteDisconnected):
+        return "the connection was closed without an answer"
+    if isinstance(error, OSError):
+        return (error.strerror or str(error)).lower()
+    return short(str(error)) or type(error).__name__
+
+
+def _outcome_unknown(text: str) -> AskError:
+    return AskError(f"outcome unknown: {text}; check the transaction before you repeat this", Exit.UNKNOWN)
+
+
+def _no_coordinator(address: tuple[str, int]) -> AskError:
+    text = f"the server at {_text(address)} is not a coordinator: is the port right?"
+    return AskError(f"{text} (usual: {DEFAULT_PORT})", Exit.REFUSED)

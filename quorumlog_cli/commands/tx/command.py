@@ -1,0 +1,533 @@
+"""tx: shows distributed transactions to operators, and lets them intervene."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from quorumlog_cli.commands.arguments import add_command, count, duration_s
+from quorumlog_cli.commands.confirmation import check_confirmation, confirms, not_confirmed
+from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.output import Output, OutputError
+from quorumlog_cli.commands.runner import report_output_failure
+from quorumlog_cli.commands.tx.format import columns
+from quorumlog_cli.commands.tx.options import (
+    add_coordinator_options,
+    add_filters,
+    coordinator_urls,
+    filters,
+    token,
+    transaction_id,
+)
+
+if TYPE_CHECKING:
+    from quorumlog_cli.commands.tx.client import CoordinatorClient
+
+_HELP = """\
+Follow distributed transactions, and intervene: see the state of each, what happens next, and who has to act.
+"""
+
+_EPILOG = """\
+examples:
+  quorumlog tx list --attention
+  quorumlog tx show order-4711
+  quorumlog tx top
+"""
+
+_FILTER_HELP = """\
+Give ids to select these transactions, or options to select those that match all of them. TIME is a time
+(2026-01-31, 2026-01-31T03:00, 2026-01-31T03:00:00Z) or an age (30m, 2h, 7d).
+"""
+
+_LIST_HELP = f"""\
+List transactions, newest first.
+
+{_FILTER_HELP}"""
+
+_LIST_EXAMPLES = """\
+examples:
+  quorumlog tx list --attention                those that need an operator
+  quorumlog tx list --stuck 5m                 unfinished after five minutes
+  quorumlog tx list --tag customer=7 --since 2h
+"""
+
+_SHOW_HELP = """\
+Show everything about a transaction: its state, what happens next and when, and who has to act; then its
+steps, and every attempt with its time, node and result.
+"""
+
+_SHOW_EXAMPLES = """\
+example:
+  quorumlog tx show order-4711
+"""
+
+_LINT_HELP = """\
+Check requests for transactions, as JSON for /api/dtmsvr/submit, without sending them: are they valid, and can
+everything be undone if a step refuses? "-" reads standard input. Exit status 1 if there is something to say.
+"""
+
+_LINT_EXAMPLES = """\
+example:
+  quorumlog tx lint order.json
+"""
+
+_TIMELINE_HELP = """\
+List every attempt of a transaction with its time, duration, step, result and node.
+"""
+
+_TIMELINE_EXAMPLES = """\
+example:
+  quorumlog tx timeline order-4711 -o json
+"""
+
+_MANY_HELP = """\
+Name transactions, or select unfinished ones with the filters of `tx list`. The command then says how many it
+concerns and what will happen, asks for confirmation, and acts on no others. Single failures do not end it.
+Without a terminal it needs --yes; otherwise it only says what it would do."""
+
+_RETRY_HELP = f"""\
+Repeat failed calls now, instead of waiting for their next attempt. Use it when a participant works again.
+It does no harm, however often you run it, so it asks only if you select by filters.
+
+{_MANY_HELP}
+"""
+
+_RETRY_EXAMPLES = """\
+examples:
+  quorumlog tx retry order-4711 order-4712
+  quorumlog tx retry --attention
+"""
+
+_ROLLBACK_HELP = f"""\
+Undo an unfinished transaction now: the steps of a saga that were called are compensated, and a TCC or XA
+transaction that its initiator has not decided is cancelled. Use it if a step keeps failing and nobody wants
+to wait. A message cannot be rolled back, and neither can a TCC or XA transaction that is being confirmed.
+
+{_MANY_HELP}
+"""
+
+_ROLLBACK_EXAMPLES = """\
+examples:
+  quorumlog tx rollback order-4711 --reason "the shop has closed"
+  quorumlog tx rollback --stuck 1h --tag shop=7 --dry-run
+"""
+
+_STOP_HELP = f"""\
+End transactions as failed, without compensation: nothing more is called, and finished steps stay as they
+are. Use it only if a participant will never answer again; otherwise `retry`, `rollback` or wait.
+
+{_MANY_HELP}
+"""
+
+_STOP_EXAMPLES = """\
+examples:
+  quorumlog tx stop order-4711
+  quorumlog tx stop order-4711 --yes     for scripts: no confirmation
+"""
+
+_SKIP_HELP = """\
+Let a transaction go on without a call for which it waits. If it is rolled back later, nothing undoes this
+step. The timeline shows who did that, and why.
+"""
+
+_DONE_HELP = """\
+Say that somebody has done by hand what a call asks for, so that the transaction goes on. If it is rolled back
+later, the step is undone. The timeline shows who said that, and why.
+"""
+
+_REDIRECT_HELP = """\
+Send a call to another URL from now on, and try it at once. If the old address also says what became of the
+call, the new one is asked instead. The timeline shows who did that, and why.
+"""
+
+_RESUME_HELP = """\
+Let the coordinator continue after a restore from a backup, which pauses it. It then repeats the calls of
+all transactions that were unfinished in the backup, even if they have ended since. Never do this in a copy
+of a cluster that is still running: it would repeat payments, for example. The command asks for
+confirmation.
+"""
+
+_RESUME_EXAMPLES = """\
+example:
+  quorumlog tx list --stuck 1s           those that will continue
+  quorumlog tx resume
+"""
+
+_EXPORT_HELP = f"""\
+Write transactions as JSON lines: one object per line, with all steps and attempts.
+
+{_FILTER_HELP}"""
+
+_EXPORT_EXAMPLES = """\
+example:
+  quorumlog tx export --since 7d > week.jsonl
+  quorumlog tx export order-4711 --as-test > test_order_4711.py
+"""
+
+_ORPHANS_HELP = """\
+Find transactions that a database has prepared for XA, and that the coordinator will never end: how old they
+are, and what they lock. There are none unless an operator has stopped a transaction or skipped a call, the
+coordinator has lost its state, or another program prepares transactions, too. Ask the coordinator that your
+services use.
+
+SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
+"""
+
+_ORPHANS_EXAMPLES = """\
+example:
+  quorumlog tx orphans shop:connect
+"""
+
+_SCHEDULES_HELP = """\
+List the schedules by which workflows begin. Or name one that you want to pause, resume or remove: what it has
+begun goes on. A program that still has the schedule creates a removed one again when it starts.
+"""
+
+_SCHEDULES_EXAMPLES = """\
+examples:
+  quorumlog tx schedules
+  quorumlog tx schedules pause nightly-report
+  quorumlog tx list --tag nightly-report       what it has begun
+"""
+
+_TOP_HELP = """\
+Show transactions that need attention or take long, how many begin, and the state of the participants. The
+display is updated until Ctrl-C; without a terminal it is printed once.
+"""
+
+_TOP_EXAMPLES = """\
+example:
+  quorumlog tx top --interval 5s
+"""
+
+Action = Callable[["CoordinatorClient", Output], Exit]
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register tx and its commands."""
+    tx = subparsers.add_parser(
+        "tx", help="follow distributed transactions, and intervene", description=_HELP, epilog=_EPILOG
+    )
+    commands = tx.add_subparsers(title="commands", dest="tx_command", metavar="COMMAND", required=True)
+
+    listing = _command(commands, "list", run_list, "list transactions", _LIST_HELP, _LIST_EXAMPLES)
+    add_filters(listing)
+    listing.add_argument(
+        "--limit", metavar="N", type=count, default=100, help="list at most N (default: 100)"
+    )
+    listing.add_argument("--cursor", metavar="TEXT", default="", help="continue after the previous page")
+
+    show = _command(commands, "show", run_show, "show everything about one", _SHOW_HELP, _SHOW_EXAMPLES)
+    show.add_argument("gid", metavar="ID", type=transaction_id)
+
+    timeline = _command(
+        commands, "timeline", run_timeline, "list the attempts of one", _TIMELINE_HELP, _TIMELINE_EXAMPLES
+    )
+    timeline.add_argument("gid", metavar="ID", type=transaction_id)
+
+    lint = _command(commands, "lint", run_lint, "check requests", _LINT_HELP, _LINT_EXAMPLES)
+    lint.add_argument("files", metavar="FILE", nargs="+")
+
+    for name, summary, description, examples in (
+        ("retry", "repeat failed calls now", _RETRY_HELP, _RETRY_EXAMPLES),
+        ("rollback", "undo what was done", _ROLLBACK_HELP, _ROLLBACK_EXAMPLES),
+        ("stop", "end by force, as it is", _STOP_HELP, _STOP_EXAMPLES),
+    ):
+        parser = _command(commands, name, run_intervention, summary, description, examples)
+        add_filters(parser)
+        parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+        parser.add_argument("--dry-run", action="store_true", help="only say what would happen")
+        parser.add_argument("--reason", metavar="TEXT", default="", help="why, for those who ask later")
+
+    _add_repairs(commands)
+
+    resume = _command(
+        commands, "resume", run_resume, "continue after a restore", _RESUME_HELP, _RESUME_EXAMPLES
+    )
+    resume.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+    export = _command(commands, "export", run_export, "write JSON lines", _EXPORT_HELP, _EXPORT_EXAMPLES)
+    add_filters(export)
+    export.add_argument(
+        "--as-test", action="store_true", help="write a single transaction as a test in Python"
+    )
+
+    orphans = _command(
+        commands, "orphans", run_orphans, "find forgotten locks", _ORPHANS_HELP, _ORPHANS_EXAMPLES
+    )
+    orphans.add_argument("source", metavar="SOURCE")
+
+    schedules = _command(
+        commands, "schedules", run_schedules, "when workflows begin", _SCHEDULES_HELP, _SCHEDULES_EXAMPLES
+    )
+    schedules.add_argument(
+        "how", metavar="CHANGE", nargs="?", choices=("pause", "resume", "remove"), help="%(choices)s"
+    )
+    schedules.add_argument("name", metavar="SCHEDULE", nargs="?")
+
+    top = _command(commands, "top", run_top, "watch the coordinator", _TOP_HELP, _TOP_EXAMPLES)
+    top.add_argument(
+        "--interval",
+        metavar="TIME",
+        type=duration_s,
+        default=2.0,
+        help="time between two updates (default: 2 s)",
+    )
+
+
+def _add_repairs(commands: Any) -> None:
+    for name, summary, description in (
+        ("skip", "go on without a call", _SKIP_HELP),
+        ("done", "say that a call was done by hand", _DONE_HELP),
+        ("redirect", "send a call to another URL", _REDIRECT_HELP),
+    ):
+        example = f"example:\n  quorumlog tx {name} order-4711 02/action"
+        example += " http://pay2/take" * (name == "redirect") + " --reason 'as agreed with the bank'\n"
+        parser = _command(commands, name, run_repair, summary, description, example)
+        parser.add_argument("gid", metavar="ID", type=transaction_id)
+        parser.add_argument("step", metavar="STEP", help="as `tx show` names it, such as 02/action")
+        if name == "redirect":
+            parser.add_argument("url", metavar="URL")
+        parser.add_argument("--reason", metavar="TEXT", required=True, help="why, for those who ask later")
+
+
+def _command(
+    commands: Any, name: str, run_it: Any, summary: str, description: str, examples: str
+) -> argparse.ArgumentParser:
+    parser = add_command(commands, f"tx {name}", run_it, summary, description, examples, asks_endpoints=False)
+    add_coordinator_options(parser)
+    return parser
+
+
+def run_list(args: argparse.Namespace) -> Exit:
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import story
+
+        query = [*filters(args), ("limit", str(args.limit))]
+        page = client.transactions([*query, ("cursor", args.cursor)] if args.cursor else query)
+        if output.is_json:
+            output.json(page)
+            return Exit.OK
+        is_over = all(map(story.is_over, page["transactions"]))
+        rows = story.list_rows(page["transactions"], None if is_over else client.status(), client.now)
+        if output.is_table:
+            for line in columns([story.LIST_HEADER, *rows]) if rows else ["No transaction matches."]:
+                output.line(line)
+        else:
+            for row in rows:
+                output.line(", ".join(row))
+        missing = set(args.gids) - {transaction["gid"] for transaction in page["transactions"]}
+        if missing and not page["next_cursor"]:
+            output.flush()
+            complain("quorumlog tx list", f"not found: {', '.join(sorted(missing))}")
+        if page["next_cursor"]:
+            output.flush()
+            complain(
+                "quorumlog tx list",
+                f"there are more: continue with --cursor {page['next_cursor']}",
+            )
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_show(args: argparse.Namespace) -> Exit:
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import story
+
+        transaction = client.transaction(args.gid)
+        if output.is_json:
+            output.json(transaction)
+            return Exit.OK
+        cluster = None if story.is_over(transaction) else client.status()
+        for line in story.describe(transaction, cluster, client.now):
+            output.line(line)
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_timeline(args: argparse.Namespace) -> Exit:
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import story
+
+        transaction = client.transaction(args.gid)
+        if output.is_json:
+            output.json(transaction["timeline"])
+        elif output.is_table:
+            for line in story.timeline(transaction, client.now):
+                output.line(line)
+        else:
+            for row in story.timeline_rows(transaction, client.now):
+                output.line(", ".join(row))
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_lint(args: argparse.Namespace) -> Exit:
+    from quorumlog_cli.commands.tx import lint
+
+    output = Output(args.output or "table", is_hex=False)
+    try:
+        status = lint.run(args, output)
+        output.flush()
+        return status
+    except OutputError as error:
+        return report_output_failure(f"quorumlog {args.command}", error)
+
+
+def run_intervention(args: argparse.Namespace) -> Exit:
+    """Run retry, rollback or stop."""
+
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import interventions
+
+        what = {each.name: each for each in interventions.ALL}[args.command.removeprefix("tx ")]
+        return interventions.Intervening(args, client, output, what).run()
+
+    return _run(args, action)
+
+
+def run_repair(args: argparse.Namespace) -> Exit:
+    """Run skip, done or redirect."""
+
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import story
+
+        parameters = {"step": args.step, "reason": args.reason}
+        if "url" in args:
+            parameters["url"] = args.url
+        now = client.repair(args.gid, args.command.removeprefix("tx "), **parameters)
+        if output.is_json:
+            output.json(now)
+        else:
+            output.line(f"{args.gid}: {story.next_event(now, client.now)}")
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_resume(args: argparse.Namespace) -> Exit:
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import story
+
+        if not args.yes:
+            cluster = client.status()
+            if not cluster["is_paused"]:
+                complain(f"quorumlog {args.command}", "the coordinator is not paused: nothing was changed")
+                return Exit.OK
+            if not confirms(story.resume_warning(cluster)):
+                return not_confirmed(args)
+        cluster = client.resume()
+        if output.is_json:
+            output.json(cluster)
+        else:
+            output.line(f"the coordinator continues; unfinished transactions: {cluster['unfinished']}")
+        return Exit.OK
+
+    check_confirmation(args)
+    return _run(args, action)
+
+
+def run_export(args: argparse.Namespace) -> Exit:
+    if args.as_test and len(args.gids) != 1:
+        raise UsageError("--as-test needs the id of one transaction")
+
+    def write_test(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx.as_test import NotTestable, as_test
+
+        try:
+            lines = [*as_test(client.transaction(args.gids[0], with_payloads=True))]
+        except NotTestable as error:
+            raise UsageError(str(error)) from None
+        for line in lines:
+            output.line(line)
+        return Exit.OK
+
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        if args.as_test:
+            return write_test(client, output)
+        for transaction in client.export(filters(args)):
+            output.json(transaction)
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_orphans(args: argparse.Namespace) -> Exit:
+    from quorumlog.databases import load_source
+
+    try:
+        source = load_source(args.source)
+    except (ImportError, AttributeError, TypeError, ValueError) as error:
+        raise UsageError(f"{args.source}: {error}") from None
+
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import orphans
+
+        found = orphans.find(source, client)
+        if output.is_json:
+            output.json(found)
+        else:
+            rows = orphans.rows(found)
+            for line in columns([orphans.HEADER, *rows]) if rows else ["Nothing is forgotten."]:
+                output.line(line)
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_schedules(args: argparse.Namespace) -> Exit:
+    if args.how and not args.name:
+        raise UsageError(f"name the schedule to {args.how}")
+
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import schedules
+
+        found = client.change_schedule(args.name, args.how) if args.how else client.schedules()
+        if output.is_json:
+            output.json(found)
+            return Exit.OK
+        rows = [*schedules.rows(found["schedules"], client.now)]
+        for line in columns([schedules.HEADER, *rows]) if rows else ["There is no schedule."]:
+            output.line(line)
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_top(args: argparse.Namespace) -> Exit:
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import top
+
+        if output.is_json:
+            output.json(top.look(client))
+        elif output.is_terminal:
+            top.watch(client, output, args.interval)
+        else:
+            for line in top.frame(top.look(client), client.address, client.now):
+                output.line(line)
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def _run(args: argparse.Namespace, action: Action) -> Exit:
+    """Run `action` with a client, and explain a failure in one line."""
+    from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient
+
+    command = f"quorumlog {args.command}"
+    client = CoordinatorClient(coordinator_urls(args), token=token(args), timeout_s=args.timeout)
+    output = Output(args.output or "table", is_hex=False)
+    try:
+        status = action(client, output)
+        output.flush()
+        return status
+    except AskError as error:
+        output.flush_quietly()
+        complain(command, str(error))
+        return error.exit_status
+    except OutputError as error:
+        return report_output_failure(command, error)

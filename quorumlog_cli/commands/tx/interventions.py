@@ -1,0 +1,268 @@
+"""tx retry, rollback and stop: say which transactions they concern and what will happen, ask, act, report.
+
+They never act on more transactions than they have announced, even if others match by now.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections import Counter, defaultdict
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.printable import printable
+from quorumlog_cli.commands.confirmation import can_ask, confirms, not_confirmed, tell
+from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.progress import Progress
+from quorumlog_cli.commands.tx import story
+from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.commands.tx.format import columns, short
+from quorumlog_cli.commands.tx.options import filters
+
+AT_ONCE: Final = 8
+"""Requests at a time. One after the other, thousands would take minutes; more would delay the participants'
+own work."""
+UNAVAILABLE_MAX: Final = 2 * AT_ONCE
+"""After so many failures in a row because no node can serve, the rest would only fail as well."""
+
+_PAGE: Final = 1_000
+_IDS_IN_URL: Final = 50
+_FIELDS: Final = ("gid", "type", "status", "irreversible")
+"""What is kept of each transaction: there may be 100,000."""
+_EXAMPLES: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Intervention:
+    """What one of these commands does."""
+
+    name: str
+    """Its name, also in the coordinator's API."""
+    statuses: Sequence[str]
+    """It leaves transactions with any other status alone. These are in the order in which a transaction
+    passes them, so a search for one after the other misses none."""
+    effect: Callable[[Json], str]
+    """Says in a few words what happens to a transaction."""
+    warning: Callable[[Json], Iterator[str]]
+    """Says the same step by step."""
+    result: str
+    asks: bool = True
+    """Whether it asks before it changes transactions that the user has named."""
+
+
+_UNFINISHED: Final = ("prepared", "submitted", "aborting")
+RETRY: Final = Intervention(
+    "retry", _UNFINISHED, story.retry_effect, story.retry_warning, "retried", asks=False
+)
+ROLLBACK: Final = Intervention(
+    "rollback", _UNFINISHED[:2], story.rollback_effect, story.rollback_warning, "being rolled back"
+)
+STOP: Final = Intervention("stop", _UNFINISHED, story.stop_effect, story.stop_warning, "stopped")
+ALL: Final = (RETRY, ROLLBACK, STOP)
+
+
+class Intervening:
+    """One run of a command."""
+
+    def __init__(
+        self, args: argparse.Namespace, client: CoordinatorClient, output: Output, what: Intervention
+    ) -> None:
+        self._args = args
+        self._command = f"quorumlog {args.command}"
+        self._client = client
+        self._output = output
+        self._what = what
+
+    def run(self) -> Exit:
+        """Raises AskError, UsageError."""
+        args, gids, query = self._args, list(dict.fromkeys(self._args.gids)), filters(self._args)
+        if not query:
+            raise UsageError("name transactions, or select them, e.g. with --attention or --stuck 5m")
+        if gids and len(query) > len(args.gids):
+            raise UsageError("give ids or filters, not both")
+        is_agreed = args.yes or bool(gids and not self._what.asks)
+        if gids and is_agreed and not args.dry_run and not can_ask():
+            return self._act_on_named(gids)
+        found = self._named(gids) if gids else self._search(dict(query))
+        concerned = [transaction for transaction in found if not self._left_alone(transaction)]
+        if not concerned:
+            return self._complain_of_none(found)
+        if args.dry_run or not (is_agreed or can_ask()):
+            return self._only_say(found, concerned)
+        if is_agreed:
+            tell(self._announcement(found))
+        elif not confirms(self._announcement(found)):
+            return not_confirmed(args)
+        return self._act_on_named(gids) if gids else self._act_on_all([each["gid"] for each in concerned])
+
+    # --- before ---------------------------------------------------------------------------------------------
+
+    def _search(self, query: dict[str, str]) -> list[Json]:
+        """Return the matching transactions that can be changed."""
+        wanted = query.get("status")
+        found: dict[str, Json] = {}
+        with Progress() as progress:
+            for status in self._what.statuses if wanted is None else {wanted}.intersection(_UNFINISHED):
+                cursor, is_last = "", False
+                while not is_last:
+                    page = {**query, "status": status, "limit": str(_PAGE), "cursor": cursor}
+                    answer = self._client.transactions(page.items())
+                    found.update((each["gid"], _summary(each)) for each in answer["transactions"])
+                    cursor = answer["next_cursor"]
+                    is_last = not cursor
+                    progress.tell(f"{len(found)} found")
+        return [*found.values()]
+
+    def _named(self, gids: Sequence[str]) -> list[Json]:
+        """Return the transactions with these ids, whatever their status is. Unknown ones have none."""
+        found: dict[str, Json] = {gid: {"gid": gid, "status": ""} for gid in gids}
+        for start in range(0, len(gids), _IDS_IN_URL):
+            answer = self._client.transactions([("id", gid) for gid in gids[start : start + _IDS_IN_URL]])
+            found.update((each["gid"], _summary(each)) for each in answer["transactions"])
+        return [*found.values()]
+
+    def _left_alone(self, transaction: Json) -> str:
+        """Say why nothing would happen to a transaction; "" if something would."""
+        status = transaction["status"]
+        if not status:
+            return "there is no such transaction"
+        if status not in self._what.statuses:
+            return "it is being rolled back already" if status == "aborting" else "it has ended already"
+        if self._what is ROLLBACK and transaction["irreversible"]:
+            return f"it cannot be rolled back: {transaction['irreversible']}"
+        return ""
+
+    def _announcement(self, found: Sequence[Json]) -> Iterator[str]:
+        """Say what would happen: step by step for a single transaction, in groups for several."""
+        if len(found) == 1:
+            return self._what.warning(self._client.transaction(found[0]["gid"]))
+        return self._in_groups(found)
+
+    def _in_groups(self, found: Sequence[Json]) -> Iterator[str]:
+        groups = _Groups("WHAT HAPPENS")
+        for transaction in found:
+            reason = self._left_alone(transaction)
+            effect = f"{transaction['type']}: {self._what.effect(transaction)}" if not reason else ""
+            groups.add(transaction["gid"], effect or f"nothing: {reason}")
+        return groups.lines()
+
+    def _complain_of_none(self, found: Sequence[Json]) -> Exit:
+        """Say why there is nothing to do."""
+        if not found:
+            complain(self._command, "no unfinished transaction matches")
+        elif not self._args.gids:
+            tell(self._in_groups(found))
+        for transaction in found if self._args.gids else ():
+            complain(self._command, f"{short(transaction['gid'])}: {self._left_alone(transaction)}")
+        is_done = all(transaction["status"] == "aborting" for transaction in found)
+        return Exit.OK if is_done or not self._args.gids else Exit.REFUSED
+
+    def _only_say(self, found: Sequence[Json], concerned: Sequence[Json]) -> Exit:
+        """Print what would happen. Unless the user wanted just that, it is a failure."""
+        if self._output.is_json:
+            for transaction in concerned:
+                self._output.json(transaction)
+        else:
+            for line in self._announcement(found):
+                self._output.line(line)
+        if self._args.dry_run:
+            return Exit.OK
+        self._output.flush()
+        reason = "this needs a confirmation, but there is no terminal; --yes confirms it"
+        complain(self._command, f"nothing was changed: {reason}")
+        return Exit.USAGE
+
+    # --- doing it -------------------------------------------------------------------------------------------
+
+    def _act(self, gids: Sequence[str]) -> Generator[tuple[str, Json | AskError]]:
+        """Act on several transactions at a time. Yield each id, in this order, with the transaction as it now
+        is, or why nothing happened."""
+
+        def attempt(gid: str) -> tuple[str, Json | AskError]:
+            try:
+                return gid, self._client.intervene(gid, self._what.name, getattr(self._args, "reason", ""))
+            except AskError as error:
+                return gid, error
+
+        pool = ThreadPoolExecutor(AT_ONCE)
+        try:
+            yield from pool.map(attempt, gids)
+        finally:  # perhaps early
+            pool.shutdown(cancel_futures=True)
+
+    def _act_on_named(self, gids: Sequence[str]) -> Exit:
+        """Print a line for each transaction."""
+        status = Exit.OK
+        for gid, now in self._act(gids):
+            if isinstance(now, AskError):
+                complain(self._command, str(now))  # the others may succeed
+                status = max(status, now.exit_status)
+            elif self._output.is_json:
+                self._output.json(now)
+            else:
+                is_retry = self._what is RETRY
+                state = story.next_event(now, self._client.now) if is_retry else story.describe_state(now)
+                self._output.line(f"{printable(gid)}: {state}")
+        return status
+
+    def _act_on_all(self, gids: Sequence[str]) -> Exit:
+        """Print what became of how many transactions."""
+        groups = _Groups("RESULT")
+        status, done, unavailable, why_early = Exit.OK, 0, 0, ""
+        try:
+            with Progress() as progress, closing(self._act(gids)) as attempts:
+                for gid, now in attempts:
+                    done += 1
+                    progress.tell(f"{done} of {len(gids)}")
+                    if isinstance(now, AskError):
+                        status = max(status, now.exit_status)
+                        unavailable = unavailable + 1 if now.exit_status is Exit.UNAVAILABLE else 0
+                        groups.add(gid, str(now).replace(f"transaction {short(gid)}", "it"))
+                        now = {"gid": gid, "error": str(now)}
+                    else:
+                        unavailable = 0
+                        groups.add(gid, self._what.result)
+                    if self._output.is_json:
+                        self._output.json(now)
+                    if unavailable >= UNAVAILABLE_MAX:
+                        why_early = "given up, because no node can serve"
+                        break
+        except KeyboardInterrupt:
+            status, why_early = Exit.INTERRUPTED, "interrupted"
+        if not self._output.is_json:
+            for line in groups.lines():
+                self._output.line(line)
+        if why_early and done < len(gids):
+            self._output.flush()
+            rest = f"{len(gids) - done} more were left alone, except perhaps the next {AT_ONCE}"
+            complain(self._command, f"{why_early}: {rest}")
+        return status
+
+
+def _summary(transaction: Json) -> Json:
+    return {name: transaction.get(name, "") for name in _FIELDS}
+
+
+class _Groups:
+    """Counts the transactions to which the same text applies."""
+
+    def __init__(self, title: str) -> None:
+        self._header = ("TRANSACTIONS", "IDS", title)
+        self._counts: Counter[str] = Counter()
+        self._examples: defaultdict[str, list[str]] = defaultdict(list)
+
+    def add(self, gid: str, text: str) -> None:
+        self._counts[text] += 1
+        if self._counts[text] <= _EXAMPLES:
+            self._examples[text].append(short(gid))
+        elif self._counts[text] == _EXAMPLES + 1:
+            self._examples[text].append("...")
+
+    def lines(self) -> Iterator[str]:
+        counts = self._counts.most_common()
+        rows = [(str(count), ", ".join(self._examples[text]), text) for text, count in counts]
+        return columns([self._header, *rows])

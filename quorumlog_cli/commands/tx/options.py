@@ -1,0 +1,140 @@
+"""The options of `quorumlog tx`, and the values that they accept."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from contextlib import suppress
+from math import ceil
+from typing import Final
+
+from kvstore.text.durations import duration_s
+from kvstore.text.files import utf8
+from kvstore.text.words import plain
+from quorumlog_cli.commands.arguments import word
+from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.environment import plain_setting
+
+DEFAULT_PORT: Final = 36789
+"""The port of DTM, whose API the coordinator speaks."""
+DEFAULT_URLS: Final = "http://127.0.0.1:36789,http://127.0.0.1:36799,http://127.0.0.1:36809"
+"""The nodes of `quorumlog cluster start`."""
+COORDINATOR_VARIABLE: Final = "QUORUMLOG_COORDINATOR"
+TOKEN_VARIABLE: Final = "QUORUMLOG_COORDINATOR_TOKEN"  # noqa: S105 - the name of the variable
+
+_TOKEN_CHARACTERS_MAX: Final = 4096
+_TOKEN_FILE_BYTES_MAX: Final = 4 * _TOKEN_CHARACTERS_MAX
+"""The size of such a file in UTF-16, with line ends."""
+_STATUSES: Final = ("prepared", "submitted", "aborting", "succeed", "failed")
+
+
+def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("coordinator")
+    group.add_argument(
+        "--coordinator",
+        metavar="URL,...",
+        help=f"nodes to ask, in this order (environment: {COORDINATOR_VARIABLE}; default: {DEFAULT_URLS})",
+    )
+    group.add_argument(
+        "--token-file",
+        metavar="FILE",
+        help=f"file with your token (environment: {TOKEN_VARIABLE} has the token itself)",
+    )
+
+
+def coordinator_urls(args: argparse.Namespace) -> str:
+    """Return the addresses as given, from the option, the environment, or the default."""
+    return args.coordinator or plain_setting(os.environ, COORDINATOR_VARIABLE) or DEFAULT_URLS
+
+
+def token(args: argparse.Namespace) -> str:
+    """Return the token, or "". No message shows it. Raises UsageError."""
+    path: str | None = args.token_file
+    if path is None:
+        text, source = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE
+    else:
+        try:
+            with open(path, "rb") as file:
+                text, source = utf8(file.read(_TOKEN_FILE_BYTES_MAX)).decode("ascii", "replace"), path
+        except OSError as error:
+            raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
+        except ValueError:
+            text, source = "", path
+    text = plain(text)
+    if (
+        not (text.isascii() and text.isprintable())
+        or len(text) > _TOKEN_CHARACTERS_MAX
+        or (path and not text)
+    ):
+        raise UsageError(f"{source} has no valid token: it must be one line of printable ASCII")
+    return text
+
+
+def add_filters(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("gids", metavar="ID", nargs="*", type=transaction_id)
+    parser.add_argument("--status", type=_status, choices=_STATUSES)
+    parser.add_argument("--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"))
+    parser.add_argument("--tag", metavar="TEXT", help="only those with exactly this tag")
+    parser.add_argument(
+        "--since", metavar="TIME", type=_time, help="only those that began at this time or later"
+    )
+    parser.add_argument("--until", metavar="TIME", type=_time, help="only those that began before this time")
+    parser.add_argument(
+        "--stuck",
+        metavar="DURATION",
+        type=_span_s,
+        help="only those still unfinished after this time, e.g. 5m",
+    )
+    parser.add_argument("--attention", action="store_true", help="only those that need an operator")
+
+
+def _status(text: str) -> str:
+    status = word(text)
+    return "succeed" if status == "succeeded" else status  # DTM's word is not the one that people remember
+
+
+def _span_s(text: str) -> int:
+    try:
+        return ceil(duration_s(text))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def _time(text: str) -> str:
+    """Return the time in Unix seconds. A time without a zone is local."""
+    import time
+
+    from kvstore.text import times
+
+    with suppress(ValueError):
+        return str(int(time.time()) - ceil(duration_s(text)))
+    try:
+        return str(int(times.time(text).timestamp()))
+    except (ValueError, OverflowError, OSError):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a time: give e.g. 2h (ago), 2026-01-31T03:00 or 2026-01-31T03:00:00Z"
+        ) from None
+
+
+def transaction_id(text: str) -> str:
+    gid = plain(text)  # no id has blanks
+    try:
+        if gid.encode():
+            return gid
+    except UnicodeEncodeError:
+        pass
+    raise argparse.ArgumentTypeError(f"{text!r} is not a valid transaction id")
+
+
+def filters(args: argparse.Namespace) -> list[tuple[str, str]]:
+    """Return the query for the options of `add_filters`."""
+    given = {
+        "status": args.status,
+        "type": args.type,
+        "tag": args.tag,
+        "since": args.since,
+        "until": args.until,
+        "stuck": args.stuck and f"{args.stuck}s",
+        "attention": args.attention and "true",
+    }
+    return [*((name, value) for name, value in given.items() if value), *(("id", gid) for gid in args.gids)]

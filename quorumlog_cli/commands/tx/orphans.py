@@ -1,0 +1,72 @@
+"""Finds transactions that a database has prepared, and that no coordinator will end."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from typing import Any, Final
+
+from quorumlog.databases import Source, use
+from quorumlog.databases.prepared import Waiting, list_prepared
+from quorumlog_cli.commands.exits import Exit
+from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json, UnknownTransaction
+from quorumlog_cli.commands.tx.format import duration, short
+from quorumlog_cli.commands.tx.story import Row, is_over
+
+HEADER: Final = ("PREPARED", "AGE", "DATABASE", "WHY", "LOCKS")
+
+
+def find(source: Source, client: CoordinatorClient) -> list[Json]:
+    """Return the orphans as JSON. Raises AskError.
+
+    Each branch is registered before it is prepared. So if the coordinator is asked after the database, it
+    knows those that are just being prepared. Those that end meanwhile are gone when the database is asked
+    again.
+    """
+    reasons = {waiting.name: _reason(waiting.name, client) for waiting in _prepared(source)}
+    if not any(reasons.values()):
+        return []
+    still = [waiting for waiting in _prepared(source) if reasons.get(waiting.name)]
+    return [waiting._asdict() | {"why": reasons[waiting.name]} for waiting in still]
+
+
+def _prepared(source: Source) -> list[Waiting]:
+    """Raises AskError."""
+
+    async def look() -> Any:
+        found = use(source, list_prepared)
+        return await found if inspect.isawaitable(found) else found
+
+    try:
+        found: list[Waiting] = asyncio.run(look())
+    except Exception as error:  # of any driver
+        text = str(error) or type(error).__name__
+        raise AskError(f"the database refuses: {text}", Exit.REFUSED) from None
+    return found
+
+
+def _reason(name: str, client: CoordinatorClient) -> str:
+    """Say why nobody will end a prepared transaction; "" if the coordinator will."""
+    gid, _, _ = name.rpartition("-")
+    if not gid:
+        return "another program prepared it"
+    try:
+        transaction = client.transaction(gid)
+    except UnknownTransaction:
+        return f"the coordinator does not know {gid}"
+    if not is_over(transaction):
+        return ""
+    return f"{gid} was stopped" if transaction["stopped"] else f"{gid} is over: {transaction['status']}"
+
+
+def rows(orphans: list[Json]) -> list[Row]:
+    return [
+        (
+            short(orphan["name"]),
+            "unknown" if orphan["age_s"] is None else duration(orphan["age_s"]),
+            short(orphan["database"]),
+            short(orphan["why"]),
+            "unknown" if orphan["locks"] is None else short(", ".join(orphan["locks"]) or "none"),
+        )
+        for orphan in orphans
+    ]

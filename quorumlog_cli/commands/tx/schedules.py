@@ -1,0 +1,20 @@
+"""Describes when workflows begin by themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Final
+
+from kvstore.printable import printable
+from quorumlog_cli.commands.tx.client import Json
+from quorumlog_cli.commands.tx.format import parse_time, until
+
+HEADER: Final = ("SCHEDULE", "SERVICE", "WORKFLOW", "WHEN", "NEXT")
+
+
+def rows(schedules: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
+    for each in schedules:
+        then = until(parse_time(each["next"]), now) if each["next"] else f"paused by {each['paused_by']}"
+        when = f"{each['cron']} ({each['zone']})"
+        yield tuple(map(printable, (each["name"], each["service"], each["workflow"], when, then)))

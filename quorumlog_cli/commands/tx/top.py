@@ -1,0 +1,88 @@
+"""tx top: shows the state of a coordinator on one screen, and keeps it up to date."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+from kvstore.printable import printable
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.screen import whole_screen
+from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.commands.tx.format import clock, columns, parse_time
+from quorumlog_cli.commands.tx.participants import PARTICIPANTS_HEADER, participant_rows
+from quorumlog_cli.commands.tx.story import LIST_HEADER, list_rows, obstacle
+
+_ROWS_MAX: Final = 10
+"""Rows of each table. Those that have waited longest come first."""
+
+_SLOW_S: Final = 10
+"""Transactions that take longer are shown. Most take milliseconds."""
+
+_RATE_WINDOW_S: Final = 60
+
+
+def look(client: CoordinatorClient) -> Json:
+    """Fetch everything that a screen shows. Raises AskError."""
+    first = [("order", "oldest"), ("limit", str(_ROWS_MAX))]
+    return {
+        "status": client.status(),
+        "attention": client.transactions([("attention", "true"), *first])["transactions"],
+        "slow": client.transactions([("stuck", f"{_SLOW_S}s"), *first])["transactions"],
+        "newest": client.transactions([("limit", "100")])["transactions"],
+    }
+
+
+def watch(client: CoordinatorClient, output: Output, interval_s: float) -> None:
+    """Update the screen until Ctrl-C. Raises AskError if the first request fails."""
+    lines = list(frame(look(client), client.address, client.now))
+    with whole_screen(output) as show, suppress(KeyboardInterrupt):
+        while True:
+            show(lines)
+            time.sleep(interval_s)
+            try:
+                lines = list(frame(look(client), client.address, client.now))
+            except AskError as error:
+                lines[0] = printable(f"{error} (below: as it was)")
+
+
+def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
+    """Return the lines of one screen, most important first."""
+    status = seen["status"]
+    older = [status["executor"]["node"]] if status["executor"] else []
+    executors = printable(", ".join(status.get("executors", older)) or "nobody")
+    yield f"{clock(now, now)}  node {printable(status['node'])} at {address}, executors: {executors}"
+    yield f"{status['unfinished']} unfinished, {status['attention']} of them in need of attention"
+    yield _rate(seen["newest"], now)
+    if obstacle(status):
+        yield f"!! {obstacle(status)}"
+    shown = {transaction["gid"] for transaction in seen["attention"]}
+    slow = [transaction for transaction in seen["slow"] if transaction["gid"] not in shown]
+    for title, transactions in (
+        ("needs attention", seen["attention"]),
+        (f"unfinished after {_SLOW_S} s", slow),
+    ):
+        if transactions:
+            yield ""
+            yield f"{title.upper()}, the oldest first"
+            yield from columns([LIST_HEADER, *list_rows(transactions, status, now)])
+    if status["participants"]:
+        yield ""
+        rows = list(participant_rows(status["participants"], now))
+        yield from columns([PARTICIPANTS_HEADER, *rows[:_ROWS_MAX]])
+        if len(rows) > _ROWS_MAX:
+            yield f"and {len(rows) - _ROWS_MAX} more"
+
+
+def _rate(newest: list[Json], now: datetime) -> str:
+    """Say how many transactions begin per second, and how the last ones ended."""
+    ages_s = [(now - parse_time(transaction["created"])).total_seconds() for transaction in newest]
+    recent = [each["status"] for each, age_s in zip(newest, ages_s, strict=True) if age_s < _RATE_WINDOW_S]
+    if not recent:
+        return "none begun in the last minute"
+    window_s = _RATE_WINDOW_S if len(recent) < 100 else max(ages_s[-1] - ages_s[0], 0.001)
+    ended = f"{recent.count('succeed')} succeeded, {recent.count('failed')} failed"
+    return f"{len(recent) / window_s:.1f} begin a second (of the last {len(recent)}: {ended})"

@@ -1,0 +1,99 @@
+"""The nodes of a demonstration: a local cluster whose processes end with this one."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import signal
+import subprocess
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Final
+
+from quorumlog_cli.cluster import faults, probe
+from quorumlog_cli.cluster.child import start_child
+from quorumlog_cli.cluster.launch import serve_command
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.ports import port_block
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.environment import ENV_PREFIX
+
+POLL_S: Final = 0.02
+
+
+async def wait_until(condition: Callable[[], Awaitable[bool]], what: str, timeout_s: float) -> None:
+    """Poll `condition` until it is true. Raises ClusterError."""
+    deadline = time.monotonic() + timeout_s
+    while not await condition():
+        if time.monotonic() > deadline:
+            raise ClusterError(f"not within {timeout_s:g} s: {what}")
+        await asyncio.sleep(POLL_S)
+
+
+class Nodes:
+    """`size` nodes with their files under `directory`, numbered from 0. The context manager ends them."""
+
+    def __init__(self, directory: Path, size: int) -> None:
+        port = port_block()
+        numbers = list(range(1, size + 1))
+        self._cluster = Cluster(directory, "", port, port + 2, secrets.token_hex(8), size, numbers)
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.members: Final = self._cluster.nodes
+
+    def __enter__(self) -> Nodes:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        for process in self._processes.values():
+            process.kill()
+        for process in self._processes.values():
+            process.wait()
+
+    def start(self, index: int) -> None:
+        node = self.members[index]
+        node.home.mkdir(exist_ok=True)
+        # The settings of the user's own cluster are not for this one.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
+        process = start_child(serve_command(self._cluster, node), node.log, environment)
+        self._processes[index] = process
+        node.note(process.pid)
+
+    def kill(self, index: int) -> None:
+        process = self._processes.pop(index)
+        process.send_signal(signal.SIGKILL)
+        process.wait()
+
+    async def wait_serving(self, indices: Sequence[int], timeout_s: float) -> None:
+        """Wait until each of the nodes answers a linearizable read. Raises ClusterError."""
+        nodes = [self.members[index] for index in indices]
+        answers = await asyncio.to_thread(probe.ask, nodes, timeout_s, linearizable=True)
+        for node in nodes:
+            answer = answers[node.number]
+            if isinstance(answer, probe.Silent):
+                log = node.log.read_text(errors="replace").splitlines()
+                raise ClusterError(f"{node.name} does not serve: {answer.reason}; {' '.join(log[-1:])}")
+
+    async def leader(self) -> int:
+        """Return the index of the node that leads. Raises ClusterError."""
+        return self.members.index(await asyncio.to_thread(probe.leader, self.members))
+
+    async def partition(self, *sides: Sequence[int]) -> None:
+        """Cut the links between the sides. Raises ClusterError."""
+        await _tell(faults.partition([[self.members[index] for index in side] for side in sides]))
+
+    async def heal(self) -> None:
+        """Restore all links. Raises ClusterError."""
+        await _tell(faults.heal(self._cluster))
+
+
+async def _tell(requests: dict[Node, faults.Request]) -> None:
+    answers = await asyncio.to_thread(faults.ask, requests)
+    for node in requests:
+        answer = answers.get(node)
+        if not isinstance(answer, dict) or not answer.get("ok"):
+            raise ClusterError(f"{node.name} could not be told: {answer}")

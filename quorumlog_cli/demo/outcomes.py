@@ -1,0 +1,173 @@
+"""Carries out one order with each pattern while the same thing breaks at the same step, and compares the
+results.
+
+Nothing is invented: every outcome comes from a run. XA, TCC, sagas and messages run on quorumlog's own
+coordinator (`shop`), and the textbook's two-phase and three-phase commit in a model (`commit_protocols`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from coordinator.transaction import TWO_PHASE, Branch, Options, Result, Status, Transaction
+from quorumlog.testing.virtual_loop import run_virtually
+from quorumlog_cli.demo import commit_protocols
+from quorumlog_cli.demo.commit_protocols import Fault, Protocol, State
+from quorumlog_cli.demo.shop import SERVICES, Has, Part, Shop, Trouble
+
+LATER_S: Final = 10.0
+"""How long the fault lasts. By then, another node calls the services, and all time-outs are over."""
+
+UNBROKEN_S: Final = 1.0
+"""If nothing breaks, everything is done after this time."""
+END_S_MAX: Final = 3600.0
+
+BREAKABLE: Final = ("coordinator", *SERVICES)
+STEPS: Final = {
+    1: "order has done its part",
+    2: "order and stock have done their parts",
+    3: "all three have done their parts",
+    4: "order has heard that all are ready",
+}
+"""When the fault begins: after this many operations of the services. Sagas and messages are finished after
+three, because the services need not be told a decision."""
+
+Parts = tuple[Part, ...]
+"""The states of order, stock and payment."""
+
+Verdict = Literal["torn", "locked", "half done", "reserved", "undone", "done"]
+
+
+class Outcome(NamedTuple):
+    when_broken: Parts
+    later: Parts
+    """While the fault lasts."""
+    end: Parts
+    """After the repair, when everything has come to rest."""
+
+    @property
+    def verdict(self) -> Verdict:
+        """Return the worst that others can see, during the fault or for ever."""
+        if 0 < _done(self.end) < len(self.end):
+            return "torn"
+        visible = {part.has for part in self.later if part.trouble != "down"}
+        if "locked" in visible:
+            return "locked"
+        if 0 < _done(self.later) < len(self.later):
+            return "half done"
+        if "reserved" in visible:
+            return "reserved"
+        return "done" if _done(self.end) else "undone"
+
+
+def _done(parts: Parts) -> int:
+    return sum(part.has == "done" for part in parts)
+
+
+class Pattern(NamedTuple):
+    name: str
+    idea: str
+    is_model: bool
+    run: Callable[[Fault], Outcome]
+
+
+# --- on quorumlog's coordinator -----------------------------------------------------------------------------
+
+_GID: Final = "order-1"
+
+
+def _transaction(model: str, *branches: Branch, query_prepared: str = "") -> Transaction:
+    # After five seconds, the coordinator decides what nobody has. A saga is decided when it begins.
+    options = Options(retry_interval_s=1, timeout_to_fail_s=0 if model == "saga" else 5)
+    return Transaction(
+        _GID, model, Status.PREPARED, 0, 0, options, [*branches], query_prepared=query_prepared
+    )
+
+
+def _branches(*ops: str) -> dict[str, Branch]:
+    """Return a branch with these operations for each service."""
+    return {
+        name: Branch(f"{number:02d}", dict.fromkeys(ops, f"http://{name}"), "{}")
+        for number, name in enumerate(SERVICES, 1)
+    }
+
+
+async def _begin_saga(shop: Shop) -> None:
+    await shop.coordinator.submit(_transaction("saga", *_branches("compensate", "action").values()))
+
+
+async def _begin_two_phase(model: str, promise: str, shop: Shop) -> None:
+    """Do what the client library does: submit if all services have promised their parts, else abort."""
+    await shop.coordinator.prepare(_transaction(model))
+    forward, back = TWO_PHASE[model]
+    for name, branch in _branches(back, forward).items():
+        await shop.coordinator.register(_GID, model, branch)
+        if await shop.ask(name, _GID, model, branch.branch_id, promise) is not Result.DONE:
+            await shop.coordinator.abort(_GID, model, f"{name} does not answer")
+            return
+    await shop.coordinator.submit(_transaction(model))
+
+
+async def _begin_message(shop: Shop) -> None:
+    """The order service commits, and sends a message to the others."""
+    _, *others = _branches("action").values()
+    await shop.coordinator.prepare(_transaction("msg", *others, query_prepared="http://order"))
+    shop.do("order", _GID, "msg", "00", "msg")
+    if shop.gone != "order":  # else the coordinator asks it later
+        await shop.coordinator.submit(_transaction("msg", *others, query_prepared="http://order"))
+
+
+def _run(begin: Callable[[Shop], Awaitable[None]], fault: Fault) -> Outcome:
+    async def run() -> Outcome:
+        async with Shop(fault) as shop:
+            await begin(shop)
+            await shop.coordinator.wait(_GID, UNBROKEN_S)
+            shop.break_down()
+            await asyncio.sleep(LATER_S)
+            later = shop.look()
+            await shop.repair()
+            end = await shop.coordinator.wait(_GID, END_S_MAX)
+            assert end.status.is_final, end
+            return Outcome(shop.when_broken, later, shop.look())
+
+    return run_virtually(run())
+
+
+# --- in the model -------------------------------------------------------------------------------------------
+
+_HAS: Final[dict[State, Has]] = {
+    "working": "nothing",
+    "ready": "locked",
+    "pre-commit": "locked",
+    "commit": "done",
+    "abort": "undone",
+}
+
+
+def _play(protocol: Protocol, fault: Fault) -> Outcome:
+    # Between the third and the fourth operation, the model's coordinator receives three answers.
+    after = fault.after if fault.after <= len(SERVICES) else fault.after + len(SERVICES)
+    node = "C" if fault.node == "coordinator" else fault.node
+    run = commit_protocols.play(protocol, Fault(fault.kind, node, after), SERVICES)
+    trouble: Trouble = "down" if fault.kind == "crash" else "cut off"
+
+    def parts(states: tuple[State, ...], gone: str) -> Parts:
+        return tuple(
+            Part(_HAS[state], trouble if name == gone else "")
+            for name, state in zip(SERVICES, states, strict=True)
+        )
+
+    return Outcome(parts(run.when_broken, node), parts(run.later, node), parts(run.end, ""))
+
+
+PATTERNS: Final = (
+    Pattern("Two-phase commit", "prepare, commit", True, partial(_play, commit_protocols.TWO_PHASE)),
+    Pattern("Three-phase commit", "one more round", True, partial(_play, commit_protocols.THREE_PHASE)),
+    Pattern("XA", "two-phase commit", False, partial(_run, partial(_begin_two_phase, "xa", "prepare"))),
+    Pattern("TCC", "try, confirm", False, partial(_run, partial(_begin_two_phase, "tcc", "try"))),
+    Pattern("Saga", "one after the other", False, partial(_run, _begin_saga)),
+    Pattern("Message", "order first", False, partial(_run, _begin_message)),
+)

@@ -1,0 +1,66 @@
+"""All patterns side by side: something breaks, and a page shows what each pattern leaves behind."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from itertools import product
+from pathlib import Path
+
+from quorumlog_cli.commands.tx.format import columns
+from quorumlog_cli.demo.commit_protocols import Fault, FaultKind
+from quorumlog_cli.demo.outcomes import BREAKABLE, PATTERNS, STEPS, Outcome, Parts
+from quorumlog_cli.demo.patterns_page import as_html, in_words
+from quorumlog_cli.demo.screen import Screen
+from quorumlog_cli.demo.shop import SERVICES
+
+
+def tell_patterns(screen: Screen, fault: Fault, page: Path) -> None:
+    """Show what this fault does, and write a page on which readers can choose any other."""
+    screen.title("One order, six patterns: what does each leave behind when something breaks?")
+    screen.say(
+        "A customer orders. Three services take part: order, stock and payment. XA, TCC, saga and message "
+        "run on quorumlog's own coordinator, in this process and on simulated time. The textbook's two-phase "
+        "and three-phase commit, with a single coordinator, run in a model."
+    )
+    screen.say(f"{in_words(fault)}:")
+    screen.show_lines(columns(_rows(run(fault))))
+    kinds: tuple[FaultKind, ...] = ("crash", "cut")
+    faults = [Fault(kind, node, step) for kind, node, step in product(kinds, BREAKABLE, STEPS)]
+    page.write_text(as_html({fault: run(fault) for fault in faults}, fault), encoding="utf-8")
+    screen.say(f"To choose what breaks, and when, open this file in a browser: {page}")
+
+
+def run(fault: Fault) -> list[Outcome]:
+    """Return the outcome of each pattern."""
+    return [pattern.run(fault) for pattern in PATTERNS]
+
+
+def _rows(outcomes: Sequence[Outcome]) -> Iterator[Sequence[str]]:
+    yield "ORDER, STOCK, PAYMENT:", "STILL BROKEN", "REPAIRED", "VERDICT"
+    for pattern, outcome in zip(PATTERNS, outcomes, strict=True):
+        yield pattern.name, _words(outcome.later), _words(outcome.end), outcome.verdict
+
+
+def _words(parts: Parts) -> str:
+    return ", ".join(f"{part.has} ({part.trouble})" if part.trouble else part.has for part in parts)
+
+
+def as_json(fault: Fault) -> str:
+    """Run the order with this fault, and return the outcomes for programs."""
+
+    def plain(parts: Parts) -> dict[str, dict[str, str]]:
+        return {name: part._asdict() for name, part in zip(SERVICES, parts, strict=True)}
+
+    patterns = [
+        {
+            "name": pattern.name,
+            "is_model": pattern.is_model,
+            "when_broken": plain(outcome.when_broken),
+            "later": plain(outcome.later),
+            "end": plain(outcome.end),
+            "verdict": outcome.verdict,
+        }
+        for pattern, outcome in zip(PATTERNS, run(fault), strict=True)
+    ]
+    return json.dumps({"fault": fault._asdict(), "patterns": patterns}, indent=2)

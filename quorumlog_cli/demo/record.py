@@ -1,0 +1,267 @@
+"""What a demonstration has recorded. A report needs nothing but these plain values, so tests can invent them.
+
+Times are seconds since the clients began.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Final, Literal, NamedTuple, TypeAlias, get_args
+
+from kvstore.checking.history import History
+from quorumlog_cli.cluster.settings import PROGRAM
+
+Kind = Literal["write", "read", "stale read"]
+KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+
+Outcome = Literal["acknowledged", "degraded", "unmet", "refused", "unknown", "unreached"]
+OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
+"""acknowledged: done, and promised. degraded: the same, but only a majority has it and not all members that
+an ack policy asks for, as the answer says. unmet: the same, answered as an error. refused: certainly nothing
+was done. unknown: the write may have been applied. unreached: nobody listens there, so nothing was sent."""
+
+Role = Literal["leader", "follower", "no leader", "silent"]
+
+
+class Answer(NamedTuple):
+    """One call of a client, and its outcome."""
+
+    node: str
+    kind: Kind
+    begin_s: float
+    end_s: float
+    outcome: Outcome
+    words: str = ""
+    """The server's message, if the answer was an error."""
+
+
+class Sight(NamedTuple):
+    """What a node said about itself when asked."""
+
+    at_s: float
+    node: str
+    role: Role
+    term: int = 0
+
+
+class Moment(NamedTuple):
+    """Something that was done to the cluster."""
+
+    at_s: float
+    text: str
+    is_fault: bool
+    """False for a repair, or for a step of the story."""
+
+
+class Cut(NamedTuple):
+    """A time in which these groups of nodes could not reach each other."""
+
+    begin_s: float
+    end_s: float
+    sides: tuple[tuple[str, ...], ...]
+
+
+class Absence(NamedTuple):
+    """A time in which the process of a node did not exist."""
+
+    begin_s: float
+    end_s: float
+    node: str
+
+
+class Span(NamedTuple):
+    """A period with a name."""
+
+    begin_s: float
+    end_s: float
+    text: str
+
+
+class Figure(NamedTuple):
+    """A number that readers should remember."""
+
+    value: str
+    text: str
+
+
+class Table(NamedTuple):
+    head: tuple[str, ...]
+    rows: tuple[tuple[str, ...], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """A part of the report below the picture."""
+
+    title: str
+    paragraphs: tuple[str, ...] = ()
+    points: tuple[tuple[str, str], ...] = ()
+    """Terms, each with its explanation."""
+    table: Table | None = None
+
+
+HAND_PORTS: Final = {"partition": 12_379, "failover": 12_479, "semisync": 12_579}
+
+
+def by_hand(demo: str, *rows: tuple[str, str]) -> Section:
+    """Return the commands, with explanations, by which readers can repeat this with a cluster of their own.
+    That gets a separate directory and ports, since there may be another cluster."""
+    place = f"export QUORUMLOG_CLUSTER_DIR=build/by-hand-{demo} QUORUMLOG_CLUSTER_PORT={HAND_PORTS[demo]}"
+    return Section(
+        "Try it yourself",
+        table=Table(
+            ("command", "what it does"),
+            (
+                (place, "gives the cluster of this terminal a directory and ports of its own"),
+                *rows,
+                (f"{PROGRAM} wipe", "ends all nodes, and removes their data"),
+                ("unset QUORUMLOG_CLUSTER_DIR QUORUMLOG_CLUSTER_PORT", "returns to the other cluster"),
+            ),
+        ),
+    )
+
+
+class Reign(NamedTuple):
+    """A period in which a node believed that it led a term."""
+
+    term: int
+    node: str
+    begin_s: float
+    end_s: float
+
+
+Column: TypeAlias = tuple[str, Kind, Outcome]
+"""The heading of a column, and what is counted in it."""
+COLUMNS: Final[tuple[Column, ...]] = (
+    ("writes: ok", "write", "acknowledged"),
+    ("refused", "write", "refused"),
+    ("unknown", "write", "unknown"),
+    ("reads: ok", "read", "acknowledged"),
+)
+
+
+@dataclass(slots=True)
+class Recording:
+    """One run of a demonstration."""
+
+    name: str
+    title: str
+    nodes: tuple[str, ...]
+    answers: list[Answer] = field(default_factory=list)
+    sights: list[Sight] = field(default_factory=list)
+    moments: list[Moment] = field(default_factory=list)
+    cuts: list[Cut] = field(default_factory=list)
+    absences: list[Absence] = field(default_factory=list)
+    spans: list[Span] = field(default_factory=list)
+    policy: list[Span] = field(default_factory=list)
+    """The states of the ack policy, in their order."""
+    columns: tuple[Column, ...] = COLUMNS
+    """The columns of the live table."""
+    headline: str = ""
+    is_good: bool = False
+    """Whether the history is correct, and all nodes have the same data."""
+    figures: list[Figure] = field(default_factory=list)
+    sections: list[Section] = field(default_factory=list)
+    conditions: str = ""
+    history: History = field(default_factory=History)
+    """The history for the checkers: every call with its request and its answer."""
+    end_s: float = 0.0
+
+
+class Refusal(NamedTuple):
+    """An error that clients of these nodes got, and how often."""
+
+    nodes: tuple[str, ...]
+    kind: Kind
+    outcome: Outcome
+    words: str
+    times: int
+    median_s: float
+    longest_s: float
+    """The longest time until this answer."""
+
+
+def count(
+    answers: Iterable[Answer],
+    outcome: Outcome,
+    *,
+    kinds: Collection[Kind] = KINDS,
+    nodes: Collection[str] | None = None,
+    begun: tuple[float, float] = (0.0, float("inf")),
+) -> int:
+    """Return how many calls that began in this period had this outcome."""
+    return sum(
+        answer.outcome == outcome
+        and answer.kind in kinds
+        and (nodes is None or answer.node in nodes)
+        and begun[0] <= answer.begin_s < begun[1]
+        for answer in answers
+    )
+
+
+def refusals(answers: Iterable[Answer]) -> list[Refusal]:
+    """Return the errors that clients got instead of an acknowledgement. Within each kind, the most frequent
+    comes first."""
+    found: dict[tuple[Kind, Outcome, str], list[Answer]] = defaultdict(list)
+    for answer in answers:
+        if answer.outcome not in ("acknowledged", "degraded"):
+            found[answer.kind, answer.outcome, answer.words].append(answer)
+    lines = []
+    for (kind, outcome, words), those in found.items():
+        waits_s = [answer.end_s - answer.begin_s for answer in those]
+        nodes = tuple(sorted({answer.node for answer in those}))
+        middle_s = statistics.median(waits_s)
+        lines.append(Refusal(nodes, kind, outcome, words, len(those), middle_s, max(waits_s)))
+    return sorted(lines, key=lambda line: (KINDS.index(line.kind), OUTCOMES.index(line.outcome), -line.times))
+
+
+def shown_duration(seconds: float) -> str:
+    """Return a duration in words. A short one is never shown as 0.0 s."""
+    return f"{seconds * 1000:.0f} ms" if seconds < 0.1 else f"{seconds:.1f} s"
+
+
+def reigns(sights: Sequence[Sight]) -> list[Reign]:
+    """Return who led when, according to the nodes themselves. Two may believe so at the same time. A reign
+    ends when the node first reports another role."""
+    found: list[Reign] = []
+    by_node: dict[str, list[Sight]] = defaultdict(list)
+    for sight in sights:
+        by_node[sight.node].append(sight)
+    for node, own in by_node.items():
+        current: Reign | None = None
+        for sight in sorted(own):
+            leads = sight.role == "leader"
+            if current is not None and not (leads and sight.term == current.term):
+                found.append(current._replace(end_s=sight.at_s))
+                current = None
+            if leads and current is None:
+                current = Reign(sight.term, node, sight.at_s, sight.at_s)
+            elif current is not None:
+                current = current._replace(end_s=sight.at_s)
+        if current is not None:
+            found.append(current)
+    return sorted(found)
+
+
+def longest_gap(times_s: Sequence[float], begin_s: float, end_s: float) -> tuple[float, float]:
+    """Return the begin and the end of the longest gap between `times_s` in this period."""
+    inner = sorted(time_s for time_s in times_s if begin_s < time_s < end_s)
+    return max(pairwise([begin_s, *inner, end_s]), key=lambda pair: pair[1] - pair[0])
+
+
+def acknowledged_s(
+    answers: Iterable[Answer], nodes: Collection[str], *, kind: Kind = "write", begun_s: float = 0.0
+) -> list[float]:
+    """Return when clients of these nodes got acknowledgements, for calls that began at `begun_s` or later."""
+    return sorted(
+        answer.end_s
+        for answer in answers
+        if answer.outcome == "acknowledged"
+        and answer.kind == kind
+        and answer.node in nodes
+        and answer.begin_s >= begun_s
+    )

@@ -1,0 +1,170 @@
+"""A distributed transaction: a service is down, the node that carries it out dies, and another node
+finishes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sqlite3
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+
+from aiohttp import web
+
+from quorumlog import (
+    Coordinator,
+    Refused,
+    RolledBack,
+    Saga,
+    TransactionError,
+    aiohttp_participant,
+    create_table,
+)
+from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.commands.tx.story import describe, is_over
+from quorumlog_cli.demo.nodes import Nodes, wait_until
+from quorumlog_cli.demo.scratch import scratch_directory
+from quorumlog_cli.demo.screen import Screen
+
+NODES: Final = 3
+TIMEOUT_S: Final = 60.0
+
+
+class Service:
+    """A participant with its own database, which contains a single amount."""
+
+    def __init__(self, directory: Path, name: str, amount: int, port: int) -> None:
+        self._path = directory / f"{name}.db"
+        self._port = port
+        self.url: Final = f"http://127.0.0.1:{port}"
+        with contextlib.closing(self._connect()) as connection:
+            create_table(connection)
+            connection.execute("CREATE TABLE store (amount INTEGER)")
+            connection.execute("INSERT INTO store VALUES (?)", [amount])
+            connection.commit()
+
+    def _connect(self) -> sqlite3.Connection:
+        return sqlite3.connect(self._path)
+
+    def amount(self) -> int:
+        with contextlib.closing(self._connect()) as connection:
+            return int(connection.execute("SELECT amount FROM store").fetchone()[0])
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        @aiohttp_participant(self._connect)
+        def take(cursor: sqlite3.Cursor, count: int) -> None:
+            cursor.execute("UPDATE store SET amount = amount - ? WHERE amount >= ?", [count, count])
+            if cursor.rowcount == 0:
+                raise Refused("there is not enough")
+
+        @aiohttp_participant(self._connect)
+        def give_back(cursor: sqlite3.Cursor, count: int) -> None:
+            cursor.execute("UPDATE store SET amount = amount + ?", [count])
+
+        app = web.Application()
+        app.add_routes([web.post("/take", take), web.post("/give_back", give_back)])
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
+        await runner.setup()
+        try:
+            await web.TCPSite(runner, "127.0.0.1", self._port).start()
+            yield
+        finally:
+            await runner.cleanup()
+
+
+async def tell_saga(screen: Screen) -> bool:
+    """Tell the story. Return whether every service has the right amount at the end. Raises ClusterError."""
+    screen.title("A saga: the apples and the money, or neither")
+    screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
+    with scratch_directory() as directory, Nodes(directory, NODES) as nodes:
+        for index in range(NODES):
+            nodes.start(index)
+        await nodes.wait_serving(range(NODES), TIMEOUT_S)
+        free_port = nodes.members[-1].coordinator_port + 1
+        stock = Service(directory, "stock", 10, free_port)
+        wallet = Service(directory, "wallet", 10, free_port + 1)
+        shop = Shop(screen, nodes, stock, wallet)
+        try:
+            async with stock.running():
+                executor = await shop.order_without_the_wallet()
+                screen.say(
+                    f"Now kill -9 of {executor}, which works on the order. Then the wallet comes back."
+                )
+                nodes.kill([node.name for node in nodes.members].index(executor))
+                async with wallet.running():
+                    await shop.see_the_end()
+                    await shop.order_too_much()
+        except (AskError, TransactionError) as error:
+            raise ClusterError(str(error)) from error
+    screen.say("`quorumlog manual transactions` shows how to write such services.")
+    return shop.is_good
+
+
+class Shop:
+    """Sells apples at two euros each."""
+
+    def __init__(self, screen: Screen, nodes: Nodes, stock: Service, wallet: Service) -> None:
+        self._screen = screen
+        self._nodes = nodes
+        self.stock = stock
+        self.wallet = wallet
+        self._urls = ",".join(node.coordinator_url for node in nodes.members)
+        self._client = CoordinatorClient(self._urls, token="", timeout_s=TIMEOUT_S)
+        self.is_good = True
+
+    def _order(self, gid: str, apples: int) -> Saga:
+        saga = Saga(gid=gid, retry_interval_s=1)
+        for service, count in ((self.stock, apples), (self.wallet, 2 * apples)):
+            saga.step(f"{service.url}/take", compensate=f"{service.url}/give_back", payload=count)
+        return saga
+
+    async def _found(self) -> Json:
+        """Return the coordinator's state of the first order."""
+        return await asyncio.to_thread(self._client.transaction, "order-1")
+
+    def _check(self, apples: int, euros: int, text: str) -> None:
+        """Say what happened, if the services have the right amounts."""
+        found = self.stock.amount(), self.wallet.amount()
+        is_good = found == (apples, euros)
+        self._screen.result(f"{text}: {found[0]} apples and {found[1]} euros are there", is_good=is_good)
+        self._screen.show_lines([])
+        self.is_good &= is_good
+
+    async def order_without_the_wallet(self) -> str:
+        """Return the name of the node that works on the order."""
+        self._screen.say(
+            "A shop has 10 apples, and its customer 10 euros. Stock and wallet are two services, each with a "
+            "database of its own. The customer orders three apples for six euros. But the wallet is down."
+        )
+        async with Coordinator(self._urls) as coordinator:
+            await coordinator.submit(self._order("order-1", 3))
+
+        async def has_failed() -> bool:
+            return any(call["failures"] for call in (await self._found())["calls"])
+
+        await wait_until(has_failed, "the wallet is called", TIMEOUT_S)
+        self._check(7, 10, "the order is half done, and the wallet will be called again")
+        return str((await self._found())["timeline"][-1]["node"])
+
+    async def see_the_end(self) -> None:
+        async def is_finished() -> bool:
+            return is_over(await self._found())
+
+        await wait_until(is_finished, "the order is finished", TIMEOUT_S)
+        self._check(7, 4, "another node has finished the order")
+        self._screen.say("This is what `quorumlog tx show order-1` says about it:")
+        self._screen.show_lines(describe(await self._found(), None, self._client.now))
+
+    async def order_too_much(self) -> None:
+        self._screen.say("The customer orders five more apples, for ten euros. The wallet has only four.")
+        try:
+            async with Coordinator(self._urls) as coordinator:
+                await coordinator.run(self._order("order-2", 5))
+        except RolledBack as error:
+            self._check(7, 4, f"refused ({error.reason}), and the apples went back")
+        else:
+            self._screen.result("the order was not refused", is_good=False)
+            self.is_good = False

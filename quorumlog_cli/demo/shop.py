@@ -1,0 +1,177 @@
+"""A shop in one process: three services, a coordinator on three nodes, and one of them breaks.
+
+The coordinator is quorumlog's own, and so is the barrier in the services' databases. Time, the network and
+the store that the nodes share are simulated. So are the locks of XA: SQLite has no prepared transactions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from typing import Final, Literal, NamedTuple
+
+from coordinator.coordinator import Coordinator
+from coordinator.participants import Answer, Request
+from coordinator.testing import cluster
+from coordinator.transaction import Result
+from quorumlog.barrier import Barrier, create_table
+from quorumlog_cli.demo.commit_protocols import Fault
+
+SERVICES: Final = ("order", "stock", "payment")
+CALL_S: Final = {"order": 0.01, "stock": 0.02, "payment": 0.03}
+"""How long a call to each service takes to arrive. So if all are called at once, order is the first."""
+ELECTION_S: Final = 2.0
+"""How long the nodes need to replace a leader."""
+
+Has = Literal["nothing", "locked", "reserved", "done", "undone"]
+"""What a service has done for the order. `nothing`: it was never asked."""
+
+_LEAVES: Final[dict[str, Has]] = {
+    "prepare": "locked",
+    "commit": "done",
+    "rollback": "undone",
+    "try": "reserved",
+    "confirm": "done",
+    "cancel": "undone",
+    "action": "done",
+    "compensate": "undone",
+    "msg": "done",
+}
+"""The state in which each operation leaves a service."""
+
+Trouble = Literal["", "down", "cut off"]
+
+
+class Part(NamedTuple):
+    """The state of a service at one moment."""
+
+    has: Has
+    trouble: Trouble
+
+
+class Service:
+    """A service. Its own database survives the end of its process."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect(":memory:")
+        create_table(self._database)
+        self._database.execute("CREATE TABLE part (has TEXT)")
+        self._database.execute("INSERT INTO part VALUES ('nothing')")
+        self._database.commit()
+
+    def close(self) -> None:
+        self._database.close()
+
+    def has(self) -> Has:
+        found: Has = self._database.execute("SELECT has FROM part").fetchone()[0]
+        return found
+
+    def do(self, gid: str, model: str, branch_id: str, op: str) -> None:
+        """Carry out an operation, unless that was done before."""
+
+        def work(cursor: sqlite3.Cursor) -> None:
+            cursor.execute("UPDATE part SET has = ?", (_LEAVES[op],))
+
+        # For the barrier, the first phase of XA is an action.
+        Barrier(gid, model, branch_id, "action" if op == "prepare" else op).call(self._database, work)
+
+    def has_committed(self, gid: str) -> bool:
+        """Answer the check-back of a message."""
+        return Barrier(gid, "msg", "00", "msg").was_committed(self._database)
+
+
+class Shop(cluster.Cluster):
+    """`async with Shop(fault) as shop`. The fault begins after so many operations of the services. Its node
+    is a service, or the node of the coordinator that calls them."""
+
+    def __init__(self, fault: Fault) -> None:
+        super().__init__()
+        self._fault = fault
+        self._operations = 0
+        self.gone = ""
+        """The name of the service or node that nobody can reach."""
+        self.when_broken: tuple[Part, ...] = ()
+        """The states of the services when the fault began."""
+        self._services = {name: Service() for name in SERVICES}
+        self._nodes: list[Node] = []
+
+    async def __aenter__(self) -> Shop:
+        self._nodes = [await Node(self, name).start() for name in ("n1", "n2", "n3")]
+        self.leader = self._nodes[0]
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for node in self._nodes:
+            await node.stop()
+        for service in self._services.values():
+            service.close()
+
+    @property
+    def coordinator(self) -> Coordinator:
+        """The first node that answers. Clients ask the next one if theirs does not."""
+        return next(node.coordinator for node in self._nodes if node.name != self.gone)
+
+    def look(self) -> tuple[Part, ...]:
+        """Return the states of the services."""
+        trouble: Trouble = "down" if self._fault.kind == "crash" else "cut off"
+        return tuple(
+            Part(service.has(), trouble if name == self.gone else "")
+            for name, service in self._services.items()
+        )
+
+    async def ask(
+        self, name: str, gid: str, model: str, branch_id: str, op: str, *, by: str = "client"
+    ) -> Result:
+        """Call a service. `by` is the caller's name."""
+        await asyncio.sleep(CALL_S[name])
+        if self.gone in (name, by):
+            return Result.UNREACHABLE
+        if op == "msg":
+            return Result.DONE if self._services[name].has_committed(gid) else Result.REFUSED
+        self.do(name, gid, model, branch_id, op)
+        return Result.UNREACHABLE if self.gone in (name, by) else Result.DONE
+
+    def do(self, name: str, gid: str, model: str, branch_id: str, op: str) -> None:
+        """Let a service carry out an operation. The fault may begin before the answer arrives."""
+        self._services[name].do(gid, model, branch_id, op)
+        self._operations += 1
+        if self._operations == self._fault.after:
+            self.break_down()
+
+    def break_down(self) -> None:
+        """Begin the fault, unless it has begun already."""
+        if self.when_broken:
+            return
+        self.gone = self._fault.node
+        if self.gone not in self._services:
+            executor = self._nodes[0]
+            self.gone = executor.name
+            if self._fault.kind == "crash":
+                executor.kill()
+            executor.is_cut_off = True
+            asyncio.get_running_loop().call_later(ELECTION_S, self._elect)
+        self.when_broken = self.look()
+
+    def _elect(self) -> None:
+        self.leader = self._nodes[1]
+
+    async def repair(self) -> None:
+        """End the fault."""
+        self.gone = ""
+        self._nodes[0].is_cut_off = False
+        if self._nodes[0].is_dead:
+            self._nodes[0] = await Node(self, "n1").start()
+
+
+class Node(cluster.Node):
+    def __init__(self, shop: Shop, name: str) -> None:
+        super().__init__(shop, name)
+        self._shop = shop
+
+    async def ask(self, request: Request) -> Answer:
+        name = request.url.removeprefix("http://")
+        call = (name, request.gid, request.trans_type, request.branch_id, request.op)
+        result = await self._shop.ask(*call, by=self.name)
+        if result is Result.UNREACHABLE:
+            return Answer(result, None, f"{name} does not answer", 10, "")
+        return Answer(result, 200 if result is Result.DONE else 409, "", 10, "")

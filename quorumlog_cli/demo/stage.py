@@ -1,0 +1,241 @@
+"""The cluster of a demonstration, from start to end, and the verdict on what its clients were told.
+
+The nodes use free ports and a temporary directory, so a cluster of `quorumlog cluster` is not touched.
+However a demonstration ends, its processes end, too: the kernel kills them if this process dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import platform
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from os import sched_getaffinity
+
+import grpc.aio
+
+from kvstore.checking.history import Mark, Put, Range
+from kvstore.checking.linearizability import check_linearizable
+from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
+from kvstore.pb import rpc_pb2
+from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.demo.clients import KEYS, Clients, is_told_applied
+from quorumlog_cli.demo.nodes import Nodes, wait_until
+from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
+from quorumlog_cli.demo.scratch import scratch_directory
+from quorumlog_cli.demo.screen import Screen
+from quorumlog_cli.history.calls import past
+from quorumlog_cli.history.rpc import Rpc, raw
+
+START_TIMEOUT_S = 60.0
+CHECK_TIMEOUT_S = 10.0
+MOVE_TIMEOUT_S = 5.0
+VIOLATIONS_SHOWN = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Times:
+    """How long the parts of a story last, in seconds."""
+
+    before_s: float = 4.0
+    fault_s: float = 10.0
+    after_s: float = 4.0
+    deadline_s: float = 2.0
+    """The time limit of each client call."""
+
+
+SHORT = Times(before_s=0.6, fault_s=3.5, after_s=1.0, deadline_s=0.8)
+"""For tests: everything happens, but nobody watches."""
+
+
+@dataclass(slots=True)
+class Stage:
+    """Everything that a story needs: the cluster, its clients, the screen and the recording."""
+
+    cluster: Nodes
+    clients: Clients
+    recording: Recording
+    screen: Screen
+    times: Times
+    cut: Cut | None = None
+    gone: dict[str, float] = field(default_factory=dict)
+    """The nodes whose processes are gone, and since when."""
+
+    def name(self, index: int) -> str:
+        return self.cluster.members[index].name
+
+    def mark(self, text: str, *, is_fault: bool = False) -> None:
+        """Record that something is being done now, for the picture of the report and for that of the
+        history."""
+        self.recording.moments.append(Moment(self.clients.now_s(), text, is_fault))
+        self.recording.history.marks.append(Mark(time.monotonic_ns(), text))
+
+    async def watch(self, seconds: float) -> None:
+        """Let the clients work for this long, and show it."""
+        async with self.screen.live(self.recording, self.clients.now_s()):
+            await asyncio.sleep(seconds)
+        self.clients.raise_failed()
+        self.screen.show(self.recording, self.clients.now_s())
+
+    def begin_cut(self, *sides: Sequence[int]) -> None:
+        names = tuple(tuple(self.name(index) for index in side) for side in sides)
+        self.cut = Cut(self.clients.now_s(), 0.0, names)
+
+    def end_cut(self) -> None:
+        assert self.cut is not None
+        self.recording.cuts.append(self.cut._replace(end_s=self.clients.now_s()))
+        self.cut = None
+
+    def kill(self, index: int) -> None:
+        self.cluster.kill(index)
+        self.gone[self.name(index)] = self.clients.now_s()
+
+    async def restart(self, index: int) -> None:
+        """Start a node that was killed, and wait until it serves."""
+        self.cluster.start(index)
+        await self.cluster.wait_serving([index], START_TIMEOUT_S)
+        name = self.name(index)
+        self.recording.absences.append(Absence(self.gone.pop(name), self.clients.now_s(), name))
+
+    async def move_leader(self, target: int) -> None:
+        """Hand leadership over to `target`, so that the story is always about the same node."""
+        leader = await self.cluster.leader()
+        if leader == target:
+            return
+        members = self.cluster.members
+        async with Rpc(members[leader].endpoint) as rpc, Rpc(members[target].endpoint) as other:
+            request = rpc_pb2.MoveLeaderRequest(targetID=(await other.status()).header.member_id)
+            await rpc.start("Maintenance/MoveLeader", request, raw, MOVE_TIMEOUT_S)
+
+            async def leads() -> bool:
+                return await self.cluster.leader() == target
+
+            await wait_until(leads, f"{self.name(target)} leads", MOVE_TIMEOUT_S)
+
+
+@contextlib.asynccontextmanager
+async def staged(recording: Recording, screen: Screen, times: Times) -> AsyncIterator[Stage]:
+    """Start the cluster, and end it afterwards, whatever happens."""
+    with scratch_directory() as directory:
+        indices = range(len(recording.nodes))
+        with Nodes(directory, len(indices)) as cluster:
+            for index in indices:
+                cluster.start(index)
+            await cluster.wait_serving(indices, START_TIMEOUT_S)
+            clients = Clients(cluster, recording, deadline_s=times.deadline_s)
+            recording.conditions = conditions()
+            try:
+                yield Stage(cluster, clients, recording, screen, times)
+            finally:
+                await clients.abandon()
+
+
+def conditions() -> str:
+    """Return the conditions under which the figures were measured. Nothing here names the machine."""
+    date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
+    return (
+        f"{date}; Python {platform.python_version()}, {platform.system()} {platform.release()}, "
+        f"{len(sched_getaffinity(0))} processor(s); all nodes and clients share them."
+    )
+
+
+async def check(stage: Stage) -> bool:
+    """Check what the clients were told, and compare the nodes, which must all run. Add a section to the
+    report for each check. Return whether all is well."""
+    equal = await _check_equality(stage)
+    right = await _check_history(stage)
+    return equal and right
+
+
+async def _last_read(stage: Stage) -> int:
+    """Read all keys as one more client. Return the revision."""
+    async with Rpc(stage.cluster.members[0].endpoint) as rpc:
+        process = stage.clients.new_process()
+        stage.clients.deadline_s = CHECK_TIMEOUT_S
+        operation = await stage.clients.call(rpc, 0, process, Range(b"\0", b"\0"))
+    if operation.outcome != "ok":
+        raise ClusterError(f"the last read failed: {operation.error}")
+    return operation.revision
+
+
+async def _check_equality(stage: Stage) -> bool:
+    """Compare the hashes of all nodes at one revision."""
+    revision = await _last_read(stage)
+    rows = []
+    for member in stage.cluster.members:
+        async with Rpc(member.endpoint, timeout_s=CHECK_TIMEOUT_S) as rpc:
+
+            async def reached(rpc: Rpc = rpc) -> bool:
+                try:
+                    reply = await rpc.range(rpc_pb2.RangeRequest(key=b"key-00", serializable=True))
+                except grpc.aio.AioRpcError:
+                    return False
+                return reply.header.revision >= revision
+
+            await wait_until(reached, f"{member.name} has reached revision {revision}", CHECK_TIMEOUT_S)
+            rows.append((member.name, f"{(await rpc.hash_kv(revision)).hash:08x}"))
+    is_equal = len({hashed for _, hashed in rows}) == 1
+    words = "all nodes have the same data" if is_equal else "the nodes DIFFER"
+    stage.screen.result(f"{words}: hash of everything at revision {revision:,}", is_good=is_equal)
+    stage.recording.sections.append(
+        Section(
+            "Are all nodes equal?",
+            (
+                f"{'Yes' if is_equal else 'NO'}. Each node was asked for a hash of everything it stores, "
+                f"with its history, as of revision {revision:,} (etcd's HashKV).",
+            ),
+            table=Table(("node", "hash"), tuple(rows)),
+        )
+    )
+    return is_equal
+
+
+async def _check_history(stage: Stage) -> bool:
+    history = stage.clients.history
+    async with Rpc(stage.cluster.members[0].endpoint) as rpc:
+        records = await past(rpc, missing_revisions(history.operations))
+    try:
+        # In a thread: a search is long, and Ctrl-C is to be heard.
+        violations = await asyncio.to_thread(
+            lambda: (
+                check_revisions(history.operations, records=records) + check_linearizable(history.operations)
+            )
+        )
+    except Undecided as error:
+        violations = [Violation("undecided", str(error))]
+    found = {value for changed in records.values() for value in changed.values()}
+    # One that was told with its revision stands in the history as done: the check looks for it.
+    open_writes = [
+        (one, one.outcome == "ok" or one.request.value in found)
+        for one in history.operations
+        if isinstance(one.request, Put) and (one.outcome == "info" or is_told_applied(one))
+    ]
+    unmet = [is_there for one, is_there in open_writes if is_told_applied(one)]
+    unknown = [is_there for one, is_there in open_writes if not is_told_applied(one)]
+    if not all(unmet):
+        violations.append(Violation("told-and-missing", "a write that was said to be committed is not there"))
+    is_right = not violations
+    told: tuple[str, ...] = (
+        f"{len(history.operations):,} calls on {KEYS} keys were recorded with their times, and checked "
+        "afterwards. They are linearizable: there is one order of all calls that agrees with the times "
+        "and with every answer. No acknowledged write is missing, and no refused one took effect.",
+    )
+    if unmet:
+        told += (
+            f"Writes that were said to be committed with the policy unmet: {len(unmet):,}. All are there.",
+        )
+    if unknown:
+        told += (
+            f"Writes whose outcome was unknown to their clients: {len(unknown):,}. {sum(unknown):,} of "
+            "them had happened. The server could promise neither.",
+        )
+    if violations:
+        told = tuple(str(violation) for violation in violations[:VIOLATIONS_SHOWN])
+    words = "the history is linearizable, and nothing that was acknowledged is lost"
+    words = words if is_right else f"the history is WRONG: {violations[0].kind}"
+    stage.screen.result(f"{words} ({len(history.operations):,} calls checked)", is_good=is_right)
+    stage.recording.sections.append(Section("Was every answer true?", told))
+    return is_right

@@ -1,0 +1,75 @@
+"""Two-phase commit blocks, three-phase commit diverges: shown step by step, with a model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from quorumlog_cli.commands.tx.format import columns
+from quorumlog_cli.demo.commit_protocols import (
+    THREE_PHASE,
+    TIMEOUTS_ALONE,
+    TWO_PHASE,
+    Fault,
+    Protocol,
+    Run,
+    faults,
+    play,
+)
+from quorumlog_cli.demo.screen import Screen
+
+_WORDS: Final = (
+    ("ready", "has promised that it can do its part, and keeps its locks"),
+    ("pre-commit", "the same, and knows that all are ready"),
+)
+
+
+def tell_three_phase(screen: Screen) -> bool:
+    """Tell the story. Return whether each protocol behaved as described."""
+    screen.title("Three-phase commit: a model for teaching, which quorumlog does not use")
+    screen.say(
+        "quorumlog's coordinator writes each decision into a log that a majority of its nodes keeps. If one "
+        "node is lost, another one knows the decision. In the model, a single coordinator C decides. A and B "
+        "take part, and both agree."
+    )
+    screen.show_lines(columns(_WORDS))
+    runs = {
+        protocol: [(fault, play(protocol, fault)) for fault in faults(protocol)]
+        for protocol in (TWO_PHASE, THREE_PHASE, TIMEOUTS_ALONE)
+    }
+    crash = next(fault for fault, run in runs[TWO_PHASE] if fault.kind == "crash" and len(run.blocked) == 2)
+    cut = next(fault for fault, run in runs[THREE_PHASE] if run.has_diverged)
+    stories = (
+        (TWO_PHASE, crash, "Two-phase commit blocks. C dies before it decides, so A and B keep their locks:"),
+        (
+            THREE_PHASE,
+            Fault("crash", "C", cut.after),
+            "Three-phase commit goes on. C dies, and A and B ask each other after a time-out:",
+        ),
+        (
+            THREE_PHASE,
+            cut,
+            "But it relies on time-outs. If the network is cut, A commits and B aborts, and nobody notices:",
+        ),
+    )
+    for protocol, fault, text in stories:
+        screen.say(text)
+        screen.show_lines(columns(_steps(play(protocol, fault))))
+    screen.say("This is what each crash and each cut of one node does, at every step:")
+    screen.show_lines(columns([("", "FAULTS", "BLOCKED", "DIVERGED"), *_counts(runs)]))
+    return not any(run.has_diverged for _, run in runs[TWO_PHASE])
+
+
+def _steps(run: Run) -> Iterator[Sequence[str]]:
+    yield "", "C", "A", "B"
+    for step in run.steps:
+        yield step.event, *step.states
+
+
+def _counts(runs: dict[Protocol, list[tuple[Fault, Run]]]) -> Iterator[Sequence[str]]:
+    for protocol, played in runs.items():
+        for kind in ("crash", "cut"):
+            those = [run for fault, run in played if fault.kind == kind]
+            blocked = sum(bool(run.blocked) for run in those)
+            diverged = sum(run.has_diverged for run in those)
+            yield f"{protocol.name}, {kind}", str(len(those)), str(blocked), str(diverged)

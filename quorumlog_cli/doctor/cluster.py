@@ -1,0 +1,555 @@
+"""Diagnoses a running cluster from what its members report about themselves and each other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from kvstore.client import Member, MemberStatus
+from quorumlog_cli.doctor.findings import Finding, Section
+from quorumlog_cli.doctor.links import diagnose_links
+
+LAG_ENTRIES: int = 10_000
+"""A member that is this far behind does not keep up. Under load, some hundred entries are normal."""
+CLOCKS_APART_S = 5.0
+FAILING_S = 300.0
+"""After this time, the transactions that need a service need attention."""
+DESCRIPTORS_USED = 0.8
+CERTIFICATE_DAYS = 14
+"""A certificate that expires sooner is mentioned."""
+CLIENTS = "clients"
+PEERS = "other members"
+
+ADVICE: Mapping[str, tuple[str, Section]] = {
+    "log stalled": (
+        "Check its disk: a write has not returned. If that continues, the member ends by itself.",
+        Section.DISK_HANGS,
+    ),
+    "data directory lost": (
+        "Stop this member, since it works only until it needs a new file. Then put a new one in its place: "
+        "quorumlog member replace",
+        Section.MEMBER_LOST,
+    ),
+    "recovering": (
+        "Nothing, if there is a leader: the member gets the lost data back by itself. Check its disk.",
+        Section.RECOVERING,
+    ),
+    "no cluster yet": (
+        "Start the missing members. Nothing is wrong with the others.",
+        Section.NOT_BEGUN,
+    ),
+    "its disk is nearly full": (
+        "Remove other files from that disk, or enlarge it. Or run `quorumlog compact`, which drops old "
+        "versions of keys; then delete keys that nobody needs, and compact again.",
+        Section.NO_SPACE,
+    ),
+    "no space": (
+        "Run `quorumlog compact`, which drops old versions of keys. If that is not enough, delete keys that "
+        "nobody needs, and compact again.",
+        Section.NO_SPACE,
+    ),
+    "slow disk": (
+        "Find out what else uses this disk. If the member leads, hand over: quorumlog move-leader",
+        Section.SLOW,
+    ),
+    "slow member": ("Check that machine, and the network between it and the leader.", Section.SLOW),
+    "ack policy": ("Find the members that lag: quorumlog ack show", Section.ACKS),
+    "state differs": ("Restart it: it then rebuilds its state.", Section.DIFFERS),
+    "states differ": (
+        "Find out which state is right: read a key that you know from each member.",
+        Section.DIFFERS,
+    ),
+}
+"""What to do, by a text in the status lines of a member."""
+
+HEARD: Mapping[str, tuple[str, Section]] = {
+    "certificate": (
+        "It runs. Name the authority of its certificate with --cacert, and your own certificate with --cert "
+        "and --key. If you have done so, give it a certificate that clients accept.",
+        Section.CLIENT_TLS,
+    ),
+    "no gRPC": (
+        "Something listens there. Use one of the member's --listen-client-urls, with https:// if it has "
+        "that.",
+        Section.CLIENT_TLS,
+    ),
+}
+"""What to do if an address does not serve this client, although something listens there: by a text in the
+client's report."""
+
+START_OVER = (
+    "Compare --initial-cluster and --initial-cluster-token of all members. Start those that were wrong "
+    "again, with empty data directories. If you are restoring a backup, restore all members from the same "
+    "file, with the same settings."
+)
+"""For members that were given different lists of members, and so expect different clusters."""
+
+NO_ANSWER = "no answer within"
+"""The client reports this for an address that accepts connections, but does not answer."""
+NO_LEADER = "no leader"
+OTHER_DISK = "its data directory is not the one known under its id"
+"""Members say this of one whose data directory was emptied or replaced."""
+NO_CLUSTER_YET = "no cluster yet"
+OTHER_CLUSTER = "this member belongs to cluster"
+"""Members say this to one that was given another --initial-cluster or backup."""
+RECOVERING = "recovering"
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """What one endpoint answered."""
+
+    endpoint: str
+    status: MemberStatus | None = None
+    problem: str = ""
+    """Why it did not answer."""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    clock_ahead_s: float | None = None
+    """How far its clock is ahead of this machine's."""
+    certificates_left_s: Mapping[str, float] = field(default_factory=dict)
+    """How long its certificates are still accepted, for CLIENTS and PEERS."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failing:
+    """A service that distributed transactions cannot call: an address, or a single route."""
+
+    address: str
+    for_s: float
+    waiting: int
+    """How many transactions wait for it."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    seen: Sequence[Seen]
+    members: Sequence[Member] = ()
+    """According to a member that answered."""
+    attention: int = 0
+    """The number of distributed transactions whose own calls keep failing. The metrics of members that run a
+    coordinator also count those that wait for a failing service."""
+    is_paused: bool = False
+    """Whether distributed transactions wait because they came from a backup."""
+    failing: Sequence[Failing] = ()
+
+
+def diagnose(facts: Facts) -> list[Finding]:
+    """Return what is wrong, most urgent first."""
+    clusters: dict[int, list[str]] = {}
+    begun = set()
+    for seen, status in _answered(facts):
+        cluster_id = status.header.cluster_id
+        clusters.setdefault(cluster_id, []).append(seen.endpoint)
+        if not _says(status, NO_CLUSTER_YET):
+            begun.add(cluster_id)
+    if len(clusters) > 1:  # further findings would mix the clusters up
+        if len(begun) == 1:
+            waiting = [endpoint for i, found in clusters.items() if i not in begun for endpoint in found]
+            if any(status.leader for _, status in _answered(facts)):
+                return [_outside(waiting)]
+            return [_left_over(waiting, clusters[begun.pop()])]
+        return [_mixed_clusters(list(clusters.values())) if begun else _begun_apart(list(clusters.values()))]
+    facts = _without_refused(facts)
+    found = [
+        *_majority(facts),
+        *_absent(facts),
+        *diagnose_links([status for _, status in _answered(facts)], _names(facts)),
+        *_cut_off(facts),
+        *_reported(facts),
+        *_moved(facts),
+        *_learners(facts),
+        *_lagging(facts),
+        *_descriptors(facts),
+        *_certificates(facts),
+        *_clocks_and_versions(facts),
+        *_transactions(facts),
+    ]
+    return sorted(found, key=lambda finding: not finding.is_urgent)
+
+
+def _mixed_clusters(clusters: Sequence[Sequence[str]]) -> Finding:
+    listed = "; ".join(", ".join(endpoints) for endpoints in clusters)
+    return Finding(
+        "",
+        f"these are members of {len(clusters)} clusters, with different data: {listed}",
+        "Examine each cluster by itself, with --endpoints. If one member went on alone, stop the rest of the "
+        "old cluster before clients find it.",
+        Section.MAJORITY_LOST,
+    )
+
+
+def _left_over(waiting: Sequence[str], old: Sequence[str]) -> Finding:
+    """Either a restore has left members out, or a majority has lost its data."""
+    others = ", ".join(old)
+    return Finding(
+        ", ".join(waiting),
+        f"waits for a new cluster to begin, but at {others} is an old one, which has no leader",
+        f"If you are restoring a backup, restore {others} too, from the same file. If not, start the members "
+        f"that wait with their own data directories. If those are lost, continue with {' or '.join(old)} "
+        "alone: quorumlog force-new-cluster",
+        Section.MAJORITY_LOST,
+    )
+
+
+def _begun_apart(clusters: Sequence[Sequence[str]]) -> Finding:
+    """Their ids depend on --initial-cluster, --initial-cluster-token and the backup."""
+    listed = "; ".join(", ".join(endpoints) for endpoints in clusters)
+    return Finding(
+        "",
+        f"these members wait for {len(clusters)} different clusters to begin: {listed}",
+        START_OVER,
+        Section.NOT_BEGUN,
+    )
+
+
+def _without_refused(facts: Facts) -> Facts:
+    """Take members as absent whose data directories the others refuse. What they report is about a new
+    cluster, which never begins."""
+    refused = {
+        member
+        for _, status in _answered(facts)
+        for member, reason in status.unreached.items()
+        if OTHER_DISK in reason
+    }
+    left = [seen for seen, status in _answered(facts) if status.header.member_id not in refused]
+    if not left:
+        return facts
+    seen = [one if one in left or one.status is None else replace(one, status=None) for one in facts.seen]
+    return replace(facts, seen=seen)
+
+
+def _outside(endpoints: Sequence[str]) -> Finding:
+    """A restored cluster has another id than the one that its flags describe. So it does not recognize a
+    former member whose data directory is empty, and the member does not learn that it has lost its data."""
+    return Finding(
+        ", ".join(endpoints),
+        "has no data, and waits for a new cluster to begin, while the others belong to another one that runs",
+        "If its own data directory still exists, start it with that. If not, stop it, and put a new member "
+        "with an empty data directory in its place: quorumlog member replace NAME NAME --peer-urls URL. But "
+        "if you are restoring a backup, restore this member from its file.",
+        Section.MEMBER_LOST,
+    )
+
+
+def _names(facts: Facts) -> dict[int, str]:
+    return {member.member_id: member.name or f"{member.member_id:x}" for member in facts.members}
+
+
+def _answered(facts: Facts) -> Iterator[tuple[Seen, MemberStatus]]:
+    return ((seen, seen.status) for seen in facts.seen if seen.status is not None)
+
+
+def _name(facts: Facts, seen: Seen) -> str:
+    if seen.status is None:
+        return seen.endpoint
+    return _names(facts).get(seen.status.header.member_id, seen.endpoint)
+
+
+def _says(status: MemberStatus, part: str) -> bool:
+    return any(part in line for line in status.errors)
+
+
+def _majority(facts: Facts) -> Iterator[Finding]:
+    """Check for a leader and a majority. Without them nobody can write, or read consistently."""
+    statuses = {status.header.member_id: status for _, status in _answered(facts)}
+    if not statuses:
+        yield _nobody(facts)
+        return
+    if any(status.leader or _says(status, NO_CLUSTER_YET) for status in statuses.values()):
+        return
+    names = _names(facts)
+    voters = [member.member_id for member in facts.members if not member.is_learner]
+    missing = [names[voter] for voter in voters if voter not in statuses]
+    without_vote = [names[i] for i in voters if i in statuses and _says(statuses[i], RECOVERING)]
+    able = len(voters) - len(missing) - len(without_vote)
+    if len(voters) == able == 1 and not any(status.unreached for status in statuses.values()):
+        yield Finding(
+            "",
+            f"{names[voters[0]]}, the only member, does not lead yet. Nothing can be written",
+            "Look again in 10 seconds: it takes over soon after it starts. If not, see its log.",
+        )
+    elif len(voters) == able == 1:
+        yield Finding(
+            "",
+            f"{names[voters[0]]} waits for a second member that was added, and never came. "
+            "Nothing can be written",
+            "Start that one, at the address with which it was added. If the address is wrong, continue with "
+            f"{names[voters[0]]} alone: quorumlog force-new-cluster",
+            Section.MAJORITY_LOST,
+        )
+    elif 2 * able > len(voters):
+        yield Finding(
+            "",
+            f"there is no leader, though {able} of {len(voters)} voters answer. Nothing can be written",
+            "Look again in 10 seconds: this may be an election. If not, the members cannot reach each other "
+            "at " + ", ".join(url for member in facts.members for url in member.peer_urls),
+            Section.NO_CONTACT,
+        )
+    elif not missing:
+        whole = [names[i] for i in voters if names[i] not in without_vote]
+        yield Finding(
+            "",
+            f"there is no majority: {', '.join(without_vote)} lost durable data, and have no vote. "
+            "Nothing can be written",
+            f"Stop all members. Then continue with {' or '.join(whole or without_vote)} alone: quorumlog "
+            "force-new-cluster. Add the others anew.",
+            Section.MAJORITY_LOST,
+        )
+    else:
+        others = f" ({', '.join(without_vote)} without a vote)" if without_vote else ""
+        yield Finding(
+            "",
+            f"there is no majority: {len(voters) - len(missing)} of {len(voters)} voters answer{others}, "
+            f"but not {', '.join(missing)}. Nothing can be written",
+            "Start the missing members. Only if so many disks are lost for good that no majority can come "
+            "back, continue with one member alone: quorumlog force-new-cluster",
+            Section.MAJORITY_LOST,
+        )
+
+
+def _nobody(facts: Facts) -> Finding:
+    endpoints: dict[str, list[str]] = {}
+    for seen in facts.seen:
+        endpoints.setdefault(seen.problem, []).append(seen.endpoint)
+    listed = "; ".join(f"{', '.join(those)}: {problem}" for problem, those in endpoints.items())
+    advice, section = _heard(listed) or (
+        "Start the members. If one ends, its last log lines say why, and `quorumlog doctor DIR` examines "
+        "its data. If they run, this may be the wrong address.",
+        None,
+    )
+    return Finding("", f"no member answers at {listed}", advice, section)
+
+
+def _heard(problem: str) -> tuple[str, Section] | None:
+    return next((found for part, found in HEARD.items() if part in problem), None)
+
+
+def _absent(facts: Facts) -> Iterator[Finding]:
+    statuses = {status.header.member_id: status for _, status in _answered(facts)}
+    if not statuses or any(_says(status, NO_CLUSTER_YET) for status in statuses.values()):
+        return
+    can_change = any(status.leader for status in statuses.values())
+    for member in facts.members:
+        member_id = f"{member.member_id:x}"
+        if member.member_id in statuses:
+            continue
+        if not member.client_urls:
+            otherwise = f", or take it out: quorumlog member remove {member_id}" if can_change else ""
+            yield Finding(
+                member.name or member_id,
+                "was added and has never been started",
+                f"Start it with the settings that `quorumlog member add` printed{otherwise}",
+                Section.GROWING,
+            )
+            continue
+        problem = next((seen.problem for seen in facts.seen if _is_at(seen, member)), "")
+        if heard := _heard(problem):
+            yield Finding(member.name, problem, *heard)
+            continue
+        advice = "Start it. If it ends, its last lines say why, and `quorumlog doctor DIR` looks at its data."
+        if NO_ANSWER in problem:
+            advice = (
+                "See whether it is paused, or its machine or disk hangs. Else stop it, and start it again."
+            )
+        what = f"does not answer{problem and ': '}{problem}"
+        if any(OTHER_DISK in status.unreached.get(member.member_id, "") for status in statuses.values()):
+            what = "was started with another data directory, and the others refuse that"
+            advice = "If its own data directory still exists, start it with that."
+        if can_change:
+            advice += (
+                " If its machine or disk is lost, put a new member with an empty data directory in its "
+                "place: "
+                f"quorumlog member replace {member_id} {member.name} --peer-urls {','.join(member.peer_urls)}"
+            )
+        yield Finding(
+            member.name,
+            what,
+            advice,
+            Section.MEMBER_LOST if can_change else None,
+        )
+
+
+def _cut_off(facts: Facts) -> Iterator[Finding]:
+    """Find members that know no leader although others do, or do not know that they were removed."""
+    answered = list(_answered(facts))
+    if not any(status.leader for _, status in answered):
+        return
+    known = {member.member_id for member in facts.members}
+    for seen, status in answered:
+        if status.header.member_id not in known:
+            yield Finding(
+                seen.endpoint,
+                "is no longer a member of this cluster",
+                "Stop it, and remove its address from the settings of clients.",
+                Section.SHRINKING,
+            )
+        elif not status.leader and not _says(status, NO_CLUSTER_YET):
+            yield Finding(
+                _name(facts, seen),
+                "knows no leader, although the others do",
+                "Look again in 10 seconds. If nothing changes, check the network between it and the others.",
+                Section.NO_CONTACT,
+            )
+
+
+def _moved(facts: Facts) -> Iterator[Finding]:
+    listed = {member.member_id: member for member in facts.members}
+    has_leader = any(status.leader for _, status in _answered(facts))
+    for seen, status in _answered(facts):
+        member = listed.get(status.header.member_id)
+        if member is not None and seen.metrics.get("quorumlog_moved"):
+            command = f"quorumlog member update {member.member_id:x} --peer-urls URL"
+            yield Finding(
+                _name(facts, seen),
+                f"is no longer at {', '.join(member.peer_urls)}, where new members look for it",
+                f"Tell the cluster its new address: {command}"
+                if has_leader
+                else "If all members have moved, start one of them at its old address again, so that "
+                f"they find each other. Once there is a leader: {command}",
+                Section.ADDRESS,
+                is_urgent=False,
+            )
+
+
+def _learners(facts: Facts) -> Iterator[Finding]:
+    here = {status.header.member_id for _, status in _answered(facts)}
+    names = _names(facts)
+    for member in facts.members:
+        if member.is_learner and member.member_id in here:
+            yield Finding(
+                names[member.member_id],
+                "has no vote: it is a learner",
+                f"To give it one: quorumlog member promote {member.member_id:x}",
+                Section.GROWING,
+                is_urgent=False,
+            )
+
+
+def _is_at(seen: Seen, member: Member) -> bool:
+    return any(url.partition("://")[2] == seen.endpoint.rpartition("://")[2] for url in member.client_urls)
+
+
+def _reported(facts: Facts) -> Iterator[Finding]:
+    """Collect what members report. If several report the same about one, mention it once."""
+    names = set(_names(facts).values())
+    told = set()
+    for seen, status in _answered(facts):
+        for line in status.errors:
+            if NO_LEADER in line:  # `_majority` covers that
+                continue
+            where, _, what = line.partition(": ")
+            if where not in names:  # the line is about the member that reports it
+                where, what = _name(facts, seen), line
+            if (where, what) not in told:
+                told.add((where, what))
+                advice, section = next(
+                    (found for part, found in ADVICE.items() if part in line), ("See its log.", None)
+                )
+                if NO_CLUSTER_YET in line and status.unreached:
+                    what += f" ({'; '.join(status.unreached.values())})"
+                    if OTHER_CLUSTER in what:
+                        advice = f"{START_OVER} But if the others have a leader: quorumlog member replace"
+                yield Finding(where, what, advice, section)
+
+
+def _lagging(facts: Facts) -> Iterator[Finding]:
+    newest = max((status.raft_index for _, status in _answered(facts)), default=0)
+    for seen, status in _answered(facts):
+        behind = newest - status.raft_applied_index
+        if behind > LAG_ENTRIES:
+            yield Finding(
+                _name(facts, seen),
+                f"is {behind:,} entries behind",
+                "Look again in a minute. If the number grows, its machine, disk or network is too slow.",
+                Section.SLOW,
+                is_urgent=False,
+            )
+
+
+def _descriptors(facts: Facts) -> Iterator[Finding]:
+    for seen, _ in _answered(facts):
+        used, most = seen.metrics.get("process_open_fds", 0), seen.metrics.get("process_max_fds", 0)
+        if most and used > DESCRIPTORS_USED * most:
+            yield Finding(
+                _name(facts, seen),
+                f"has {used:,.0f} of {most:,.0f} files and connections open",
+                "Find out who holds so many connections (ss -tnp), or raise the hard limit of open files.",
+                Section.CONNECTIONS,
+            )
+
+
+def _certificates(facts: Facts) -> Iterator[Finding]:
+    """Connections continue when a certificate expires, so nobody notices it before the next restart."""
+    for seen, _ in _answered(facts):
+        for whom, left_s in seen.certificates_left_s.items():
+            days = left_s / 86400
+            if days < CERTIFICATE_DAYS:
+                what = f"expires in {days:.0f} days" if days > 0 else "has expired, or is refused"
+                yield Finding(
+                    _name(facts, seen),
+                    f"its certificate for {whom} {what}",
+                    "Replace the files. The member need not be restarted.",
+                    Section.CERTIFICATES,
+                    is_urgent=days <= 0,
+                )
+
+
+def _clocks_and_versions(facts: Facts) -> Iterator[Finding]:
+    ahead = {
+        _name(facts, seen): seen.clock_ahead_s
+        for seen, _ in _answered(facts)
+        if seen.clock_ahead_s is not None
+    }
+    if ahead and max(ahead.values()) - min(ahead.values()) > CLOCKS_APART_S:
+        first, last = max(ahead, key=ahead.__getitem__), min(ahead, key=ahead.__getitem__)
+        yield Finding(
+            first,
+            f"its clock is {ahead[first] - ahead[last]:.0f} s ahead of that of {last}",
+            "Synchronize the clocks. Certificates and the times in logs depend on them.",
+            is_urgent=False,
+        )
+    releases = {_name(facts, seen): status.release for seen, status in _answered(facts)}
+    if len(set(releases.values())) > 1:
+        listed = ", ".join(f"{name} {release or 'an older one'}" for name, release in releases.items())
+        yield Finding(
+            "",
+            f"members have different versions: {listed}",
+            "Finish the upgrade.",
+            Section.UPGRADE,
+            is_urgent=False,
+        )
+
+
+def _transactions(facts: Facts) -> Iterator[Finding]:
+    if facts.is_paused:
+        yield Finding(
+            "",
+            "distributed transactions are paused, since they came from a backup",
+            "Once no other copy of this cluster runs: quorumlog tx resume",
+            Section.TRANSACTIONS,
+        )
+        return  # the rest was so when the backup was made
+    for service in facts.failing:
+        waiting = f", and {service.waiting:,} transactions wait for it" if service.waiting else ""
+        yield Finding(
+            service.address,
+            f"distributed transactions cannot call it: {service.reason}. It has failed for "
+            f"{_duration(service.for_s)}{waiting}",
+            "Repair that service. The coordinator tries it by itself; to do so at once: quorumlog tx retry "
+            "--attention",
+            Section.TRANSACTIONS,
+            is_urgent=service.for_s >= FAILING_S,
+        )
+    counted = [int(seen.metrics.get("quorumlog_transactions_attention", 0)) for seen in facts.seen]
+    if attention := max(facts.attention, *counted, 0):
+        yield Finding(
+            "",
+            f"{attention:,} distributed transactions need attention",
+            "List them, with the reasons: quorumlog tx list --attention",
+            Section.TRANSACTIONS,
+        )
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds / 60:.0f} minutes" if seconds >= 120 else f"{seconds:.0f} seconds"

@@ -1,0 +1,97 @@
+"""Diagnoses the data directory of a member: what would its next start do?"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from quorumlog_cli.backup.interrupted import unfinished
+from quorumlog_cli.doctor.findings import Finding, Section
+from quorumlog_cli.server.disk_reserve import free_bytes
+from raft import Inspection
+
+SPACE_BYTES_MIN: Final = 1 << 30
+
+_ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
+    "recovering": (
+        "Start it: it gets the lost data back from the others. The only member of a cluster does not start: "
+        "restore a backup, or continue with the remaining data: quorumlog force-new-cluster. Check its disk.",
+        Section.RECOVERING,
+    ),
+    "damaged": (
+        "The other members have all acknowledged writes: replace this one by a new member with an empty data "
+        "directory (quorumlog member replace). If there are no others, save the state: "
+        "quorumlog snapshot save FILE --without-log --data-dir DIR",
+        Section.DAMAGED,
+    ),
+    "unknown": ("The member is running, and changed its log while it was read. Try again.", Section.DAMAGED),
+}
+
+_WITHOUT_IDENTITY: Final = (
+    "Restore this file from a copy. If there is none, replace this member by a new one with an empty data "
+    "directory: quorumlog member replace"
+)
+
+
+_FORBIDDEN: Final = os.strerror(errno.EACCES)
+_OTHER_USER: Final = (
+    "Look again as the user of the member, or as root. If the member does not start for the same reason, "
+    "somebody has run it as another user: give the files back with `chown -R`."
+)
+
+
+def diagnose(found: Inspection) -> list[Finding]:
+    """Return what is wrong."""
+    if unfinished(found.path) is not None:  # its log only looks damaged
+        interrupted = Finding(
+            found.path,
+            "force-new-cluster was interrupted here",
+            f"Run it again: quorumlog force-new-cluster --data-dir {found.path}",
+            Section.MAJORITY_LOST,
+        )
+        return [interrupted, *_space(found.path)]
+    return [*_log(found), *_membership(found), *_space(found.path)]
+
+
+def _log(found: Inspection) -> Iterator[Finding]:
+    verdict = found.verdict.value
+    if verdict in _ADVICE:
+        what = (
+            "; ".join(_without_advice(fault.path, fault.text) for fault in found.findings)
+            or "it lost its end"
+        )
+        if any(fault.kind == "CorruptIdentity" for fault in found.findings):
+            yield Finding(found.path, what, _WITHOUT_IDENTITY, Section.DAMAGED)
+            return
+        if any(fault.kind == "Unreadable" and _FORBIDDEN in fault.text for fault in found.findings):
+            yield Finding(found.path, what, _OTHER_USER)
+            return
+        yield Finding(found.path, f"the log is {verdict}: {what}", *_ADVICE[verdict], verdict != "unknown")
+
+
+def _without_advice(path: str, text: str) -> str:
+    """Remove the advice from an error message of a start: it assumes that there are other members."""
+    text = text.partition(" What to do: ")[0]
+    return text if path in text else f"{path}: {text}"
+
+
+def _membership(found: Inspection) -> Iterator[Finding]:
+    if found.directory is not None and found.directory.is_removed:
+        yield Finding(
+            found.path,
+            "this member was removed from its cluster",
+            "To have this machine take part again, remove the directory and add it: quorumlog member add",
+            Section.SHRINKING,
+        )
+
+
+def _space(path: str) -> Iterator[Finding]:
+    if (free := free_bytes(path)) < SPACE_BYTES_MIN:
+        yield Finding(
+            path,
+            f"its disk has {free / 1e6:,.0f} MB left",
+            "Make room: a full disk ends a member.",
+            Section.NO_SPACE,
+        )

@@ -1,0 +1,145 @@
+"""Collects the facts about a running cluster from its members."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from typing import Final, NamedTuple
+
+from coordinator.participants import Participant, Reports
+from coordinator.storage import records
+from coordinator.storage.kv import prefix_end
+from kvstore.client import Client, ClientError, MemberStatus
+from quorumlog_cli.doctor.cluster import CLIENTS, PEERS, Facts, Failing, Seen
+from quorumlog_cli.member_status import ask_members
+
+_ANSWER_BYTES_MAX: Final = 4 << 20
+FAILING_MAX: Final = 10
+"""Services to name. More of them probably have a common cause."""
+_TLS: Final = "https://"
+_SERIES: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{.*\})? (\S+)")
+
+
+class _Page(NamedTuple):
+    text: str
+    clock_ahead_s: float | None = None
+    certificate_expires_s: float | None = None
+    """Seconds since 1970; None without TLS."""
+
+
+async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) -> Facts:
+    """Ask the endpoints of `client`, and all members that these know. `tls` is for https endpoints."""
+    answers, members = await ask_members(client)
+    seen = await asyncio.gather(*(_seen(*answer, timeout_s, tls) for answer in answers.items()))
+    if not members:
+        return Facts(seen)
+    return Facts(_once(seen), members, *await _transactions(client))
+
+
+def _once(seen: list[Seen]) -> list[Seen]:
+    """Leave out further addresses of members that have answered."""
+    known: set[int] = set()
+    kept = []
+    for one in seen:
+        member = one.status.header.member_id if one.status is not None else 0
+        if member not in known:
+            kept.append(one)
+        if member:
+            known.add(member)
+    return kept
+
+
+async def _seen(
+    endpoint: str, answer: MemberStatus | ClientError, timeout_s: float, tls: ssl.SSLContext | None
+) -> Seen:
+    if isinstance(answer, ClientError):
+        return Seen(endpoint, problem=answer.message)
+    metrics = await asyncio.to_thread(_get, endpoint, "/metrics", timeout_s, tls)
+    version = await asyncio.to_thread(_get, endpoint, "/version", timeout_s, tls)
+    numbers = _numbers(metrics.text)
+    expire_s = {
+        CLIENTS: version.certificate_expires_s,
+        PEERS: numbers.get("quorumlog_peer_certificate_expiry_timestamp_seconds"),
+    }
+    now_s = time.time()
+    return Seen(
+        endpoint,
+        answer,
+        metrics=numbers,
+        clock_ahead_s=version.clock_ahead_s,
+        certificates_left_s={whom: end_s - now_s for whom, end_s in expire_s.items() if end_s is not None},
+    )
+
+
+def _get(endpoint: str, path: str, timeout_s: float, tls: ssl.SSLContext | None) -> _Page:
+    """Return a page; an empty one if the server does not have it."""
+    place = endpoint.removeprefix(_TLS)
+    if endpoint.startswith(_TLS):
+        connection: HTTPConnection = HTTPSConnection(place, timeout=timeout_s, context=tls)
+    else:
+        connection = HTTPConnection(place, timeout=timeout_s)
+    try:
+        connection.request("GET", path)
+        expires_s = None
+        if isinstance(connection.sock, ssl.SSLSocket) and (shown := connection.sock.getpeercert()):
+            expires_s = float(ssl.cert_time_to_seconds(str(shown["notAfter"])))
+        answer = connection.getresponse()
+        text = answer.read(_ANSWER_BYTES_MAX).decode(errors="replace")
+        date = answer.headers["Date"]
+        # The header has only whole seconds.
+        ahead_s = parsedate_to_datetime(date).timestamp() + 0.5 - time.time() if date else None
+        return _Page(text if answer.status == 200 else "", ahead_s, expires_s)
+    except (OSError, HTTPException, ValueError):
+        return _Page("")
+    finally:
+        connection.close()
+
+
+def _numbers(text: str) -> Mapping[str, float]:
+    """Return the metrics, each as the sum over its labels. Skip other lines: a proxy may have answered."""
+    found: dict[str, float] = {}
+    for line in text.splitlines():
+        series = _SERIES.fullmatch(line)
+        if series is not None:
+            with suppress(ValueError):
+                found[series[1]] = found.get(series[1], 0) + float(series[2])
+    return found
+
+
+async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
+    """Return how many transactions need attention, whether all wait because they came from a backup, and the
+    services that fail."""
+    prefix = records.ATTENTION
+    try:
+        found = await client.range(
+            prefix.encode(), prefix_end(prefix).encode(), count_only=True, serializable=True
+        )
+        format_ = await client.get(records.FORMAT.encode(), serializable=True)
+        signs = await client.range(
+            records.SIGN.encode(), prefix_end(records.SIGN).encode(), serializable=True
+        )
+    except ClientError:
+        return 0, False, ()
+    is_paused = (
+        format_ is not None and records.decode(format_.value)["cluster"] != f"{found.header.cluster_id:x}"
+    )
+    reports = Reports()
+    for number, sign in enumerate(signs.kvs):
+        reports.receive(number, records.decode(sign.value)["participants"])
+    return found.count, is_paused, _failing(reports.together())
+
+
+def _failing(participants: Iterable[Participant]) -> Sequence[Failing]:
+    """Return the participants that fail, those first that have done so for longest."""
+    now_ms = time.time() * 1000
+    return [
+        Failing(each.address, (now_ms - each.failing_since_unix_ms) / 1000, each.waiting, each.reason)
+        for each in participants
+        if each.failing_since_unix_ms
+    ][:FAILING_MAX]

@@ -1,0 +1,179 @@
+"""The command line: finds the command, runs it, and turns errors into exit statuses.
+
+A command loads only what it uses: `serve` alone imports the server, and gRPC is imported for a request.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from itertools import chain, takewhile
+from typing import Any, Final
+
+from quorumlog_cli.commands.arguments import CommandParser, Parser, add_global_options
+from quorumlog_cli.commands.exits import EXIT_STATUS_HELP, Exit, UsageError, complain, drop_output
+from quorumlog_cli.streams import occupy_standard_streams
+
+_DESCRIPTION = """\
+A replicated key-value store that speaks the etcd v3 API, a coordinator of distributed transactions, and the
+command line for both.
+"""
+
+_EPILOG = f"""\
+to try it:
+  quorumlog cluster start          three nodes on this machine
+  quorumlog put greeting hello
+  quorumlog manual tour            five minutes with these nodes
+  quorumlog cluster stop
+
+`quorumlog COMMAND --help` explains a command, with examples.
+
+{EXIT_STATUS_HELP}"""
+
+_HELP: Final = ("-h", "--help")
+_SERVE_SUMMARY = "run a member of a cluster"
+
+_COMMANDS: Final = {
+    "cluster": ("cluster",),
+    "demo": ("demo",),
+    "kv": ("put", "get", "del"),
+    "txn": ("txn",),
+    "watch": ("watch",),
+    "lease": ("lease",),
+    "lock": ("lock", "elect"),
+    "service": ("service",),
+    "tx.command": ("tx",),
+    "outbox": ("outbox",),
+    "compact": ("compact", "defrag"),
+    "status": ("status",),
+    "top": ("top",),
+    "doctor": ("doctor",),
+    "members": ("members", "member", "move-leader"),
+    "ack": ("ack",),
+    "snapshot": ("snapshot",),
+    "force_new_cluster": ("force-new-cluster",),
+    "wal": ("wal",),
+    "check_history": ("check-history",),
+    "fault": ("fault",),
+    "completion": ("completion",),
+    "manual": ("manual",),
+}
+"""The commands of each module of quorumlog_cli.commands, in the order of --help. Only the module of the given
+command is imported."""
+
+COMMAND_NAMES: Final = ("serve", *chain.from_iterable(_COMMANDS.values()))
+
+_GLOBAL_OPTIONS_WITH_VALUE: Final = frozenset(
+    {
+        "--endpoints",
+        "--cacert",
+        "--cert",
+        "--key",
+        "--timeout",
+        "--command-timeout",
+        "-o",
+        "--output",
+        "-w",
+        "--write-out",
+    }
+)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run one command and return its exit status. No mistake of a user causes a traceback."""
+    occupy_standard_streams()
+    # gRPC writes its own lines to standard error whenever a connection ends. Whatever matters is an exception
+    # as well, and we report that ourselves. gRPC reads this variable when it is imported.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    args_given = as_options(list(sys.argv[1:] if argv is None else argv))
+    command = command_in(args_given)
+    name = f"quorumlog {command}" if command else "quorumlog"
+    try:
+        args = build_parser(command).parse_args(args_given)
+        if command == "serve":
+            from quorumlog_cli.server import serve
+
+            return int(serve.run(args))
+        name = f"quorumlog {args.command}"  # the whole of `ack set`
+        return int(args.run(args))
+    except UsageError as error:
+        complain(name, f"{error} (try '{name} --help')")
+        return int(Exit.USAGE)
+    except KeyboardInterrupt:
+        complain(name, "interrupted")
+        return int(Exit.INTERRUPTED)
+    except BrokenPipeError:
+        drop_output()
+        return int(Exit.READER_GONE)
+
+
+def command_in(args: Sequence[str]) -> str | None:
+    """Return the name of the command: the first argument that is neither a global option nor its value."""
+    rest = iter(args)
+    for arg in rest:
+        if not arg.startswith("-"):
+            return arg
+        if arg in _GLOBAL_OPTIONS_WITH_VALUE:
+            next(rest, None)
+    return None
+
+
+def as_options(args: Sequence[str]) -> list[str]:
+    """Accept `version`, `help`, `help COMMAND` and `--help COMMAND` for the options of a command."""
+    command = command_in(args)
+    if command == "version":
+        return ["--version"]
+    at = args.index(command) if command else len(args)
+    before = [arg for arg in args[:at] if arg not in _HELP]
+    if command == "help":
+        at += 1
+    elif len(before) == at:
+        return list(args)
+    words = takewhile(lambda arg: arg != "--", args[at:])  # a program that follows -- has a --help of its own
+    return [*before, *words, "--help"]
+
+
+def build_parser(command: str | None = None, *, with_server: bool = False) -> argparse.ArgumentParser:
+    """Return the parser for `command`, or for all commands. Exit with a usage error if there is no such
+    command.
+
+    Building all parsers takes longer than most commands run. The server's flags, which take longest, are
+    there only for `serve` and `with_server`."""
+    parser = Parser(prog="quorumlog", description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_argument("--version", action=_VersionAction)
+    add_global_options(parser, with_defaults=True)
+    subparsers = parser.add_subparsers(
+        title="commands",
+        dest="command",
+        metavar="COMMAND",
+        required=True,
+        parser_class=CommandParser,
+    )
+    if command == "serve" or with_server:
+        from quorumlog_cli.server import serve
+
+        serve.add_arguments(subparsers)
+    elif command is None:
+        subparsers.add_parser("serve", help=_SERVE_SUMMARY, add_help=False)
+    wanted = [module for module, names in _COMMANDS.items() if command is None or command in names]
+    if not wanted and command != "serve":
+        parser.refuse_command(str(command), COMMAND_NAMES)
+    for module in wanted:
+        import_module(f"quorumlog_cli.commands.{module}").add_arguments(subparsers)
+    return parser
+
+
+class _VersionAction(argparse.Action):
+    """Prints the version. argparse's own action would look it up for every command, which is slow."""
+
+    def __init__(self, option_strings: Sequence[str], dest: str, **kwargs: Any) -> None:
+        super().__init__(option_strings, dest, nargs=0, help="print the version and exit")
+
+    def __call__(self, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> None:
+        from quorumlog_cli.release import release
+
+        print(f"quorumlog {release() or '(not installed: run from a source tree)'}")
+        parser.exit()

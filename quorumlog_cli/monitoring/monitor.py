@@ -1,0 +1,163 @@
+"""The HTTP pages of a member: /health, /livez, /readyz, /metrics and /version."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from http import HTTPStatus
+from importlib import import_module
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from kvstore import ApiContext, GrpcServer
+from kvstore.server.maintenance import ETCD_VERSION
+from ngrpc.addresses import listening_sockets
+from ngrpc.listener import Listener
+from quorumlog_cli.monitoring.health import CheckId, Health
+from quorumlog_cli.monitoring.http1 import JSON, Answer, Http1Server, Request
+from quorumlog_cli.release import release
+from quorumlog_cli.server.addresses import is_https
+from quorumlog_cli.server.descriptors import reserved_descriptors
+from raft import ListenError, Node, address_of
+
+if TYPE_CHECKING:
+    from coordinator.coordinator import Coordinator
+    from quorumlog_cli.monitoring.metrics import Metrics
+
+CLUSTER_VERSION: Final = ETCD_VERSION.rpartition(".")[0] + ".0"
+"""Clients choose features by this version."""
+
+HANDSHAKE_S_MAX: Final = 5.0
+UNREADY_REASON: Final = "this member is starting or stopping"
+METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+Query: TypeAlias = Mapping[str, Sequence[str]]
+Page: TypeAlias = Callable[[Query], Awaitable[Answer]]
+
+
+class Monitor:
+    """Answers the requests of probes and monitors to one member."""
+
+    def __init__(self, context: ApiContext, node: Node) -> None:
+        self.context = context
+        self._node = node
+        self.health = Health(context)
+        self.servers: list[GrpcServer] = []
+        """Filled by `serve` as it starts them."""
+        self.coordinator: Coordinator | None = None
+        """Set by `serve` if this member takes part in distributed transactions."""
+        self._metrics: Metrics | None = None
+        self._pages: dict[str, Page] = {
+            "/version": self._version,
+            "/health": self._health,
+            "/metrics": self._show_metrics,
+        }
+        for kind in ("livez", "readyz"):
+            checks = [check for check in self.health.checks if check.kind == kind]
+            self._pages[f"/{kind}"] = partial(self._checked, checks)
+            for check in checks:
+                self._pages[f"/{kind}/{check.name}"] = partial(self._checked, [check])
+
+    async def answer(self, request: Request) -> Answer:
+        page = self._pages.get(request.path)
+        if page is None:
+            return Answer(HTTPStatus.NOT_FOUND, "404 page not found\n")
+        if request.method != "GET":
+            return Answer(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n")
+        return await page(request.query)
+
+    async def _version(self, query: Query) -> Answer:
+        versions = {"etcdserver": ETCD_VERSION, "etcdcluster": CLUSTER_VERSION, "quorumlog": release()}
+        return Answer(HTTPStatus.OK, json.dumps(versions, separators=(",", ":")), JSON)
+
+    async def _health(self, query: Query) -> Answer:
+        """As in etcd, `exclude` names alarms to ignore."""
+        trouble = await self.health.trouble(
+            is_serializable=query.get("serializable", ("",))[0] == "true", excluded=query.get("exclude", ())
+        )
+        text = _health_json("false" if trouble else "true", trouble)
+        if trouble:
+            return Answer(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
+        return Answer(HTTPStatus.OK, text)
+
+    async def _checked(self, checks: Sequence[CheckId], query: Query) -> Answer:
+        excluded: Collection[str] = query.get("exclude", ())
+        is_well, lines = await self.health.run([check for check in checks if check.name not in excluded])
+        if not is_well:
+            return Answer(HTTPStatus.SERVICE_UNAVAILABLE, lines)
+        return Answer(HTTPStatus.OK, (lines if "verbose" in query else "") + "ok\n")
+
+    async def _show_metrics(self, query: Query) -> Answer:
+        """Do the slow work in a thread, so that the member is not held up."""
+        in_thread = partial(asyncio.get_running_loop().run_in_executor, None)
+        if self._metrics is None:
+            await in_thread(import_module, "quorumlog_cli.monitoring.metrics")
+        from quorumlog_cli.monitoring.metrics import (  # takes 2 MB, which other members save
+            Metrics,
+            as_text,
+            peer_certificate,
+        )
+
+        self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
+        read = [*self._metrics.read(await self.health.results())]
+        if (tls := self._node.config.transport.tls) is not None:
+            read.append(await in_thread(peer_certificate, tls))
+        if self.coordinator is not None:
+            from quorumlog_cli.monitoring.transactions import transaction_metrics
+
+            read += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
+        return Answer(HTTPStatus.OK, await in_thread(as_text, read), METRICS)
+
+
+@contextmanager
+def listening(http1: Http1Server, urls: Iterable[str], tls: ssl.SSLContext | None) -> Iterator[None]:
+    """Serve these addresses with `http1`, the https ones with `tls`. Raises ListenError."""
+    listeners: list[Listener] = []
+    try:
+        for url in urls:
+            address = address_of(url, may_be_https=True)
+            try:
+                sockets = listening_sockets(address, reuses_port=False)
+            except OSError as error:
+                raise ListenError(f"cannot listen on {address} for monitors: {error.strerror}") from error
+            listeners += [
+                Listener(
+                    listening,
+                    http1,
+                    spare_descriptors=reserved_descriptors(),
+                    tls=tls if is_https(url) else None,
+                    handshake_timeout_s=HANDSHAKE_S_MAX,
+                )
+                for listening in sockets
+            ]
+        yield
+    finally:
+        for listener in listeners:
+            listener.close()
+        http1.close()
+
+
+# Before a member serves, and while it stops ---------------------------------------------------------------
+
+
+async def answer_unready(request: Request) -> Answer:
+    """Answer probes while the member starts or stops: it is alive, and does not serve.
+
+    A start may take minutes: the member replays a long log, looks through the state of an earlier version, or
+    gets a lost state from another member. Whoever restarted it meanwhile would make it begin anew.
+    """
+    if request.path == "/livez" or request.path.startswith("/livez/"):
+        return Answer(HTTPStatus.OK, "ok\n")
+    if request.path != "/health":
+        return Answer(HTTPStatus.SERVICE_UNAVAILABLE, f"{UNREADY_REASON}\n")
+    if request.query.get("serializable", ("",))[0] == "true":
+        return Answer(HTTPStatus.OK, _health_json("true", ""), JSON)
+    return Answer(HTTPStatus.SERVICE_UNAVAILABLE, _health_json("false", UNREADY_REASON), JSON)
+
+
+def _health_json(health: str, reason: str) -> str:
+    return json.dumps({"health": health, "reason": reason}, separators=(",", ":"))

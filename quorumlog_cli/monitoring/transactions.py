@@ -1,0 +1,81 @@
+"""Metrics of distributed transactions. Their number does not grow with that of transactions or services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final
+
+from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
+
+from coordinator.counts import BOUNDS_S, FINAL, Counts
+from coordinator.models import MODELS
+from coordinator.transaction import Result
+from quorumlog_cli.monitoring.metrics import gauge
+
+if TYPE_CHECKING:
+    from coordinator.coordinator import Statistics
+    from coordinator.participants import Participant
+
+PARTICIPANTS_MAX: Final = 20
+"""Only those that have failed for longest have a series of their own."""
+
+_BOUNDS: Final = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
+_PREFIX: Final = "quorumlog_transactions_"
+
+
+def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
+    state = seen.state
+    unfinished = GaugeMetricFamily(_PREFIX + "unfinished", "Unfinished transactions.", labels=["status"])
+    for status, number in seen.unfinished.items():
+        unfinished.add_metric([status], number)
+    yield unfinished
+    yield gauge(_PREFIX + "oldest_seconds", "Age of the oldest unfinished transaction.", seen.oldest_s)
+    yield gauge(_PREFIX + "attention", "Transactions that need a person.", state.attention)
+    yield gauge(_PREFIX + "paused", "Whether all transactions wait after a restore.", state.is_paused)
+    yield gauge(
+        _PREFIX + "halted", "Whether transactions wait because no node executes them.", seen.is_halted
+    )
+    yield from _counts(seen.counts)
+    yield from _participants(state.participants, unix_ms)
+
+
+def _counts(counts: Counts) -> Iterator[Metric]:
+    """Yield counters for all models and ends from the start, so that monitors see the first increase."""
+    begun = Metric(_PREFIX + "begun", "Transactions that began.", "counter")
+    ended = Metric(_PREFIX + "ended", "Transactions that ended.", "counter")
+    for model in MODELS:
+        begun.add_sample(begun.name + "_total", {"type": model}, counts.begun[model])
+        for status in FINAL:
+            labels = {"type": model, "status": status.value}
+            ended.add_sample(ended.name + "_total", labels, counts.ended[model, status])
+    yield begun
+    yield ended
+    calls = Metric(_PREFIX + "calls", "Calls to participants.", "counter")
+    for result in Result:
+        if result is not Result.LOST:  # then nobody knows whether it was made
+            calls.add_sample(calls.name + "_total", {"result": result}, counts.calls[result])
+    yield calls
+    times = HistogramMetricFamily(_PREFIX + "seconds", "Time from begin to end.", labels=["status"])
+    for status, known in counts.times.items():
+        buckets = list(zip(_BOUNDS, accumulate(known.counts), strict=True))
+        times.add_metric([status], buckets, known.total_s)
+    yield times
+
+
+def _participants(participants: tuple[Participant, ...], unix_ms: int) -> Iterator[Metric]:
+    prefix = "quorumlog_participants_"
+    addresses = [each for each in participants if each.address.count("/") == 2]
+    yield gauge(
+        prefix + "waiting",
+        "Transactions that wait for a participant.",
+        sum(each.waiting for each in addresses),
+    )
+    failing = [each for each in participants if each.failing_since_unix_ms]
+    yield gauge(prefix + "failing", "Addresses and routes that fail.", len(failing))
+    seconds = GaugeMetricFamily(
+        prefix + "failing_seconds", "How long each address or route has failed.", labels=["participant"]
+    )
+    for each in sorted(failing, key=lambda each: each.failing_since_unix_ms)[:PARTICIPANTS_MAX]:
+        seconds.add_metric([each.address], max(unix_ms - each.failing_since_unix_ms, 0) / 1000)
+    yield seconds

@@ -1,0 +1,184 @@
+"""Runs the coordinator of distributed transactions inside a member."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from coordinator.alerts import Alerts
+from coordinator.api import Settings, build_server
+from coordinator.api.access import read_tokens
+from coordinator.api.server import Server
+from coordinator.clock import Clock
+from coordinator.coordinator import Coordinator
+from coordinator.execution.calls import Tools
+from coordinator.participants import Admission, AllowList, Participants
+from coordinator.storage.registry import addresses_of
+from coordinator.storage.store_kv import StoreKV
+from kvstore import Store
+from ngrpc.addresses import listening_sockets
+from ngrpc.listener import Listener
+from quorumlog_cli.release import release
+from quorumlog_cli.server import notices
+from quorumlog_cli.server.descriptors import reserved_descriptors
+from quorumlog_cli.server.flags import CoordinatorConfig
+from raft import ConfigError, Node, address_of
+
+logger = logging.getLogger("quorumlog.serve")
+
+LISTEN_PAUSE_S: Final = 1.0
+MEMBERS_PAUSE_S: Final = 2.0
+"""Time between two checks for changed members."""
+SHUTDOWN_S: Final = 1.0
+"""Time for answers under way when the member stops."""
+
+
+@asynccontextmanager
+async def coordinating(
+    config: CoordinatorConfig,
+    name: str,
+    node: Node,
+    store: Store,
+    has_space: Callable[[], bool],
+    own_urls: Collection[str],
+) -> AsyncIterator[Coordinator]:
+    """Take part in distributed transactions inside the `async with` block.
+
+    `has_space` says whether the store may grow. `own_urls`: where this member serves everything else,
+    and what it advertises. Raises ConfigError, OSError.
+    """
+    try:
+        allowed = AllowList(config.participant_rules)
+    except ValueError as error:
+        raise ConfigError([f"--participant-allow: {error}"]) from None
+    try:
+        tokens = read_tokens(Path(config.token_file)) if config.token_file else []
+    except (ValueError, OSError) as error:
+        raise ConfigError([f"--coordinator-token-file: {error}"]) from None
+    try:
+        recipients = notices.read(config.notify_file) if config.notify_file else []
+    except (ValueError, OSError) as error:
+        raise ConfigError([f"--coordinator-notify-file: {error}"]) from None
+    settings = Settings(
+        check_url=allowed.check,
+        version=release(),
+        tokens=tokens,
+        names=[_place(url)[0] for url in config.listen_urls],
+    )
+    participants = Participants(allowed, find_service=partial(addresses_of, store))
+    await participants.start()
+    tools = Tools(
+        kv=StoreKV(store, node),
+        clock=Clock(time.monotonic),
+        participants=participants,
+        admission=Admission(),
+        random=random.Random(),
+        unix_ms=lambda: time.time_ns() // 1_000_000,
+        node=name,
+    )
+    coordinator = Coordinator(
+        tools,
+        cluster=f"{node.cluster_id:x}",
+        leadership=_Leadership(node),
+        retention_s=config.retention_s,
+        has_space=has_space,
+    )
+    own_urls = {*config.listen_urls, *own_urls}
+    _close_own_ports(allowed, own_urls, node, store)
+    background = [asyncio.create_task(_keep_own_ports_closed(allowed, own_urls, node, store))]
+    if recipients:
+        alerts = Alerts(tools.kv, coordinator, recipients, notices.tell, tools.unix_ms)
+        background.append(asyncio.create_task(alerts.run()))
+    try:
+        async with coordinator.running(), _listening(config.listen_urls, build_server(coordinator, settings)):
+            yield coordinator
+    finally:
+        for task in background:
+            task.cancel()
+        await participants.close()
+
+
+class _Leadership:
+    """Fits `coordinator.execution.membership.Leadership`."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    def is_held(self) -> bool:
+        return self._node.leader == self._node.node_id
+
+
+def _close_own_ports(allowed: AllowList, own_urls: Iterable[str], node: Node, store: Store) -> None:
+    """Forbid transactions to call the current members of this cluster: this one wherever it listens, and the
+    others at the addresses that they advertise."""
+    listening = set(own_urls)
+    for member in node.members.values():
+        listening.update(member.peer_urls)
+    for published in store.published_members().values():
+        listening.update(published.client_urls)
+    allowed.deny_own(_place(url) for url in listening)
+
+
+async def _keep_own_ports_closed(
+    allowed: AllowList, own_urls: Iterable[str], node: Node, store: Store
+) -> None:
+    """Repeat that for members that join or move."""
+    while True:
+        await asyncio.sleep(MEMBERS_PAUSE_S)
+        try:
+            _close_own_ports(allowed, own_urls, node, store)
+        except Exception:
+            logger.exception("transactions are not yet kept from calling new members")
+
+
+def _place(url: str) -> tuple[str, int]:
+    parts = urlsplit(url)
+    assert parts.hostname and parts.port is not None, "whoever stored this URL has checked it"
+    return parts.hostname, parts.port
+
+
+@asynccontextmanager
+async def _listening(urls: Iterable[str], server: Server) -> AsyncIterator[None]:
+    listening = [asyncio.create_task(_listen(server, url)) for url in urls]
+    try:
+        yield
+    finally:
+        for task in listening:
+            task.cancel()
+        await asyncio.gather(*listening, return_exceptions=True)
+        await server.close(SHUTDOWN_S)
+
+
+async def _listen(server: Server, url: str) -> None:
+    """Listen on a port until cancelled. If it is taken, wait until it is free.
+
+    Linux also uses DTM's port for outgoing connections. One of them may occupy it for a while, which must
+    not keep a member from starting.
+    """
+    is_told = False
+    while True:
+        try:
+            sockets = listening_sockets(address_of(url), reuses_port=False)
+            break
+        except OSError as error:
+            if not is_told:
+                logger.error("no requests for transactions on %s yet: %s", url, error.strerror)
+            is_told = True
+            await asyncio.sleep(LISTEN_PAUSE_S)
+    listeners = [
+        Listener(listening, server, spare_descriptors=reserved_descriptors()) for listening in sockets
+    ]
+    logger.info("takes requests for transactions on %s", url)
+    try:
+        await asyncio.Event().wait()
+    finally:
+        for listener in listeners:
+            listener.close()

@@ -1,0 +1,89 @@
+"""Free disk space that a member keeps for itself, so that it can always start and clean up.
+
+When less than the reserve is free, new writes are refused (`kvstore.tasks.space`). Deletes, compactions,
+LevelDB's own work and the next file of the log go on, and may use the reserve.
+
+But other programs may fill the same disk, also while the member is down. So it always holds some more space
+in a file, a third of the reserve. LevelDB resumes its merges at a start, and they write before they remove
+anything. The member removes the file when it needs the space itself, and holds it again as soon as it can.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Final
+
+logger = logging.getLogger("quorumlog.serve")
+
+FILE_NAME: Final = "reserve"
+_SEPARATE: Final = ("log", "state")
+"""Parts of a data directory that may be on disks of their own."""
+
+
+class DiskReserve:
+    """The reserve of one data directory. Every method may raise OSError."""
+
+    def __init__(self, data_dir: str, reserve_bytes: int) -> None:
+        self._data_dir = data_dir
+        self._path = os.path.join(data_dir, FILE_NAME)
+        self._reserve_bytes = reserve_bytes
+        self._file_bytes = reserve_bytes // 3
+
+    def open(self) -> None:
+        """Free the space that a start needs."""
+        if self._is_held and free_bytes(self._data_dir) < self._reserve_bytes // 2:
+            self._give_back()
+
+    def free_bytes(self) -> int:
+        """Return the free space, not counting the reserve's file."""
+        return min([free_bytes(self._data_dir), *self._free_elsewhere()])
+
+    @property
+    def start_bytes(self) -> int:
+        """What a start may need."""
+        return self._file_bytes
+
+    def has_room_for_start(self) -> bool:
+        return self.free_bytes() >= self.start_bytes
+
+    def has_more(self) -> bool:
+        """Return whether clearly more than the reserve is free, so that writes can go on."""
+        return self.free_bytes() >= self._reserve_bytes * 5 // 4
+
+    def adjust(self) -> None:
+        """Remove the file if its space is needed, and create it if there is room for it."""
+        free, reserve = free_bytes(self._data_dir), self._reserve_bytes
+        if self._is_held and free < reserve // 4:
+            self._give_back()
+        elif not self._is_held and reserve and free >= reserve // 2 + self._file_bytes:
+            self._hold()
+
+    @property
+    def _is_held(self) -> bool:
+        return os.path.exists(self._path)
+
+    def _free_elsewhere(self) -> list[int]:
+        device = os.stat(self._data_dir).st_dev
+        paths = [os.path.join(self._data_dir, name) for name in _SEPARATE]
+        return [free_bytes(path) for path in paths if os.stat(path).st_dev != device]
+
+    def _hold(self) -> None:
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            os.posix_fallocate(descriptor, 0, self._file_bytes)
+        except OSError:
+            os.unlink(self._path)
+            raise
+        finally:
+            os.close(descriptor)
+
+    def _give_back(self) -> None:
+        logger.info("removing %s: its space is needed", self._path)
+        os.unlink(self._path)
+
+
+def free_bytes(path: str) -> int:
+    """Return what may still be written to the disk of `path`. Raises OSError."""
+    found = os.statvfs(path)
+    return found.f_bavail * found.f_frsize

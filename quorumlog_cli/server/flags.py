@@ -1,0 +1,803 @@
+"""The settings of `quorumlog serve`: etcd's flags under etcd's names, and some of our own.
+
+The first of these that has a setting decides: its flag, its environment variable (QUORUMLOG_DATA_DIR for
+--data-dir), the TOML file of --config-file (its keys are the flags without dashes), the default. Unlike in
+etcd, a file does not disable flags and variables. All settings are checked at once, and all faults reported.
+quorumlog_cli/environment.py catches what usually goes wrong with variables.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import tomllib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final, Literal, NamedTuple
+
+from kvstore import AutoCompaction, checked_labels
+from kvstore.text import files
+from kvstore.text.autocorrect import quoted_meant
+from kvstore.text.durations import duration_s
+from kvstore.text.words import plain, split_list, split_pair
+from quorumlog_cli.commands.slips import did_you_mean
+from quorumlog_cli.environment import ENV_PREFIX, given, plain_setting, stray_part, unknown_variables
+from quorumlog_cli.ids import cluster_id
+from quorumlog_cli.server.addresses import Addresses, TlsFiles, is_loopback
+from raft import NO_NODE, ConfigError, DataDirectory, InitialMember, NodeId
+
+CLIENT_PORT: Final = 2379
+COORDINATOR_PORT: Final = 36789
+"""The port that DTM uses."""
+LOG_LEVELS: Final = ("debug", "info", "warn", "error")
+ELECTION_TIMEOUT_MS_MAX: Final = 50_000
+"""etcd has the same limit. With more, a cluster without a leader looks like a dead one."""
+HEARTBEAT_INTERVAL_MS_MIN: Final = 10
+"""An event loop that also serves clients cannot keep a shorter interval."""
+REQUEST_BYTES_MAX: Final = 60 * 1024 * 1024
+"""An entry of the log can have 64 MiB."""
+LOG_BYTES_MIN: Final = 64 * 1024
+"""The least that any size of log or state can be. With less, every second write would cause a sync."""
+LOG_STALL_EXIT_S_MAX: Final = 3600
+SEGMENT_BYTES_MAX: Final = 1024 * 1024 * 1024
+BYTES_MAX: Final = 1 << 50
+COUNT_MAX: Final = 1 << 31
+UNREPLICATED_MS_MAX: Final = 3_600_000
+FLUSH_BYTES_MAX: Final = 128 * 1024 * 1024
+"""LevelDB may hold twice as much in memory: see kvstore.storage.leveldb.MEMTABLE_BYTES_MAX."""
+NAME_CHARS_MAX: Final = 255
+LEARNERS_MAX: Final = 64
+"""A learner costs the leader as much as a voter."""
+
+
+_TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
+
+
+class Option(NamedTuple):
+    """One setting."""
+
+    name: str
+    """The flag without its dashes, and the key in a file."""
+    default: str
+    help: str
+    metavar: str = "TEXT"
+    is_switch: bool = False
+    is_verbatim: bool = False
+    """Whether every character counts: a stray blank in a name, path or token makes the member a new one."""
+
+    @property
+    def env(self) -> str:
+        return ENV_PREFIX + self.name.upper().replace("-", "_")
+
+
+OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
+    "this member": (
+        Option(
+            "name",
+            "default",
+            "name of this member: people read it, and --initial-cluster uses it",
+            is_verbatim=True,
+        ),
+        Option(
+            "data-dir",
+            "",
+            "directory for the log, the state and the member's identity (default: NAME.quorumlog)",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("log-level", "info", "one of " + ", ".join(LOG_LEVELS), "LEVEL"),
+    ),
+    "clients": (
+        Option(
+            "listen-client-urls", "http://localhost:2379", "where this member listens for clients", "URLS"
+        ),
+        Option(
+            "advertise-client-urls",
+            "",
+            "addresses that clients are given for this member (default: --listen-client-urls)",
+            "URLS",
+        ),
+        Option(
+            "cert-file",
+            "",
+            "certificate for https URLs, in PEM. This file and the next two may change while the member runs",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("key-file", "", "private key of --cert-file", "PATH", is_verbatim=True),
+        Option(
+            "trusted-ca-file",
+            "",
+            "certificate authorities: at https URLs, admit only clients with a certificate that they signed",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "client-cert-auth",
+            "false",
+            "require client certificates; --trusted-ca-file alone does so already",
+            is_switch=True,
+        ),
+        Option(
+            "listen-metrics-urls",
+            "",
+            "more addresses that answer /metrics and /health. They give no access to data",
+            "URLS",
+        ),
+        Option(
+            "insecure",
+            "false",
+            "allow addresses beyond loopback without certificates. Whoever reaches them can read and write "
+            "everything",
+            is_switch=True,
+        ),
+    ),
+    "cluster": (
+        Option(
+            "listen-peer-urls", "http://localhost:2380", "where this member listens for other members", "URLS"
+        ),
+        Option(
+            "initial-advertise-peer-urls",
+            "",
+            "addresses at which other members reach this one (default: --listen-peer-urls)",
+            "URLS",
+        ),
+        Option(
+            "initial-cluster",
+            "",
+            "all members at the first start, as NAME=URL,NAME=URL,... (default: this member alone)",
+            "MEMBERS",
+        ),
+        Option(
+            "initial-cluster-state",
+            "new",
+            "at the first start: `new` for a member of a new cluster, `existing` for a member that was added "
+            "to a running one",
+            "new|existing",
+        ),
+        Option(
+            "initial-cluster-token",
+            "quorumlog-cluster",
+            "text that makes the ids of this cluster and its members unique",
+            is_verbatim=True,
+        ),
+        Option(
+            "initial-cluster-allow-missing",
+            "false",
+            "let a new cluster begin with only a majority of its members. Safe only if no member ever ran "
+            "before",
+            is_switch=True,
+        ),
+        Option(
+            "peer-cert-file",
+            "",
+            "certificate that this member shows to others, for https peer URLs. Either all members have such "
+            "URLs, or none",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("peer-key-file", "", "private key of --peer-cert-file", "PATH", is_verbatim=True),
+        Option(
+            "peer-trusted-ca-file",
+            "",
+            "certificate authorities that sign the members' certificates",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "peer-client-cert-auth",
+            "true",
+            "accepted because etcd has it: members always show each other certificates",
+            is_switch=True,
+        ),
+        Option("heartbeat-interval", "100", "milliseconds between a leader's heartbeats", "MS"),
+        Option("election-timeout", "1000", "milliseconds without a leader before an election", "MS"),
+        Option(
+            "strict-reconfig-check",
+            "true",
+            "refuse membership changes after which the reachable members would be no majority",
+            is_switch=True,
+        ),
+        Option("max-learners", "1", "how many members without a vote there may be at a time", "COUNT"),
+        Option(
+            "upgrade-finished",
+            "false",
+            "this member will not return to the release before; see `quorumlog manual operations`",
+            is_switch=True,
+        ),
+    ),
+    "requests and history": (
+        Option("max-request-bytes", "1572864", "size limit of a client's request", "BYTES"),
+        Option("max-txn-ops", "128", "how many operations a transaction may have", "COUNT"),
+        Option(
+            "auto-compaction-mode",
+            "periodic",
+            "unit of --auto-compaction-retention: time (periodic) or revisions (revision)",
+            "MODE",
+        ),
+        Option(
+            "auto-compaction-retention",
+            "",
+            "how much history to keep: hours, a duration like 90m, or a number of revisions. 0 keeps "
+            "everything (default: 0, or 1h once there are distributed transactions)",
+            "AMOUNT",
+        ),
+        Option(
+            "watch-progress-notify-interval",
+            "10m",
+            "how often a watch without news hears that it has everything, if its client wants that",
+            "DURATION",
+        ),
+        Option(
+            "corrupt-check-time",
+            "10m",
+            "how often members compare their states, if anything was written; 0 for never",
+            "DURATION",
+        ),
+    ),
+    "disk and network": (
+        Option(
+            "log-bytes-max",
+            "536870912",
+            "how much of the Raft log is kept for members that lag. A member further behind gets a snapshot",
+            "BYTES",
+        ),
+        Option("log-segment-bytes", "67108864", "size of each file of the Raft log", "BYTES"),
+        Option(
+            "log-stall-exit",
+            "20",
+            "end the process when the disk has hung for this long, but not before three election timeouts",
+            "SECONDS",
+        ),
+        Option(
+            "state-flush-bytes",
+            "33554432",
+            "how much may be written to the state at most before it is made durable. A start after a crash "
+            "replays it",
+            "BYTES",
+        ),
+        Option(
+            "quota-backend-bytes",
+            "0",
+            "refuse new writes when the state takes this much disk space; 0 for no limit but the disk itself",
+            "BYTES",
+        ),
+        Option(
+            "disk-reserve-bytes",
+            "",
+            "refuse new writes when the data directory's disk has less free space than this (default: twice "
+            "--log-segment-bytes plus eight times --state-flush-bytes, so 402653184)",
+            "BYTES",
+        ),
+        Option(
+            "snapshot-bytes-per-second",
+            "67108864",
+            "speed limit for a snapshot that is sent to another member",
+            "BYTES",
+        ),
+    ),
+    "acknowledgements (see `quorumlog manual ack-policy`)": (
+        Option(
+            "labels",
+            "",
+            "labels of this member for the ack policy, as NAME=VALUE,..., e.g. zone=dr,rack=7. They replace "
+            "all earlier ones; without this flag the member keeps those",
+            "LABELS",
+        ),
+        Option(
+            "unsafe-allow-leader-ack",
+            "false",
+            "let clients ask, by the metadata `x-ack: leader`, for an acknowledgement from the leader alone. "
+            "Such a write may be lost: see the end of this page",
+            is_switch=True,
+        ),
+        Option(
+            "max-unreplicated-entries",
+            "1000",
+            "refuse such writes while this many of them are not on a majority yet",
+            "COUNT",
+        ),
+        Option("max-unreplicated-bytes", "1048576", "the same limit in bytes", "BYTES"),
+        Option("max-unreplicated-ms", "1000", "the same limit as the age of the oldest one", "MS"),
+    ),
+    "distributed transactions (see `quorumlog manual transactions`)": (
+        Option(
+            "listen-coordinator-urls",
+            "",
+            "where this member takes requests for transactions, by DTM's HTTP API; `none` for nowhere "
+            "(default: http://localhost:36789 if clients are served at port 2379, otherwise none)",
+            "URLS",
+        ),
+        Option(
+            "participant-allow",
+            "",
+            "hosts that transactions may call, as HOST or CIDR, with :PORTS to restrict the ports, e.g. "
+            "127.0.0.1:8000-8999,10.1.0.0/16 (default: none)",
+            "RULES",
+        ),
+        Option(
+            "coordinator-token-file",
+            "",
+            "file with a line `TOKEN ROLES [NAME]` for each user of the coordinator",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "coordinator-notify-file",
+            "",
+            "file with a line `DURATION TARGET` for each webhook, command or mail address that is told when "
+            "transactions have needed somebody for that long",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("coordinator-retention", "24h", "how long finished transactions are kept", "DURATION"),
+    ),
+    "tests and demonstrations": (
+        Option(
+            "enable-fault-injection",
+            "false",
+            "let `quorumlog fault` cut, slow down or lose messages between this member and others. The "
+            "member takes such orders only through a socket in its data directory",
+            is_switch=True,
+        ),
+    ),
+}
+"""All settings by topic, in the order of --help."""
+
+OPTIONS: Final = tuple(option for group in OPTION_GROUPS.values() for option in group)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CoordinatorConfig:
+    """Settings of distributed transactions."""
+
+    listen_urls: tuple[str, ...]
+    participant_rules: tuple[str, ...]
+    token_file: str
+    notify_file: str
+    retention_s: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServeConfig:
+    """All settings of a member, checked."""
+
+    name: str
+    data_dir: str
+    listen_client_urls: tuple[str, ...]
+    advertise_client_urls: tuple[str, ...]
+    listen_metrics_urls: tuple[str, ...]
+    client_tls: TlsFiles | None
+    """None if no URL for clients or monitors is https."""
+    listen_peer_urls: tuple[str, ...]
+    cluster_id: int
+    node_id: NodeId
+    members: Mapping[NodeId, InitialMember]
+    """As --initial-cluster lists them."""
+    cluster_token: str
+    is_cluster_given: bool
+    """Whether --initial-cluster was given. If not, an existing data directory says who the members are."""
+    is_joining: bool
+    """Whether this member was added to a running cluster. That cluster knows the members and their ids; only
+    the URLs in `members` count."""
+    allows_missing: bool
+    """Whether a new cluster may begin before all of `members` have met."""
+    advertise_peer_urls: tuple[str, ...]
+    peer_tls: TlsFiles | None
+    """None if members talk without TLS."""
+    strict_reconfig_check: bool
+    learners_max: int
+    is_upgrade_finished: bool
+    heartbeat_interval_ms: int
+    election_timeout_ms: int
+    max_request_bytes: int
+    max_txn_ops: int
+    auto_compaction: AutoCompaction | None
+    """None if history is compacted only on request."""
+    is_history_kept: bool
+    """Whether the operator explicitly asked to keep all history, rather than leaving the setting out."""
+    watch_progress_s: int
+    corrupt_check_s: int
+    """Time between two comparisons of the members' states; 0 for no comparisons."""
+    log_bytes_max: int
+    log_segment_bytes: int
+    log_stall_exit_s: int
+    state_flush_bytes: int
+    quota_backend_bytes: int
+    """0 for no quota."""
+    disk_reserve_bytes: int
+    snapshot_bytes_per_s_max: int
+    labels: tuple[tuple[str, str], ...] | None
+    """None to keep the labels that the member has."""
+    allows_leader_ack: bool
+    unreplicated_entries_max: int
+    unreplicated_bytes_max: int
+    unreplicated_ms_max: int
+    is_fault_injection_enabled: bool
+    coordinator: CoordinatorConfig | None
+    """None if this member takes no part in distributed transactions."""
+    log_level: str
+    warnings: tuple[str, ...] = ()
+    """Settings that are probably mistakes, but do not prevent a start."""
+
+
+class NewMember(NamedTuple):
+    """What a new data directory says about its member."""
+
+    name: str
+    data_dir: str
+    node_id: NodeId
+    members: Mapping[NodeId, InitialMember]
+    warnings: tuple[str, ...] = ()
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add every setting as a flag. A flag that is not given is None, so that `load` looks elsewhere."""
+    parser.add_argument("--config-file", metavar="PATH", help=f"TOML file ({ENV_PREFIX}CONFIG_FILE)")
+    for title, options in OPTION_GROUPS.items():
+        group = parser.add_argument_group(title)
+        for option in options:
+            _add_option(group, option)
+
+
+def _add_option(group: argparse._ArgumentGroup, option: Option) -> None:
+    text = option.help
+    if not option.is_switch:
+        if option.default:
+            text += f" (default: {option.default})"
+        group.add_argument(f"--{option.name}", metavar=option.metavar, help=text)
+        return
+    if option.default == "true":
+        text += " (default: true)"
+    group.add_argument(f"--{option.name}", nargs="?", const="true", metavar="true|false", help=text)
+
+
+def load(arguments: argparse.Namespace, environ: Mapping[str, str]) -> ServeConfig:
+    """Collect and check the settings. Raises ConfigError with all faults."""
+    faults: list[str] = []
+    values = _collect(arguments, environ, faults)
+    config = _Check(values, faults).config()
+    if config is None:
+        raise ConfigError(faults)
+    warnings = _other_warnings(values, environ, config.data_dir)
+    return replace(config, warnings=(*config.warnings, *warnings))
+
+
+def load_new_member(arguments: argparse.Namespace, environ: Mapping[str, str]) -> NewMember:
+    """Like `load`, but only for the settings that a data directory contains. So a machine can make one
+    without the certificates and ports of its member. Missing --initial-advertise-peer-urls are taken from
+    --initial-cluster."""
+    faults: list[str] = []
+    values = _collect(arguments, environ, faults)
+    member = _Check(values, faults).new_member()
+    if member is None:
+        raise ConfigError(faults)
+    return member._replace(warnings=_other_warnings(values, environ, member.data_dir))
+
+
+def _collect(
+    arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
+) -> Mapping[str, str]:
+    """Return the text of each setting. Raises ConfigError if one is not text."""
+    path = arguments.config_file or plain_setting(environ, ENV_PREFIX + "CONFIG_FILE")
+    from_file = _read_file(path, faults) if path else {}
+    values: dict[str, str] = {}
+    for option in OPTIONS:
+        flag = getattr(arguments, option.name.replace("-", "_"), None)
+        variable = (given if option.is_verbatim else plain_setting)(environ, option.env)
+        for found in (flag, variable, from_file.get(option.name)):
+            if found is not None:
+                values[option.name] = found if option.is_verbatim else plain(found)
+                break
+        else:
+            values[option.name] = option.default
+    unfit = [option for option, text in values.items() if not _is_text(text)]
+    if unfit:
+        faults += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in unfit]
+        raise ConfigError(faults)
+    return values
+
+
+def _other_warnings(values: Mapping[str, str], environ: Mapping[str, str], data_dir: str) -> tuple[str, ...]:
+    """Return what is probably a mistake. Raises ConfigError if it would hide data."""
+    strays = _strays(values)
+    if strays and not DataDirectory.is_used(data_dir):
+        raise ConfigError(strays)
+    return (*strays, *unknown_variables(environ, {option.env for option in OPTIONS}))
+
+
+def _strays(values: Mapping[str, str]) -> list[str]:
+    """Return the faults of names, paths and tokens that an environment file has probably spoilt.
+
+    A new member would start with an empty store under such a name, with its real data next to it. A member
+    that already uses such a name goes on.
+    """
+    found = [
+        (option.name, values[option.name], stray_part(values[option.name]))
+        for option in OPTIONS
+        if option.is_verbatim
+    ]
+    return [f"--{name} {text!r} has {part}" for name, text, part in found if part]
+
+
+def _read_file(path: str, faults: list[str]) -> dict[str, str]:
+    try:
+        with open(path, "rb") as file:
+            text = files.decoded(file.read())
+        content = files.parse(tomllib.loads, text)
+    except OSError as error:
+        faults.append(f"--config-file {path}: {error.strerror or error}")
+        return {}
+    except tomllib.TOMLDecodeError as error:
+        faults.append(f"--config-file {path}: not TOML: {error}{_quotes_hint(text, str(error))}")
+        return {}
+    except ValueError as error:
+        faults.append(f"--config-file {path}: {error}")
+        return {}
+    known = {option.name for option in OPTIONS}
+    values = {}
+    for key, value in content.items():
+        if key not in known:
+            faults.append(f"--config-file {path}: no setting is called {key}{did_you_mean(key, known)}")
+        else:
+            setting = _text(value)
+            if setting is None:
+                faults.append(f"--config-file {path}: {key} must be a text, a number or a list of texts")
+            else:
+                values[key] = setting
+    return values
+
+
+def _quotes_hint(text: str, error: str) -> str:
+    """Return what was probably meant if the place that the error names has typographic quotes."""
+    place = _TOML_PLACE.search(error)
+    if place is None:
+        return ""
+    meant = quoted_meant(text.splitlines()[int(place[1]) - 1][int(place[2]) - 1 :])
+    return f": typographic quotes; did you mean {meant}?" if meant else ""
+
+
+def _text(value: Any) -> str | None:
+    """Return a value of the file as one would write it on the command line."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, str | int):
+        return str(value)
+    if isinstance(value, list) and all(isinstance(item, str) for item in value):
+        return ",".join(value)
+    return None
+
+
+class _Check:
+    """Turns texts into settings, and collects every fault."""
+
+    def __init__(self, values: Mapping[str, str], faults: list[str]) -> None:
+        self._values = values
+        self._faults = faults
+
+    def config(self) -> ServeConfig | None:
+        """Return the settings, or None if there is a fault."""
+        values, faults = self._values, self._faults
+        name = self._name()
+        is_insecure = self._switch("insecure")
+        addresses = Addresses(values, faults, is_insecure=is_insecure)
+        listen_client, listen_metrics = addresses.client_listen(), addresses.metrics_listen()
+        listen_peer = addresses.peer_listen()
+        advertise_peer = addresses.peer_advertised(listen_peer)
+        data_dir = self._data_dir(name)
+        is_first_start = not DataDirectory.is_used(data_dir)
+        members = addresses.members(name, advertise_peer, is_first_start=is_first_start)
+        if not self._switch("peer-client-cert-auth"):
+            faults.append("--peer-client-cert-auth=false: members always show each other certificates")
+        heartbeat_ms, election_ms = self._election_times()
+        auto_compaction = self._auto_compaction()
+        unreplicated_entries, unreplicated_bytes, unreplicated_ms = self._unreplicated()
+        config = ServeConfig(
+            name=name,
+            data_dir=data_dir,
+            listen_client_urls=listen_client,
+            advertise_client_urls=addresses.client_advertised(listen_client),
+            listen_metrics_urls=listen_metrics,
+            client_tls=addresses.client_tls(
+                (*listen_client, *listen_metrics), asks_clients=self._switch("client-cert-auth")
+            ),
+            listen_peer_urls=listen_peer,
+            cluster_id=cluster_id(list(members)),
+            node_id=next((i for i, member in members.items() if member.name == name), NO_NODE),
+            members=members,
+            cluster_token=values["initial-cluster-token"],
+            is_cluster_given=bool(values["initial-cluster"]),
+            is_joining=self._choice("initial-cluster-state", ("new", "existing")) == "existing",
+            allows_missing=self._switch("initial-cluster-allow-missing"),
+            advertise_peer_urls=advertise_peer,
+            peer_tls=addresses.peer_tls(listen_peer),
+            strict_reconfig_check=self._switch("strict-reconfig-check"),
+            learners_max=self._number("max-learners", 1, LEARNERS_MAX),
+            is_upgrade_finished=self._switch("upgrade-finished"),
+            heartbeat_interval_ms=heartbeat_ms,
+            election_timeout_ms=election_ms,
+            max_request_bytes=self._number("max-request-bytes", 1, REQUEST_BYTES_MAX),
+            max_txn_ops=self._number("max-txn-ops", 1, 1 << 20),
+            auto_compaction=auto_compaction,
+            is_history_kept=bool(values["auto-compaction-retention"]) and auto_compaction is None,
+            watch_progress_s=self._duration("watch-progress-notify-interval"),
+            corrupt_check_s=self._duration("corrupt-check-time", or_none=True),
+            log_bytes_max=self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX),
+            log_segment_bytes=self._number("log-segment-bytes", LOG_BYTES_MIN, SEGMENT_BYTES_MAX),
+            log_stall_exit_s=self._time("log-stall-exit", 1, LOG_STALL_EXIT_S_MAX, unit_s=1.0),
+            state_flush_bytes=self._number("state-flush-bytes", LOG_BYTES_MIN, FLUSH_BYTES_MAX),
+            quota_backend_bytes=self._number("quota-backend-bytes", 0, BYTES_MAX),
+            disk_reserve_bytes=self._disk_reserve(),
+            snapshot_bytes_per_s_max=self._number("snapshot-bytes-per-second", LOG_BYTES_MIN, BYTES_MAX),
+            labels=self._labels(),
+            allows_leader_ack=self._switch("unsafe-allow-leader-ack"),
+            unreplicated_entries_max=unreplicated_entries,
+            unreplicated_bytes_max=unreplicated_bytes,
+            unreplicated_ms_max=unreplicated_ms,
+            is_fault_injection_enabled=self._switch("enable-fault-injection"),
+            coordinator=self._coordinator(addresses, listen_client, is_insecure),
+            log_level=self._choice("log-level", LOG_LEVELS),
+            warnings=tuple(addresses.warnings),
+        )
+        return None if faults else config
+
+    def new_member(self) -> NewMember | None:
+        """Return what a new data directory needs, or None if there is a fault."""
+        name = self._name()
+        listed = [split_pair(part) for part in split_list(self._values["initial-cluster"])]
+        own = ",".join(url for member, _, url in listed if member == name)
+        values = {**self._values}
+        values["initial-advertise-peer-urls"] = values["initial-advertise-peer-urls"] or own
+        addresses = Addresses(values, self._faults, is_insecure=True)
+        advertise_peer = addresses.peer_advertised(() if listed else addresses.peer_listen())
+        members = addresses.members(name, advertise_peer, is_first_start=True)
+        addresses.check_peers_agree()
+        if self._faults:
+            return None
+        node_id = next(i for i, member in members.items() if member.name == name)
+        return NewMember(name, self._data_dir(name), node_id, members)
+
+    def _name(self) -> str:
+        name = self._values["name"]
+        if not name or len(name) > NAME_CHARS_MAX or any(c in name for c in "=,/\0"):
+            self._faults.append(f"--name {name!r}: 1 to {NAME_CHARS_MAX} characters, none of them = , or /")
+        return name
+
+    def _data_dir(self, name: str) -> str:
+        return self._values["data-dir"] or f"{name}.quorumlog"
+
+    def _choice(self, name: str, choices: Sequence[str]) -> str:
+        """Return the choice, which may be written in capitals."""
+        choice = self._values[name].lower()
+        if choice not in choices:
+            wanted = " or ".join((", ".join(choices[:-1]), choices[-1]))
+            self._faults.append(f"--{name} {self._values[name]!r}: {wanted}")
+        return choice
+
+    def _coordinator(
+        self, addresses: Addresses, listen_client: tuple[str, ...], is_insecure: bool
+    ) -> CoordinatorConfig | None:
+        values = self._values
+        given = values["listen-coordinator-urls"]
+        if not given and not any(url.endswith(f":{CLIENT_PORT}") for url in listen_client):
+            given = "none"  # several members on one machine would compete for the port
+            if values["participant-allow"]:
+                addresses.warnings.append(
+                    "--participant-allow has no effect: this member takes no transactions without "
+                    "--listen-coordinator-urls"
+                )
+        if given.lower() == "none":
+            return None
+        token_file = values["coordinator-token-file"]
+        urls = addresses.plain("--listen-coordinator-urls", given or f"http://localhost:{COORDINATOR_PORT}")
+        for url in urls:
+            if not token_file and not is_insecure and not is_loopback(url):
+                self._faults.append(
+                    f"--listen-coordinator-urls {url} is not on loopback: without --coordinator-token-file "
+                    "whoever reaches this address could start and stop transactions (--insecure allows that)"
+                )
+        return CoordinatorConfig(
+            listen_urls=urls,
+            participant_rules=tuple(split_list(values["participant-allow"])),
+            token_file=token_file,
+            notify_file=values["coordinator-notify-file"],
+            retention_s=self._duration("coordinator-retention"),
+        )
+
+    def _duration(self, name: str, *, or_none: bool = False) -> int:
+        """Return the whole seconds, at least one; 0 with a fault noted. `or_none`: accept 0."""
+        try:
+            seconds = duration_s(self._values[name])
+        except ValueError as error:
+            self._faults.append(f"--{name}: {error}")
+            return 0
+        if seconds < 1 and (seconds or not or_none):
+            self._faults.append(f"--{name} {self._values[name]!r}: at least a second")
+        return int(seconds)
+
+    def _election_times(self) -> tuple[int, int]:
+        heartbeat_ms = self._time(
+            "heartbeat-interval", HEARTBEAT_INTERVAL_MS_MIN, ELECTION_TIMEOUT_MS_MAX, unit_s=0.001
+        )
+        election_ms = self._time("election-timeout", 1, ELECTION_TIMEOUT_MS_MAX, unit_s=0.001)
+        if heartbeat_ms and election_ms and election_ms < 5 * heartbeat_ms:
+            self._faults.append(
+                f"--election-timeout {election_ms} must be at least 5 times --heartbeat-interval "
+                f"{heartbeat_ms}"
+            )
+        return heartbeat_ms, election_ms
+
+    def _unreplicated(self) -> tuple[int, int, int]:
+        return (
+            self._number("max-unreplicated-entries", 1, COUNT_MAX),
+            self._number("max-unreplicated-bytes", 1, BYTES_MAX),
+            self._time("max-unreplicated-ms", 1, UNREPLICATED_MS_MAX, unit_s=0.001),
+        )
+
+    def _disk_reserve(self) -> int:
+        """The default has room for the next file of the log, created beside the current one, and for a
+        LevelDB compaction: that writes new files before it removes old ones, and may include everything
+        flushed since the last compaction."""
+        if self._values["disk-reserve-bytes"]:
+            return self._number("disk-reserve-bytes", 0, BYTES_MAX)
+        log_file = self._number("log-segment-bytes", LOG_BYTES_MIN, SEGMENT_BYTES_MAX)
+        return 2 * log_file + 8 * self._number("state-flush-bytes", LOG_BYTES_MIN, FLUSH_BYTES_MAX)
+
+    def _labels(self) -> tuple[tuple[str, str], ...] | None:
+        text = self._values["labels"]
+        try:
+            labels = checked_labels((name, value) for name, _, value in map(split_pair, split_list(text)))
+        except ValueError as error:
+            self._faults.append(f"--labels {text!r}: {error}")
+            return None
+        return labels or None
+
+    def _switch(self, name: str) -> bool:
+        value = self._values[name].lower()
+        if value not in ("true", "false"):
+            self._faults.append(f"--{name} {value!r}: true or false")
+        return value == "true"
+
+    def _number(self, name: str, low: int, high: int) -> int:
+        """Return the number; 0 with a fault noted."""
+        text = self._values[name]
+        if not text.isascii() or not text.isdigit() or len(text) > 19 or not low <= int(text) <= high:
+            self._faults.append(f"--{name} {text!r}: a whole number from {low} to {high}")
+            return 0
+        return int(text)
+
+    def _time(self, name: str, low: int, high: int, *, unit_s: float) -> int:
+        """Return the number of units of `unit_s`, in which a number counts unless it has a unit of its own;
+        0 with a fault noted."""
+        text = self._values[name]
+        with suppress(ValueError):
+            amount = round(duration_s(text, plain_s=unit_s) / unit_s, 6)
+            if amount.is_integer() and low <= amount <= high:
+                return int(amount)
+        self._faults.append(f"--{name} {text!r}: a whole number from {low} to {high}")
+        return 0
+
+    def _auto_compaction(self) -> AutoCompaction | None:
+        chosen = self._choice("auto-compaction-mode", ("periodic", "revision"))
+        mode: Literal["periodic", "revision"] = "revision" if chosen == "revision" else "periodic"
+        text = self._values["auto-compaction-retention"] or "0"
+        if text.isascii() and text.isdigit() and len(text) < 19:
+            amount = int(text) if mode == "revision" else int(text) * 3600
+            return AutoCompaction(mode, amount) if amount else None
+        wanted = "a number of revisions"
+        if mode == "periodic":
+            wanted = "hours, or a duration like 90m or 1h30m"
+            with suppress(ValueError):
+                seconds = int(duration_s(text))
+                if seconds:
+                    return AutoCompaction(mode, seconds)
+        self._faults.append(f"--auto-compaction-retention {text!r}: {wanted}; 0 keeps all")
+        return None
+
+
+def _is_text(text: str) -> bool:
+    try:
+        return b"\0" not in text.encode()
+    except UnicodeEncodeError:
+        return False

@@ -1,0 +1,17 @@
+"""A producer whose relays repeat failed calls at once."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from quorumlog.outbox import table
+from tests.library.outbox.producer import Producer, connect_fast
+
+
+@pytest.fixture
+def producer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Producer:
+    monkeypatch.setattr(table, "PAUSE_S_MAX", 0.0)
+    return Producer(partial(connect_fast, tmp_path / "producer.db"))

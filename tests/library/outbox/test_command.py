@@ -1,0 +1,91 @@
+"""The commands `quorumlog outbox ...`, with the module of a service in the current directory."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from quorumlog import outbox
+from quorumlog.outbox import table
+from quorumlog.outbox.command import main
+from tests.library.outbox.consumer import Consumer
+from tests.library.outbox.producer import Producer, until
+from tests.style.rules import ROOT
+
+SERVICE = "import sqlite3\n\ndef connect():\n    return sqlite3.connect('producer.db')\n"
+
+
+@pytest.fixture
+def producer(producer: Producer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Producer:
+    """The service is the module `a_service`."""
+    (tmp_path / "a_service.py").write_text(SERVICE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.delitem(sys.modules, "a_service", raising=False)
+    return producer
+
+
+def run(*arguments: str) -> int:
+    return main(arguments, "quorumlog outbox")
+
+
+async def test_what_waits_and_what_people_decide(
+    producer: Producer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(table, "PAUSE_S_MAX", 0.0)
+    consumer = Consumer(tmp_path / "consumer.db")
+    consumer.poisoned = {1}
+    async with consumer.serve() as url, producer.relay():
+        poison, _ = producer.add(f"{url}/do", [1, 2], key="k")
+        await until(lambda: producer.status().stuck)
+    assert run("list", "a_service:connect") == 0
+    count, message, reason = capsys.readouterr().out.splitlines()
+    assert count.startswith("2 messages wait, the oldest for ")
+    assert message.startswith(f"{poison}: waiting, key k, ") and message.endswith(" failures, 1 behind it")
+    assert reason == f"  {url}/do: HTTP 500: poison"
+    assert run("list", "a_service:connect", "--json") == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["waiting"], shown["stuck"][0]["id"]) == (2, poison)
+    assert [run(decide, "a_service:connect", poison) for decide in ("retry", "drop", "drop")] == [0, 0, 1]
+    assert capsys.readouterr().err == f"quorumlog outbox drop: no open message: {poison}\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "status", "problem"),
+    [
+        ("a_service", 2, "a_service: not like MODULE:NAME"),
+        ("no_service:connect", 2, "No module named 'no_service'"),
+        ("a_service:none", 2, "has no attribute 'none'"),
+        ("a_service:__name__", 2, "str is not a database"),
+        ("a_service:connect", 1, "no such table: quorumlog_outbox"),
+    ],
+)
+def test_a_source_that_cannot_be_used(
+    producer: Producer,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    source: str,
+    status: int,
+    problem: str,
+) -> None:
+    (tmp_path / "producer.db").unlink()
+    assert run("list", source) == status
+    assert problem in capsys.readouterr().err
+
+
+async def test_a_relay_as_a_process(producer: Producer, tmp_path: Path) -> None:
+    consumer = Consumer(tmp_path / "consumer.db")
+    command = [sys.executable, "-m", "quorumlog", "outbox", "relay", "a_service:connect"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    async with consumer.serve() as url:
+        producer.add(f"{url}/do", [1])
+        relay = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=environment)
+        await until(producer.is_done)
+        relay.terminate()
+        assert (await relay.wait(), consumer.effects()) == (0, [1])
+    assert outbox.status(producer.connect) == (0, 0.0, [])

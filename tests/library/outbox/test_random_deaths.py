@@ -1,0 +1,158 @@
+"""Services, relays, the database and a node of the coordinator are killed at random. At the end each sale has
+one effect, in the order of its key, or is reversed."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+import urllib.parse
+import urllib.request
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.error import URLError
+
+import pytest
+
+from quorumlog import outbox
+from tests.coordinator.databases.servers import Mariadb, Postgres, Server
+from tests.library.outbox import shop
+from tests.ports import free_ports
+from tests.style.rules import ROOT
+
+DEADLINE_S = 300
+TABLES = ("sales", "effects", "reversals")
+END = 2 * shop.SALES * len(shop.KEYS + shop.TOPIC_KEYS)
+
+
+class Process:
+    """A process that returns after each death."""
+
+    def __init__(self, directory: Path, *arguments: str) -> None:
+        self._command = [sys.executable, "-m", *arguments]
+        self._directory = directory
+        self.start()
+
+    def start(self) -> None:
+        with (self._directory / "log").open("ab") as log:
+            environment = os.environ | {"PYTHONPATH": str(ROOT)}
+            self.running = subprocess.Popen(
+                self._command, cwd=self._directory, env=environment, stdout=log, stderr=log
+            )
+
+    def kill(self) -> None:
+        self.running.kill()
+        self.running.wait()
+
+
+@contextmanager
+def ending(process: Any) -> Iterator[Any]:
+    try:
+        yield process
+    finally:
+        process.kill()
+
+
+def subscribe(coordinator: str) -> None:
+    query = urllib.parse.urlencode({"topic": "sales", "url": f"{shop.URL}/do", "remark": ""})
+    deadline = time.monotonic() + DEADLINE_S
+    while True:
+        try:
+            return urllib.request.urlopen(f"{coordinator}/api/dtmsvr/subscribe?{query}", timeout=5).close()  # noqa: S310
+        except (URLError, OSError):
+            assert time.monotonic() < deadline
+            time.sleep(0.1)  # the node is starting
+
+
+def node(directory: Path, coordinator: str) -> Process:
+    client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    urls = [
+        "--listen-client-urls",
+        client,
+        "--listen-peer-urls",
+        peer,
+        "--listen-coordinator-urls",
+        coordinator,
+    ]
+    return Process(directory, "quorumlog", "serve", "--name", "n1", "--participant-allow", "127.0.0.1", *urls)
+
+
+def driver_of(database: Server) -> str:
+    """Return how the shop connects."""
+    if isinstance(database, Postgres):
+        return "psycopg " + json.dumps({"conninfo": database.url})
+    options = {"unix_socket": database.socket, "user": "root", "database": "shop", "ssl_disabled": True}
+    return "pymysql " + json.dumps(options)
+
+
+def progress() -> int:
+    """Return how many sales there are, and how many of them are finished."""
+    return sum(len(numbers) for table in TABLES for numbers in rows(table).values())
+
+
+def wait_for_progress(goal: int) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while progress() < min(goal, END):
+        assert time.monotonic() < deadline, outbox.status(shop.connect)
+        time.sleep(0.05)  # the pause between two looks
+
+
+def rows(table: str) -> dict[str, list[int]]:
+    found = defaultdict(list)
+    connection = shop.connect()
+    cursor = connection.cursor()
+    cursor.execute(f"SELECT name, number FROM {table} ORDER BY place")  # noqa: S608
+    for name, number in cursor.fetchall():
+        found[name].append(number)
+    connection.close()
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [Postgres, Mariadb])
+def test_random_deaths(
+    servers: Callable[[type[Server]], Server],
+    kind: type[Server],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    database = servers(kind)
+    if kind is Mariadb:
+        database.shut_down()
+        database.start()
+    service, coordinator = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    with ExitStack() as all_ends:
+        monkeypatch.setenv("SHOP", driver_of(database))
+        monkeypatch.setenv("SHOP_URL", service)
+        monkeypatch.setattr(shop, "URL", service)
+        monkeypatch.setenv("QUORUMLOG_COORDINATOR", coordinator)
+        shop.create()
+        module = "tests.library.outbox.shop"
+        victims = [database, node(tmp_path, coordinator), Process(tmp_path, module, "serve")]
+        victims += [Process(tmp_path, module, "relay") for _ in range(2)]
+        for process in victims[1:]:
+            all_ends.enter_context(ending(process))
+        subscribe(coordinator)
+        victims.append(all_ends.enter_context(ending(Process(tmp_path, module, "sell"))))
+        while (before := progress()) < END:
+            victim = random.choice(victims)
+            victim.kill()
+            victim.start()
+            wait_for_progress(before + random.randint(1, 10))
+        wait_for_progress(END)
+        sales, effects, reversals = map(rows, TABLES)
+        while outbox.status(shop.connect).waiting:  # the last outcome may not be written yet
+            time.sleep(0.05)  # the pause between two looks
+    everything = list(range(1, shop.SALES + 1))
+    assert sales == dict.fromkeys(shop.KEYS + shop.TOPIC_KEYS, everything)
+    assert {key: effects[key] for key in shop.TOPIC_KEYS} == dict.fromkeys(shop.TOPIC_KEYS, everything)
+    for key in shop.KEYS:
+        assert sorted(effects[key] + reversals[key]) == everything
+        assert (effects[key], reversals[key]) == (sorted(effects[key]), sorted(reversals[key]))
+        assert not any(map(shop.is_refused, effects[key]))

@@ -1,0 +1,144 @@
+"""What may be added, and the states of a message as a pure function."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from contextlib import closing
+from typing import Any
+
+import psycopg
+import pytest
+
+from quorumlog import outbox
+from quorumlog.databases import transact, use
+from quorumlog.outbox import table
+from quorumlog.outbox.table import Message, Outcome, claim, next_state
+from tests.coordinator.databases.servers import Postgres
+from tests.library.outbox.producer import Producer
+
+URL = "http://127.0.0.1:8081/do"
+NOT_SENT = Outcome("", was_sent=False)
+
+
+@pytest.mark.parametrize(
+    ("state", "is_reversible", "failures", "may_have_arrived", "outcome", "expected"),
+    [
+        ("waiting", False, 0, 0, Outcome("SUCCESS"), "sent"),
+        ("waiting", False, 99, 0, Outcome("FAILURE"), "waiting"),
+        ("waiting", False, 99, 0, Outcome(""), "waiting"),
+        ("waiting", True, 0, 0, Outcome("SUCCESS"), "sent"),
+        ("waiting", True, 0, 0, Outcome("FAILURE"), "reversing"),
+        ("waiting", True, 9, 0, Outcome("ONGOING"), "waiting"),
+        ("waiting", True, 1, 0, Outcome(""), "waiting"),
+        ("waiting", True, 2, 0, Outcome(""), "asking"),
+        ("waiting", True, 2, 0, NOT_SENT, "reversing"),
+        ("waiting", True, 2, 1, NOT_SENT, "asking"),
+        ("asking", True, 0, 1, Outcome("SUCCESS"), "sent"),
+        ("asking", True, 0, 1, Outcome("FAILURE"), "reversing"),
+        ("asking", True, 99, 1, Outcome(""), "asking"),
+        ("reversing", True, 0, 1, Outcome("SUCCESS"), "reversed"),
+        ("reversing", True, 99, 1, Outcome("FAILURE"), "reversing"),
+        ("reversing", True, 99, 0, NOT_SENT, "reversing"),
+    ],
+)
+def test_the_next_state(
+    state: str, is_reversible: bool, failures: int, may_have_arrived: int, outcome: Outcome, expected: str
+) -> None:
+    reverse = URL if is_reversible else ""
+    message = Message(1, "m", "k", URL, "", reverse, reverse, 3, state, failures, may_have_arrived, "lease")
+    assert next_state(message, outcome) == expected
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "problem"),
+    [
+        ("shop/do", {}, "must be a URL"),
+        ("http://me:secret@127.0.0.1/do", {}, "must be a URL"),
+        (URL, {"payload": "x" * (1 << 20)}, "the payload has 1048578 bytes as JSON, over 1048576"),
+        (URL, {"payload": float("nan")}, "not JSON compliant"),
+        (URL, {"key": "a b"}, "key is longer than 128 characters, or has spaces"),
+        (URL, {"reverse": URL}, "reverse and check_back need each other"),
+        (URL, {"check_back": URL}, "reverse and check_back need each other"),
+        (URL, {"failures_max": 0}, "failures_max must be at least 1"),
+        ("topic://", {}, "a name is needed after topic://"),
+        ("topic://a b", {}, "a name is needed after topic://"),
+        ("topic://orders", {"reverse": URL, "check_back": URL}, "cannot refuse it: leave reverse out"),
+    ],
+)
+def test_messages_that_are_refused(url: str, options: Any, problem: str) -> None:
+    with closing(sqlite3.connect(":memory:")) as connection, pytest.raises(ValueError, match=problem):
+        outbox.add(connection, url, **options)
+
+
+def test_a_message_is_there_if_the_data_are(producer: Producer) -> None:
+    with closing(producer.connect()) as connection:
+        outbox.add(connection, URL)
+        connection.rollback()
+        assert producer.is_done()
+        outbox.add(connection.cursor(), URL)
+        assert producer.is_done()
+        connection.commit()
+    assert not producer.is_done()
+
+
+def test_a_connection_that_commits_by_itself(producer: Producer) -> None:
+    """The message would be there without the data."""
+    with closing(producer.connect()) as connection:
+        connection.isolation_level = None
+        with pytest.raises(ValueError, match="commits each statement by itself"):
+            outbox.add(connection, URL)
+        connection.execute("BEGIN")
+        outbox.add(connection, URL)
+        connection.rollback()
+    assert producer.is_done()
+
+
+def test_what_has_no_transaction(producer: Producer) -> None:
+    with pytest.raises(TypeError, match="partial has no open transaction"):
+        outbox.add(producer.connect, URL)
+
+
+def claim_some(producer: Producer, lease_s: float = 60) -> list[Message]:
+    """Claim as a relay does that has six calls to `URL` under way."""
+    called = Counter({URL: 6})
+    return use(producer.connect, lambda db: transact(db, lambda db: claim(db, 99, called, lease_s)))
+
+
+def test_a_message_whose_relay_has_died(producer: Producer) -> None:
+    """It is claimed again when its lease has ended. Nobody knows whether the consumer has got it."""
+    producer.add(URL, [1], reverse=URL, check_back=URL)
+    assert [message.may_have_arrived for message in claim_some(producer, -1)] == [0]
+    assert [message.may_have_arrived for message in claim_some(producer)] == [1]
+    assert claim_some(producer) == []
+
+
+def test_one_url_does_not_take_all_places(producer: Producer) -> None:
+    """Of the eight for this URL, six are taken."""
+    producer.add(URL, range(9))
+    producer.add(f"{URL}/other", [9])
+    assert [message.payload for message in claim_some(producer)] == ["0", "1", "9"]
+
+
+@pytest.mark.parametrize("key", [0, 7])
+def test_a_key_may_be_a_number(producer: Producer, key: int) -> None:
+    """Such as that of a row. Its messages are delivered one after the other, too."""
+    producer.add(URL, range(3), key=key)
+    assert [message.payload for message in claim_some(producer)] == ["0"]
+
+
+def test_many_messages_behind_a_poisoned_one_do_not_hide_others(producer: Producer, monkeypatch) -> None:
+    monkeypatch.setattr(table, "OLDEST", 3)
+    producer.add(URL, range(5), key="a")
+    assert [message.payload for message in claim_some(producer)] == ["0"]
+    producer.add(URL, [5], key="b")
+    assert [message.payload for message in claim_some(producer)] == ["5"]
+
+
+def test_a_service_starts_while_others_write_messages(servers: Any) -> None:
+    """PostgreSQL locks the whole table to create an index, even if that exists."""
+    server = servers(Postgres)
+    outbox.create_table(server.connect)
+    with closing(server.connect()) as connection:
+        outbox.add(connection, URL)
+        outbox.create_table(lambda: psycopg.connect(server.url, options="-c lock_timeout=1000"))

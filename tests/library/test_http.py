@@ -1,0 +1,215 @@
+"""The HTTP client, with and without an event loop, and servers that behave in all the ways that they do."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import pytest
+
+from quorumlog import http, io
+from quorumlog.http import HttpClient, Reply
+from quorumlog.io import BlockingIo, LoopIo, run, run_alone
+from tests.certificates import make_authority, make_certificate
+from tests.ports import free_port
+
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+
+Answer: TypeAlias = bytes | None
+"""What the server sends; None if it closes the connection without an answer."""
+
+
+class Server:
+    """Gives the next of its answers to each request."""
+
+    def __init__(self, *answers: Answer) -> None:
+        self.answers = list(answers)
+        self.requests: list[str] = []
+        self.connections = 0
+
+    @asynccontextmanager
+    async def running(self, tls: ssl.SSLContext | None = None) -> AsyncIterator[str]:
+        port = free_port()
+        async with await asyncio.start_server(self._serve, "127.0.0.1", port, ssl=tls):
+            yield f"{'https' if tls else 'http'}://127.0.0.1:{port}"
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections += 1
+        try:
+            while head := await reader.readuntil(b"\r\n\r\n"):
+                length = next(
+                    int(line[16:]) for line in head.splitlines() if line.startswith(b"Content-Length: ")
+                )
+                self.requests.append((head + await reader.readexactly(length)).decode())
+                answer = self.answers.pop(0)
+                writer.write(answer or b"")
+                if answer is None or b"Connection: close" in answer:
+                    break
+        except (asyncio.IncompleteReadError, ConnectionError):
+            pass
+        finally:
+            writer.close()
+
+
+Send: TypeAlias = Callable[..., Awaitable[Reply]]
+
+
+@pytest.fixture(params=[LoopIo, BlockingIo])
+async def send(request: pytest.FixtureRequest) -> AsyncIterator[Send]:
+    client = HttpClient(request.param())
+
+    async def send(url: str, timeout_s: float = 20, **options: Any) -> Reply:
+        sending = client.request("POST", url, timeout_s=timeout_s, **options)
+        return await (sending if request.param is LoopIo else asyncio.to_thread(run, sending))
+
+    yield send
+    await client.close()
+
+
+async def test_a_request(send: Send) -> None:
+    server = Server(OK)
+    async with server.running() as url:
+        reply = await send(f"{url}/ü b?x=1#part", params={"gid": "a&b"}, headers={"A": "b"}, body="ü")
+    assert (reply, server.requests[0].splitlines()[0]) == (
+        Reply(200, "ok"),
+        "POST /%C3%BC%20b?x=1&gid=a%26b HTTP/1.1",
+    )
+    assert "\r\nA: b\r\n" in server.requests[0] and server.requests[0].endswith("\r\n\r\nü")
+
+
+async def test_connections_stay_open(send: Send) -> None:
+    server = Server(
+        OK,
+        b"HTTP/1.1 100 Continue\r\n\r\n" + OK,
+        b"HTTP/1.1 409 No\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nn\r\n1\r\no\r\n0\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nuntil the end",
+        OK,
+    )
+    async with server.running() as url:
+        replies = [await send(url) for _ in range(5)]
+    assert [tuple(reply[:2]) for reply in replies] == [
+        (200, "ok"),
+        (200, "ok"),
+        (409, "no"),
+        (200, "until the end"),
+        (200, "ok"),
+    ]
+    assert server.connections == 2
+
+
+async def test_a_connection_that_was_closed_while_idle(send: Send) -> None:
+    """The request is sent again, but only if the connection had been idle."""
+    server = Server(OK, None, OK, None, None)
+    async with server.running() as url:
+        assert [(await send(url)).text for _ in range(2)] == ["ok", "ok"]
+        assert (server.connections, len(server.requests)) == (2, 3)
+        reply = await send(url)
+        assert (reply.status, reply.was_sent, len(server.requests)) == (0, True, 5)
+
+
+async def test_requests_at_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They wait for each other, so that a busy service has file descriptors left."""
+    monkeypatch.setattr(io, "REQUESTS_MAX", 2)
+    client, server = HttpClient(LoopIo()), Server(*[OK] * 10)
+    async with server.running() as url:
+        sending = [client.request("GET", url, timeout_s=20) for _ in range(10)]
+        assert {reply.text for reply in await asyncio.gather(*sending)} == {"ok"}
+        assert server.connections == 2
+        await client.close()
+        monkeypatch.setattr(io, "REQUESTS_MAX", 0)
+        assert await HttpClient(LoopIo()).request("GET", url, timeout_s=0.01) == Reply(
+            0, "too many other requests for 0.0 seconds", was_sent=False
+        )
+
+
+async def test_connections_of_another_process_or_loop_are_not_used(
+    send: Send, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a fork both processes would read the same answers."""
+    server = Server(OK, OK)
+    async with server.running() as url:
+        await send(url)
+        for kind in (LoopIo, BlockingIo):
+            monkeypatch.setattr(kind, "owner", lambda self: "another")
+        await send(url)
+    assert server.connections == 2
+
+
+@pytest.mark.parametrize(
+    ("answer", "problem"),
+    [
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "illegal status line"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\nConnection: close\r\n\r\nhalf", "peer closed connection"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n" + b"x" * 99, "more than 0 MiB"),
+        (b"HTTP/1.1 200", "no answer in time"),
+    ],
+)
+async def test_answers_that_are_none(
+    send: Send, monkeypatch: pytest.MonkeyPatch, answer: bytes, problem: str
+) -> None:
+    monkeypatch.setattr(http, "ANSWER_BYTES_MAX", 50)
+    async with Server(answer).running() as url:
+        reply = await send(url, timeout_s=0.5 if "in time" in problem else 20)
+    assert (reply.status, reply.was_sent, problem in reply.text) == (0, True, True), reply
+
+
+async def test_https_needs_a_certificate_that_the_system_trusts(
+    send: Send, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    make_authority(tmp_path)
+    make_certificate(tmp_path, "server")
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    async with Server(OK).running(tls) as url:
+        refused = await send(url)
+        assert (refused.status, refused.was_sent, "certificate verify failed" in refused.text) == (
+            0,
+            False,
+            True,
+        )
+        trusted = ssl.create_default_context(cafile=str(tmp_path / "ca.crt"))
+        monkeypatch.setattr(http, "_trusted", lambda: trusted)
+        assert (await send(url)).text == "ok"
+
+
+async def test_nobody_listens(send: Send) -> None:
+    reply = await send(f"http://127.0.0.1:{free_port()}")
+    assert (reply.status, reply.was_sent, "refused" in reply.text or "Connect call failed" in reply.text) == (
+        0,
+        False,
+        True,
+    )
+
+
+@pytest.mark.parametrize("url", ["a/b", "ftp://a/b", "http://", "http://user:secret@a/b"])
+async def test_what_is_no_url(send: Send, url: str) -> None:
+    with pytest.raises(ValueError, match="this must be a URL like") as caught:
+        await send(url)
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("threads", [None, ThreadPoolExecutor(1)])
+async def test_a_function_in_a_thread_sees_the_context_of_its_caller(
+    threads: ThreadPoolExecutor | None,
+) -> None:
+    """`connect` may choose the database of a tenant by it."""
+    tenant = ContextVar("tenant", default="")
+    tenant.set("a")
+    assert await LoopIo().call(tenant.get, threads) == "a"
+
+
+def test_an_error_without_an_event_loop_has_no_other_one_before_it() -> None:
+    """Its traceback would begin with "no running event loop", which is as it should be."""
+
+    async def refuse() -> None:
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError) as caught:
+        run_alone(refuse())
+    assert caught.value.__context__ is None

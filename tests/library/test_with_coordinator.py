@@ -1,0 +1,180 @@
+"""Programs without an event loop, with the real coordinator and a service of their own."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from coordinator.api import dtm
+from kvstore import Store
+from quorumlog import (
+    Found,
+    Message,
+    Refused,
+    RolledBack,
+    RollingBack,
+    Saga,
+    Stopped,
+    SyncCoordinator,
+    Tcc,
+    aiohttp_check_back,
+    aiohttp_participant,
+)
+from tests.coordinator.api.conftest import SETTINGS
+from tests.coordinator.api.serving import ApiServer
+from tests.coordinator.api.test_dtmcli import coordinator_on
+from tests.library.bank import START, Bank
+
+
+class Town:
+    """A bank, and the coordinator. `is_closed` keeps the bank from giving money back."""
+
+    def __init__(self, bank: Bank) -> None:
+        self.bank = bank
+        self.is_closed = False
+        self.moved = asyncio.Condition()
+        self.client: SyncCoordinator
+        self.url = ""
+
+    @asynccontextmanager
+    async def running(self, path: Path) -> AsyncIterator[None]:
+        store = Store(str(path))
+        async with (
+            coordinator_on(store) as self.coordinator,
+            ApiServer(self.coordinator, SETTINGS) as api,
+            TestServer(self.app()) as service,
+        ):
+            self.url = str(service.make_url("")).rstrip("/")
+            with SyncCoordinator(str(api.make_url("")).rstrip("/")) as self.client:
+                yield
+        store.close()
+
+    def app(self) -> web.Application:
+        app = web.Application()
+        app.add_routes(
+            [
+                web.post("/take", self.moves(-1)),
+                web.post("/give", self.moves(1)),
+                web.post("/keep", self.moves(0)),
+                web.get("/check", aiohttp_check_back(self.bank.connect)),
+            ]
+        )
+        return app
+
+    def moves(self, sign: int) -> Callable[[web.Request], Any]:
+        @aiohttp_participant(self.bank.connect)
+        def move(cursor: sqlite3.Cursor, amount: int) -> int:
+            if amount > START:
+                raise Refused("not enough money")
+            cursor.execute("UPDATE account SET balance = balance + ?", [sign * amount])
+            return amount
+
+        async def handle(request: web.Request) -> web.StreamResponse:
+            if sign > 0 and self.is_closed:
+                return web.Response(status=425)
+            async with self.moved:
+                response = await move(request)
+                self.moved.notify_all()
+            return response
+
+        return handle
+
+    async def wait_for_balance(self, balance: int) -> None:
+        async with asyncio.timeout(20), self.moved:
+            await self.moved.wait_for(lambda: self.bank.balance() == balance)
+
+    def saga(self, *amounts: int) -> Saga:
+        saga = Saga(request_timeout_s=1, retry_interval_s=1)
+        for amount in amounts:
+            saga.step(f"{self.url}/take", compensate=f"{self.url}/give", payload=amount)
+        return saga
+
+
+@pytest.fixture
+async def town(bank: Bank, tmp_path: Path) -> AsyncIterator[Town]:
+    town = Town(bank)
+    async with town.running(tmp_path / "state"):
+        yield town
+
+
+async def test_a_saga_that_succeeds(town: Town) -> None:
+    saga = town.saga(30, 40)
+    await asyncio.to_thread(town.client.run, saga)
+    assert (town.bank.balance(), await asyncio.to_thread(town.client.find, saga.gid)) == (
+        START - 70,
+        Found("succeed", ""),
+    )
+
+
+async def test_a_saga_that_is_undone(town: Town) -> None:
+    with pytest.raises(RolledBack, match="rolled back: not enough money") as caught:
+        await asyncio.to_thread(town.client.run, town.saga(30, START + 1))
+    assert (type(caught.value), town.bank.balance()) == (RolledBack, START)
+
+
+async def test_a_saga_that_is_still_being_undone(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dtm, "WAIT_S", 0.1)
+    town.is_closed = True
+    with pytest.raises(RollingBack, match="being rolled back: not enough money"):
+        await asyncio.to_thread(town.client.run, town.saga(30, START + 1))
+    assert town.bank.balance() == START - 30
+
+
+async def test_a_saga_that_an_operator_stops(town: Town) -> None:
+    town.is_closed = True
+    saga = town.saga(30, START + 1)
+    running = asyncio.create_task(asyncio.to_thread(town.client.run, saga))
+    await town.wait_for_balance(START - 30)
+    await town.coordinator.stop(saga.gid, "ada")
+    with pytest.raises(Stopped, match="ended as it was: "):
+        await running
+    with pytest.raises(Stopped):
+        await asyncio.to_thread(town.client.submit, saga)
+    assert town.bank.balance() == START - 30
+
+
+async def test_what_blocks_does_not_block_the_event_loop(town: Town) -> None:
+    """The service could not answer the calls for its own transaction."""
+    with pytest.raises(RuntimeError, match="use Coordinator, and await"):
+        town.client.run(town.saga(30))
+    with pytest.raises(RuntimeError, match="use Coordinator, and await"), town.client.tcc():
+        pass
+
+
+async def test_tries_are_confirmed_or_cancelled(town: Town) -> None:
+    def book(*amounts: int) -> list[int]:
+        with town.client.tcc(Tcc(retry_interval_s=1)) as tries:
+            urls = [f"{town.url}/{path}" for path in ("take", "keep", "give")]
+            return [tries.call(*urls, amount) for amount in amounts]
+
+    assert await asyncio.to_thread(book, 30, 40) == [30, 40]
+    with pytest.raises(RollingBack, match="being rolled back: not enough money"):
+        await asyncio.to_thread(book, 10, START + 1)
+    await town.wait_for_balance(START - 70)
+
+
+async def test_a_message_is_sent_exactly_if_its_local_transaction_commits(town: Town) -> None:
+    def take(cursor: sqlite3.Cursor) -> str:
+        cursor.execute("UPDATE account SET balance = balance - 30")
+        return "taken"
+
+    def refuse(cursor: sqlite3.Cursor) -> None:
+        take(cursor)
+        raise Refused("not enough money")
+
+    def message(gid: str) -> Message:
+        return Message(gid=gid, check_back=f"{town.url}/check").step(f"{town.url}/take", payload=20)
+
+    assert await asyncio.to_thread(town.client.send, message("a"), town.bank.connect, take) == "taken"
+    with pytest.raises(Refused):
+        await asyncio.to_thread(town.client.send, message("b"), town.bank.connect, refuse)
+    await town.wait_for_balance(START - 50)
+    assert await asyncio.to_thread(town.client.find, "b") == Found("failed", "not enough money")

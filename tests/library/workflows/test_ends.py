@@ -1,0 +1,178 @@
+"""How workflows and their processes end, and what is still stored then."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from quorumlog import RolledBack, Run, Workflows
+from quorumlog.workflows.journal import News
+from tests.coordinator.world import virtually
+from tests.library.workflows.test_execution import Diary, running
+from tests.library.workflows.world import Process, World
+
+
+async def ends_within(seconds: float, world: World, flows: Workflows, order) -> None:
+    """Begin a workflow, and end the process a moment later."""
+    async with Process(world, flows):
+        await order.start("1")
+        await asyncio.sleep(0.1)
+        began = asyncio.get_running_loop().time()
+    assert asyncio.get_running_loop().time() - began < seconds
+
+
+@virtually
+async def test_it_does_not_wait_for_a_step_that_begins_to_wait_for_a_workflow() -> None:
+    flows = Workflows("shop")
+
+    @flows.workflow
+    async def pack(run: Run) -> None:
+        await run.sleep(10**6)
+
+    async def pack_later() -> None:
+        await asyncio.sleep(0.5)
+        await pack.run("parcel")
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.step(pack_later)
+
+    await ends_within(1, World(), flows, order)
+
+
+@virtually
+async def test_it_does_not_wait_for_a_pause_beside_a_step() -> None:
+    flows, world = Workflows("shop"), World()
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.gather(lambda run: run.sleep(10**6), lambda run: run.step(asyncio.sleep, 0.5))
+
+    await ends_within(1, world, flows, order)
+    assert "02.01/action sleep succeed" in world.steps("1")
+
+
+@virtually
+async def test_it_waits_for_a_step_beside_one_that_waits_for_workflows() -> None:
+    flows, world = Workflows("shop"), World()
+
+    @flows.workflow
+    async def pack(run: Run) -> None:
+        await run.sleep(10**6)
+
+    async def pack_two() -> None:
+        await asyncio.gather(pack.run("parcel-1"), pack.run("parcel-2"))
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.gather(lambda run: run.step(pack_two), lambda run: run.step(asyncio.sleep, 0.5))
+
+    await ends_within(1, world, flows, order)
+    assert world.steps("1") == ["02.01/action sleep succeed"]
+
+
+@virtually
+async def test_news_do_not_interrupt_a_workflow_that_stores_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The coordinator has stored that the workflow stops, and tells so before it has answered."""
+    report = Process.report
+
+    async def report_slowly(*arguments: object) -> None:
+        await report(*arguments)
+        await asyncio.sleep(3)
+
+    async def order(run: Run) -> None:
+        await run.sleep(2)
+        raise ZeroDivisionError
+
+    monkeypatch.setattr(Process, "report", report_slowly)
+    async with running(World(), order) as flow:
+        with pytest.raises(ZeroDivisionError):
+            await flow.run("1")
+
+
+@virtually
+async def test_a_workflow_that_an_operator_has_ended_waits_for_no_other_one() -> None:
+    flows, world = Workflows("shop"), World()
+
+    @flows.workflow
+    async def pack(run: Run) -> None:
+        await run.sleep(10**6)
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.step(pack.run, "parcel")
+
+    async with Process(world, flows):
+        ordered = asyncio.create_task(order.run("1"))
+        await asyncio.sleep(5)
+        world.flows["1"].status, world.flows["1"].text = "failed", "it ends here"
+        async with asyncio.timeout(5):
+            with pytest.raises(RolledBack, match="it ends here"):
+                await ordered
+
+
+@virtually
+async def test_a_workflow_that_ends_while_an_operator_takes_it_away() -> None:
+    """It can be taken away again when it has begun anew."""
+    flows, world = Workflows("shop"), World()
+    goes_on = asyncio.Event()
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await goes_on.wait()
+        await run.sleep(10**6)
+
+    async with Process(world, flows) as process:
+        await order.start("1")
+        await asyncio.sleep(5)
+        world.flows["1"].release()
+        goes_on.set()
+        flows._hear(News(["1"], [], []), process)
+        await asyncio.sleep(5)
+        await order.cancel("1", "no need")
+        async with asyncio.timeout(5):
+            with pytest.raises(RolledBack, match="cancelled: no need"):
+                await order.run("1")
+
+
+@virtually
+async def test_who_also_ends_a_process_waits_until_that_has_ended() -> None:
+    flows, world = Workflows("shop"), World()
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.step(asyncio.sleep, 1)
+
+    process = Process(world, flows)
+    for start in "ab":
+        await flows.open(process, process)
+        await order.start(start)
+        await asyncio.sleep(0.1)
+        await asyncio.gather(flows.close(), flows.close())
+        assert world.steps(start) == ["01/action sleep succeed"]
+
+
+@virtually
+async def test_what_a_workflow_cancels_does_not_cancel_the_workflow() -> None:
+    diary = Diary()
+
+    async def wait_for_a_cancelled_task() -> None:
+        task = asyncio.create_task(asyncio.sleep(1))
+        task.cancel()
+        await task
+
+    async def step() -> str:
+        if not diary.lines:
+            diary.write("a")
+            await wait_for_a_cancelled_task()
+        return diary.write("b")
+
+    async def order(run: Run) -> None:
+        await run.step(step)
+        await wait_for_a_cancelled_task()
+
+    async with running(World(), order) as flow, asyncio.timeout(60):
+        with pytest.raises(RuntimeError, match="what it awaited was cancelled"):
+            await flow.run("1")
+    assert diary.lines == ["a", "b"]
