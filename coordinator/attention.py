@@ -20,7 +20,7 @@ from contextlib import suppress
 from time import perf_counter
 from typing import Final
 
-from coordinator.execution.agenda import Agenda
+from coordinator.execution.timer_queue import TimerQueue
 from coordinator.models import MODELS
 from coordinator.participants import Participant, called_by
 from coordinator.storage import records
@@ -70,11 +70,11 @@ class Attention:
     """The transactions that need a person, as this node knows them."""
 
     def __init__(
-        self, kv: KV, agenda: Agenda, unix_ms: Callable[[], int], why: Callable[[Transaction], str]
+        self, kv: KV, timers: TimerQueue, unix_ms: Callable[[], int], why: Callable[[Transaction], str]
     ) -> None:
         """`why` says why a transaction needs a person now; "" if it does not."""
         self._kv = kv
-        self._agenda = agenda
+        self._timers = timers
         self._unix_ms = unix_ms
         self.why = why
         self._indexed: set[str] = set()
@@ -107,12 +107,12 @@ class Attention:
         (self._indexed.discard if change.value is None else self._indexed.add)(change.key)
 
     def receive_states(self, changes: Iterable[Change]) -> None:
-        """Learn which transactions have changed, after the agenda has."""
+        """Learn which transactions have changed, after the timer queue has."""
         if not (self._failing or self._held_up):
             return
         for change in changes:
             gid = records.gid_of_state(change.key)
-            if gid in self._agenda:
+            if gid in self._timers:
                 self._changed.add(gid)
                 self._news.set()
             else:
@@ -127,7 +127,7 @@ class Attention:
     def _look_at_all(self) -> None:
         self._changed.update(self._held_up)
         if self._failing:
-            self._changed.update(self._agenda)
+            self._changed.update(self._timers)
 
     async def run(self) -> None:
         """Keep up with the participants and the transactions, until cancelled."""
@@ -158,10 +158,10 @@ class Attention:
 
     async def _look(self, gid: str) -> None:
         key = None
-        if self._failing and gid in self._agenda:
+        if self._failing and gid in self._timers:
             with suppress(records.UnknownVersion):  # newer nodes know about it
                 stored = await records.read(self._kv, gid)
-                if stored is not None and gid in self._agenda and self.why(stored.transaction):
+                if stored is not None and gid in self._timers and self.why(stored.transaction):
                     key = records.ATTENTION + records.place(stored.transaction)
         self._list(gid, key)
 

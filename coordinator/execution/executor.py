@@ -1,6 +1,6 @@
 """Executes this node's own transactions, while it is on the roll (`coordinator.execution.roll`).
 
-A transaction has a runner while there is something to do for it. All others wait in the agenda.
+A transaction has a runner while there is something to do for it. All others wait in the timer queue.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from contextlib import suppress
 from typing import Final
 
 from coordinator.execution import model_index
-from coordinator.execution.agenda import Agenda
 from coordinator.execution.calls import EpochLost, Tools
 from coordinator.execution.membership import HeldEpoch, Membership
 from coordinator.execution.retention import remove_old
 from coordinator.execution.runner import Runner
+from coordinator.execution.timer_queue import TimerQueue
 from coordinator.storage import records
 from coordinator.storage.kv import KVUnavailable
 from coordinator.storage.records import Outcome, Stored
@@ -24,7 +24,7 @@ from coordinator.transaction import Transaction
 logger = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0
-"""The longest pause between two looks at the agenda. The coordinator's clock may stand still, or jump."""
+"""The longest pause between two looks at the timer queue. The coordinator's clock may stand still, or jump."""
 RUNNERS_MAX: Final = 2_000
 """Transactions in memory. Those that call somebody are fewer, and none stays only to wait for a participant.
 So there is always room for others."""
@@ -40,10 +40,10 @@ FAULT_PAUSE_MS: Final = 30_000
 
 
 class Executor:
-    def __init__(self, agenda: Agenda, tools: Tools, membership: Membership, retention_s: int) -> None:
+    def __init__(self, timers: TimerQueue, tools: Tools, membership: Membership, retention_s: int) -> None:
         """`retention_s`: how long finished transactions are kept."""
         self._loop = asyncio.get_running_loop()
-        self._agenda = agenda
+        self._timers = timers
         self._tools = tools
         self._retention_s = retention_s
         self._membership = membership
@@ -52,8 +52,8 @@ class Executor:
         """The tasks of the runners."""
         self._interrupted: set[str] = set()
         """Unfinished transactions whose runner ended here without recording the end of all its calls."""
-        agenda.tell_worker = lambda gid, revision: self._runners[gid].note_change(revision)
-        agenda.tell_end = self._leave_lines
+        timers.on_change = lambda gid, revision: self._runners[gid].note_change(revision)
+        timers.on_drop = self._leave_lines
         tools.admission.call_up = self._call_up
 
     async def run(self) -> None:
@@ -61,14 +61,14 @@ class Executor:
         while True:
             epoch = await self._membership.join()
             logger.info("this member executes transactions, epoch %d", epoch.number)
-            self._interrupted = {gid for gid in self._interrupted if gid in self._agenda}
+            self._interrupted = {gid for gid in self._interrupted if gid in self._timers}
             try:
                 await self._work(epoch)
             finally:
                 epoch.is_lost = True
                 await self._end_runners()
                 for gid in self._tools.admission.leave_all():
-                    self._agenda.hasten(gid)  # when this node executes it again
+                    self._timers.make_due(gid)  # when this node executes it again
             logger.info("this member was replaced as an executor of transactions")
 
     async def end(self) -> None:
@@ -92,7 +92,7 @@ class Executor:
         """Store a new transaction, and execute it. Return False if the id is in use. None if this node cannot
         begin it now; then nothing was stored. Raises KVUnavailable."""
         epoch = self._membership.held
-        if epoch is None or not (self._has_room(epoch) and self._agenda.begin(transaction.gid)):
+        if epoch is None or not (self._has_room(epoch) and self._timers.reserve(transaction.gid)):
             return None
         transaction.owner = epoch.owner
         runner = Runner(transaction.gid, self._tools, epoch, self._loop, Stored(transaction))
@@ -116,21 +116,21 @@ class Executor:
         ]
         for task in background:
             task.add_done_callback(lambda task: self._background_ended(task, epoch))
-        agenda, clock = self._agenda, self._tools.clock
+        timers, clock = self._timers, self._tools.clock
         try:
             while not epoch.is_lost:
-                agenda.changed.clear()
-                while self._has_room(epoch) and (gid := agenda.take(clock.now())) is not None:
+                timers.changed.clear()
+                while self._has_room(epoch) and (gid := timers.take(clock.now())) is not None:
                     runner = Runner(
                         gid, self._tools, epoch, self._loop, is_first=gid not in self._interrupted
                     )
                     self._start(runner, epoch)
                     await asyncio.sleep(0)  # thousands may be due, and the log must go on meanwhile
-                next_at = agenda.next_at() if self._has_room(epoch) else None
+                next_at = timers.next_at() if self._has_room(epoch) else None
                 pause_s = None if next_at is None else min(max(next_at - clock.now(), 1) / 1000, LOOK_S)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
-                        await agenda.changed.wait()
+                        await timers.changed.wait()
         finally:
             for task in background:
                 task.cancel()
@@ -150,7 +150,7 @@ class Executor:
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("this member begins anew as an executor after a fault", exc_info=error)
             epoch.is_lost = True
-            self._agenda.changed.set()
+            self._timers.changed.set()
 
     def _start(self, runner: Runner, epoch: HeldEpoch) -> None:
         gid = runner.gid
@@ -183,8 +183,8 @@ class Executor:
         """Let a transaction go on that has waited for a participant."""
         if gid in self._runners:
             self._runners[gid].call_up()
-        elif gid in self._agenda:
-            self._agenda.hasten(gid)
+        elif gid in self._timers:
+            self._timers.make_due(gid)
         else:
             self._leave_lines(gid)
 
@@ -198,9 +198,9 @@ class Executor:
         runner.is_settled.set()
         if runner.was_interrupted:
             self._interrupted.add(runner.gid)
-        self._agenda.give_back(runner.gid, runner.revision, again_at)
+        self._timers.release(runner.gid, runner.revision, again_at)
         if len(self._runners) == RUNNERS_MAX - 1:
-            self._agenda.changed.set()  # there is room for another
+            self._timers.changed.set()  # there is room for another
 
     async def _end_runners(self) -> None:
         tasks = list(self._tasks.values())

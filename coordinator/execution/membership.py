@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from coordinator.execution import model_index
-from coordinator.execution.agenda import Agenda
 from coordinator.execution.calls import Tools
 from coordinator.execution.roll import SIGNS_MISSED, SILENT_S, Roll
+from coordinator.execution.timer_queue import TimerQueue
 from coordinator.storage import records
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write
 
@@ -81,19 +81,19 @@ class _Sign:
 
 
 class Membership:
-    def __init__(self, agenda: Agenda, tools: Tools, leadership: Leadership) -> None:
+    def __init__(self, timers: TimerQueue, tools: Tools, leadership: Leadership) -> None:
         self.roll = Roll()
         self.is_paused = False
         """True while nothing may be done without the consent of an operator."""
         self.report: Callable[[], bytes] = lambda: b"{}"
         """Returns what this node tells others with its signs of life."""
-        self._agenda = agenda
+        self._timers = timers
         self._tools = tools
         self._leadership = leadership
         self.epoch: HeldEpoch | None = None
         """The latest epoch of this node."""
         self._signs: dict[int, _Sign] = {}
-        agenda.is_mine = self._is_mine
+        timers.is_mine = self._is_mine
 
     @property
     def held(self) -> HeldEpoch | None:
@@ -110,7 +110,7 @@ class Membership:
         self._signs = {number: sign for number, sign in self._signs.items() if number in self.roll.executors}
         if self.epoch is not None:
             self.epoch.receive(self.roll)
-        self._agenda.reconsider()
+        self._timers.reassign()
 
     def receive_sign(self, change: Item | Change) -> None:
         """Learn that an executor lives."""
@@ -135,17 +135,17 @@ class Membership:
             if number in self.roll.executors and self.roll.executors[number] == self._tools.node:
                 self.epoch = HeldEpoch(number, self.roll)
                 self.epoch.receive(self.roll)
-                self._agenda.reconsider()
+                self._timers.reassign()
                 return self.epoch
 
     async def _until_wanted(self) -> None:
-        clock, agenda = self._tools.clock, self._agenda
+        clock, timers = self._tools.clock, self._timers
         waited_ms = 0
         while True:
-            if not agenda or self.is_paused:
+            if not timers or self.is_paused:
                 waited_ms = 0
-                agenda.changed.clear()
-                await agenda.changed.wait()
+                timers.changed.clear()
+                await timers.changed.wait()
             elif self.roll.is_open or self._leadership.is_held():
                 return
             elif min(waited_ms, clock.silence_ms()) >= TAKEOVER_MS:
@@ -191,14 +191,14 @@ class Membership:
         """Show while there is work that this node lives, and strike off those that do not, until the epoch is
         lost. The keeper also writes the time."""
         ahead_ms = await self._wall_clock_ahead_ms()
-        told, noted, rest_at = b"", 0, 0.0
+        told, updates, rest_at = b"", 0, 0.0
         while not epoch.is_lost:
-            if self._agenda or self._agenda.noted != noted:
-                noted, rest_at = self._agenda.noted, _now_s() + REST_S
+            if self._timers or self._timers.updates != updates:
+                updates, rest_at = self._timers.updates, _now_s() + REST_S
             now, unix_ms, report = self._tools.clock.now(), self._tools.unix_ms(), self.report()
             halt_ms = unix_ms - now - ahead_ms
             if halt_ms > HALT_MS:
-                self._agenda.bring_forward(halt_ms)
+                self._timers.bring_forward(halt_ms)
             if abs(halt_ms) > HALT_MS:  # if it is negative, the wall clock was corrected
                 ahead_ms += halt_ms
             if _now_s() < rest_at or report != told:

@@ -180,8 +180,8 @@ async def test_a_workflow_costs_the_executor_nothing() -> None:
     async with World(3) as world:
         await begin(world)
         await asyncio.sleep(10)
-        agendas = [node.coordinator._agenda for node in world.nodes]
-        assert [agenda.next_at() for agenda in agendas if agenda.next_at() is not None] == [NEVER]
+        queues = [node.coordinator._timers for node in world.nodes]
+        assert [timers.next_at() for timers in queues if timers.next_at() is not None] == [NEVER]
 
 
 @virtually

@@ -1,6 +1,6 @@
 """The unfinished transactions, and when each needs attention next.
 
-Every node keeps this agenda up to date from the changes that the store reports. It has the transactions of
+Every node keeps this timer queue up to date from the changes that the store reports. It has the transactions of
 all nodes, and hands out those that are this node's own (`coordinator.execution.roll`). So when an executor is
 gone, the others know its work at once.
 """
@@ -33,11 +33,11 @@ class _Entry:
     """The revision of the write that set `due`."""
 
 
-class Agenda:
+class TimerQueue:
     def __init__(self, kv: KV) -> None:
-        self.tell_worker: Callable[[str, int], None] = lambda gid, revision: None
+        self.on_change: Callable[[str, int], None] = lambda gid, revision: None
         """Called when a transaction changes while a worker has it, with the revision."""
-        self.tell_end: Callable[[str], None] = lambda gid: None
+        self.on_drop: Callable[[str], None] = lambda gid: None
         """Called for a transaction that no worker has if it is finished, or not this node's own."""
         self.is_mine: Callable[[str, int], bool] = lambda gid, owner: True
         """Whether this node executes a transaction, given its owner."""
@@ -53,7 +53,7 @@ class Agenda:
         """The same times of this node's own transactions, in order. May contain outdated entries."""
         self._taken: dict[str, int] = {}
         """Transactions that a worker has, with the revision that said when they were due."""
-        self.noted = 0
+        self.updates = 0
         """How often there was news of a transaction."""
         self.changed = asyncio.Event()
         """Set when this node got work, or some became due earlier, or there is the first work of anybody."""
@@ -75,7 +75,7 @@ class Agenda:
         return {status: found[status] for status in Status if not status.is_final}
 
     async def load(self) -> None:
-        """Read the whole agenda from the store."""
+        """Read the whole timer queue from the store."""
         items = [item for index in records.PENDING for item in await self._kv.range(index, prefix_end(index))]
         self._stored.clear()
         self._next.clear()
@@ -86,11 +86,11 @@ class Agenda:
             state = await self._kv.get(records.state_key(gid))
             if state is not None and (owner := records.owner_of(state.value)):
                 self._owners[gid] = owner
-            self._note(item.key, item.value, item.revision)
+            self._update(item.key, item.value, item.revision)
             if number % BATCH == 0:
                 await asyncio.sleep(0)
 
-    def reconsider(self) -> None:
+    def reassign(self) -> None:
         """Learn that other transactions are this node's own now."""
         self._heap.clear()
         for gid, at in self._next.items():
@@ -101,7 +101,7 @@ class Agenda:
     def receive(self, change: Change) -> None:
         """Apply a change of an index in `records.PENDING`."""
         if change.value is not None:
-            self._note(change.key, change.value, change.revision)
+            self._update(change.key, change.value, change.revision)
             return
         gid = records.gid_of(change.key)
         entry = self._stored.get(gid)
@@ -109,7 +109,7 @@ class Agenda:
             del self._stored[gid], self._next[gid]
             self._owners.pop(gid, None)
             if gid not in self._taken:
-                self.tell_end(gid)
+                self.on_drop(gid)
 
     def receive_state(self, change: Change) -> None:
         """Learn from a transaction's new state who owns it."""
@@ -120,15 +120,15 @@ class Agenda:
         if owner != before and gid in self._stored and gid not in self._taken:
             self._set(gid, self._next[gid])
 
-    def _note(self, key: str, value: bytes, revision: int) -> None:
+    def _update(self, key: str, value: bytes, revision: int) -> None:
         gid, due = records.gid_of(key), int(value)
-        self.noted += 1
+        self.updates += 1
         if not self._stored:
             self.changed.set()
         self._stored[gid] = _Entry(key, due, revision)
         if gid in self._taken:
             self._next[gid] = due
-            self.tell_worker(gid, revision)
+            self.on_change(gid, revision)
         else:
             self._set(gid, due)
 
@@ -139,7 +139,7 @@ class Agenda:
             self.changed.set()
         else:
             self._next[gid] = self._stored[gid].due  # what this node has waited for concerns it no longer
-            self.tell_end(gid)
+            self.on_drop(gid)
 
     def next_at(self) -> int | None:
         """Return when the next of this node's own transactions without a worker is due."""
@@ -160,14 +160,14 @@ class Agenda:
         self._taken[gid] = self._stored[gid].revision
         return gid
 
-    def begin(self, gid: str) -> bool:
+    def reserve(self, gid: str) -> bool:
         """Let a worker create a transaction, which it must give back. Return False if there is one."""
         if gid in self._stored or gid in self._taken:
             return False
         self._taken[gid] = 0
         return True
 
-    def hasten(self, gid: str) -> None:
+    def make_due(self, gid: str) -> None:
         """Make a transaction due at once that no worker has."""
         if gid in self._stored:
             self._set(gid, 0)
@@ -177,7 +177,7 @@ class Agenda:
         for gid in self._stored.keys() - self._taken.keys():
             self._set(gid, self._next[gid] - by)
 
-    def give_back(self, gid: str, revision: int, at: int) -> None:
+    def release(self, gid: str, revision: int, at: int) -> None:
         """End the work on a transaction. It is due again at the time `at`, or when the store says if that
         is later.
 
