@@ -1,4 +1,4 @@
-"""Finds requests that are invalid in themselves, before anything is proposed or read.
+"""Validates and classifies requests by their content alone, before anything is proposed or read.
 
 A txn is checked as a whole, both branches and all children, since nothing of it may be applied if any part is
 invalid. The order of the checks is etcd's: it decides which of two faults the client is told.
@@ -35,6 +35,20 @@ def check_range(request: RangeRequest) -> None:
         raise INVALID_SORT_OPTION.error()
 
 
+def is_plain_get(request: RangeRequest) -> bool:
+    """True if `request` asks for the newest version of one key, and for nothing else."""
+    return not (
+        request.range_end
+        or request.revision > 0
+        or request.keys_only
+        or request.count_only
+        or request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
 def check_put(request: PutRequest) -> None:
     if not request.key:
         raise KEY_NOT_PROVIDED.error()
@@ -42,6 +56,14 @@ def check_put(request: PutRequest) -> None:
         raise VALUE_PROVIDED.error()
     if request.ignore_lease and request.lease:
         raise LEASE_PROVIDED.error()
+
+
+def is_plain_put(request: PutRequest) -> bool:
+    """True if `request` has a key and a value, and asks for nothing else. Such a put is valid, and
+    may be in a command with others."""
+    return bool(request.key) and not (
+        request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
+    )
 
 
 def check_delete_range(request: DeleteRangeRequest) -> None:

@@ -1,8 +1,11 @@
 """Serves etcd's API and our own additions, by gRPC.
 
-    context.py        what all services share: the way of a request to its answer or error. Read it first
+    dispatch.py       parses a request, calls its handler, and turns exceptions into errors
+    context.py        what all handlers share: admission, timeouts, proposals and read barriers
     calls.py          the types of a request as it came, and of the methods that are served
     kv.py             etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact
+    direct.py         the fast path for plain puts and gets
+    write_batches.py  puts and txns that arrive together go into the log as one command
     lease.py          etcdserverpb.Lease
     renewals.py       renewals of leases that arrive together go into the log as one command
     lock.py           v3lockpb.Lock
@@ -28,7 +31,8 @@ from kvstore.server.ack import AckService, checked_labels
 from kvstore.server.auth import AuthService
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, StreamMethod
 from kvstore.server.cluster import ClusterService, shown_with_tls
-from kvstore.server.context import ApiContext, ApiSettings, answer, answer_bidi, answer_stream
+from kvstore.server.context import ApiContext, ApiSettings
+from kvstore.server.dispatch import answer, answer_bidi, answer_stream
 from kvstore.server.election import ElectionService
 from kvstore.server.kv import KvService
 from kvstore.server.lease import LeaseService

@@ -71,7 +71,7 @@ class Method(NamedTuple):
     is_endless: bool = False
     """It may wait for ever, and ends when the server stops."""
     direct: Callable[[bytes, DirectCall], bool] | None = None
-    """Answers simple requests faster than `handler`, with the same result (kv.py). Returns whether it has
+    """Answers simple requests faster than `handler`, with the same result (direct.py). Returns whether it has
     taken the request."""
 
 

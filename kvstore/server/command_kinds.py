@@ -10,7 +10,7 @@ those of the first release:
                  configuration: it gets no further entries, and refuses to start on a log that has it. Later
                  releases end at a command that they do not know (kvstore.storage.errors.CommandUnknown).
 
-Puts that arrive together use such a kind, and txns another one (context.py). These are allowed without a
+Batches of puts use such a kind, and batches of txns another (write_batches.py). These are allowed without a
 request that needs them, unless a member was upgraded and may go back.
 
 So a member that is added or downgraded in the moment in which a kind is allowed may fall behind or end, but

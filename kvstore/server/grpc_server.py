@@ -22,7 +22,7 @@ from kvstore.errors import (
 )
 from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, election_pb2, lock_pb2, rpc_pb2
 from kvstore.server.calls import AnyMethod, BidiMethod, Method, StreamMethod
-from kvstore.server.context import answer, answer_bidi, answer_stream
+from kvstore.server.dispatch import answer, answer_bidi, answer_stream
 
 if TYPE_CHECKING:
     from ngrpc.direct_call import DirectCall

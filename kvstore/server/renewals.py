@@ -15,7 +15,7 @@ from kvstore.errors import ApiError, from_raft
 from kvstore.mvcc.leases import Renewed
 from kvstore.pb.command_pb2 import LeaseCommand, Leases
 from kvstore.replica import Replica, propose_own
-from kvstore.server.context import as_api_error
+from kvstore.server.dispatch import as_api_error
 from raft import RaftError
 
 LEASES_AT_ONCE_MAX: Final = 1000

@@ -10,7 +10,7 @@ change.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from raft.core.changes import changed, is_at_risk
 from raft.core.config import Config
@@ -22,7 +22,7 @@ from raft.core.errors import (
     Overloaded,
     TransferFailed,
 )
-from raft.core.log import RaftLog, entries_bytes, entry_bytes
+from raft.core.log import RaftLog
 from raft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -47,6 +47,8 @@ from raft.core.types import (
     MembershipChange,
     NodeId,
     Term,
+    entries_bytes,
+    entry_bytes,
 )
 
 SendFunction = Callable[[Message], None]
@@ -577,9 +579,8 @@ class Leadership:
     def quorum_commit_index(self) -> LogIndex:
         """Return the last index that may be committed now: a quorum has it, and it is of this term, since an
         entry of an older term could still be replaced (paper 5.4.2, Figure 8; trap 1)."""
-        index = quorum_index(
-            self._membership,
-            {member: 0 if p.recovering_run else p.match_index for member, p in self.progress.items()},
+        index = self._membership.quorum_index(
+            {member: 0 if p.recovering_run else p.match_index for member, p in self.progress.items()}
         )
         commit_index = self._log.commit_index
         return index if index > commit_index and index >= self.noop_index else commit_index
@@ -650,21 +651,3 @@ class Leadership:
         if progress is not None and progress.flow is Flow.REPLICATE:
             progress.become_probe()
             self.has_changed = True
-
-
-def quorum_index(membership: Membership, matched: Mapping[NodeId, LogIndex]) -> LogIndex:
-    """Return the highest index that a quorum has (see `Membership.has_quorum`); 0 if there are no voters.
-    `matched`: how far each member has the log."""
-    if not membership.voters:
-        return 0
-    index = _majority_index(membership.voters, matched)
-    if membership.voters_outgoing:
-        index = min(index, _majority_index(membership.voters_outgoing, matched))
-    return index
-
-
-def _majority_index(voters: frozenset[NodeId], matched: Mapping[NodeId, LogIndex]) -> LogIndex:
-    # Sorted here, not by the caller: elsewhere, unsorted progress led to commits without a quorum (trap 8,
-    # openraft #1802).
-    indexes = sorted([matched.get(voter, 0) for voter in voters])
-    return indexes[(len(indexes) - 1) // 2]

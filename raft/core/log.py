@@ -36,6 +36,8 @@ from raft.core.types import (
     LogPosition,
     LogReader,
     Term,
+    entries_bytes,
+    entry_bytes,
     entry_checksum,
 )
 
@@ -47,20 +49,6 @@ _NO_POSITION = LogPosition(0, 0)
 
 COMPARED_BYTES = 1024 * 1024
 """How much is read at once to compare entries."""
-
-
-def entry_bytes(entry: Entry) -> int:
-    """Return the size of `entry` as all limits in bytes count it."""
-    return len(entry.data) + ENTRY_OVERHEAD_BYTES
-
-
-def entries_bytes(entries: Sequence[Entry]) -> int:
-    """Return the sum of `entry_bytes`. This makes no call per entry: each entry is counted about ten times on
-    its way through three members."""
-    size = ENTRY_OVERHEAD_BYTES * len(entries)
-    for entry in entries:
-        size += len(entry[3])
-    return size
 
 
 class RaftLog:

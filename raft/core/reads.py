@@ -108,8 +108,7 @@ class ReadRounds:
 
     def finish(self, membership: Membership) -> ConfirmedRound | None:
         """End the round under way and return it, if a quorum has echoed it."""
-        echoed = (member for member, last in self._acked.items() if last == self.current)
-        if not self.under_way or not membership.has_quorum(echoed):
+        if not self.under_way or membership.quorum_index(self._acked) < self.current:
             return None
         confirmed = ConfirmedRound(self._index, self.under_way)
         self.under_way = {}

@@ -9,7 +9,7 @@ version)", Figure 2; Ongaro's dissertation, chapters 3 to 6.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple, Protocol, TypeAlias
@@ -61,6 +61,20 @@ ENTRY_OVERHEAD_BYTES = 32
 """Added to the size of an entry's data in all limits in bytes: its header on the wire and on disk."""
 
 
+def entry_bytes(entry: Entry) -> int:
+    """Return the size of `entry` as all limits in bytes count it."""
+    return len(entry.data) + ENTRY_OVERHEAD_BYTES
+
+
+def entries_bytes(entries: Sequence[Entry]) -> int:
+    """Return the sum of `entry_bytes`. This makes no call per entry: each entry is counted about ten times on
+    its way through three members."""
+    size = ENTRY_OVERHEAD_BYTES * len(entries)
+    for entry in entries:
+        size += len(entry[3])
+    return size
+
+
 def entry_checksum(entry: Entry) -> int:
     """Return 32 bits that almost certainly differ if term, kind or data differ."""
     return crc32(entry[3], (entry[1] << 2 | entry[2]) & 0xFFFF_FFFF)
@@ -83,6 +97,13 @@ class HardState(NamedTuple):
     term: Term = 0
     voted_for: NodeId = NO_NODE
     commit_index: LogIndex = 0
+
+
+def _majority_index(voters: frozenset[NodeId], acked: Mapping[NodeId, int]) -> int:
+    # Sorted here, not by the caller: elsewhere, unsorted progress led to commits without a quorum (trap 8,
+    # openraft #1802).
+    indexes = sorted([acked.get(voter, 0) for voter in voters])
+    return indexes[(len(indexes) - 1) // 2]
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,13 +156,22 @@ class Membership:
     def is_voter(self, node_id: NodeId) -> bool:
         return node_id in self.voters or node_id in self.voters_outgoing
 
+    def quorum_index(self, acked: Mapping[NodeId, int]) -> int:
+        """Return the highest number that a quorum has acknowledged, such as a log index; 0 if none has.
+
+        `acked` gives the highest number that each member has acknowledged. A joint configuration decides only
+        when both of its halves do (dissertation 4.3).
+        """
+        if not self.voters:
+            return 0
+        index = _majority_index(self.voters, acked)
+        if self.voters_outgoing:
+            index = min(index, _majority_index(self.voters_outgoing, acked))
+        return index
+
     def has_quorum(self, members: Iterable[NodeId]) -> bool:
-        """Whether a quorum is among `members`. A joint configuration needs a majority of each of its halves
-        (dissertation 4.3)."""
-        present, outgoing = frozenset(members), self.voters_outgoing
-        if outgoing and 2 * len(outgoing & present) <= len(outgoing):
-            return False
-        return 2 * len(self.voters & present) > len(self.voters)
+        """Whether a quorum is among `members`."""
+        return self.quorum_index(dict.fromkeys(members, 1)) == 1
 
     def details_of(self, node_id: NodeId) -> bytes:
         """Return the details of a member, b"" if there are none."""
@@ -216,7 +246,7 @@ class LogReader(Protocol):
         ...
 
     def entries(self, low: LogIndex, high: LogIndex, bytes_max: int) -> Sequence[Entry]:
-        """Return entries [low, high), cut to `bytes_max` (by `log.entry_bytes`) but at least one.
+        """Return entries [low, high), cut to `bytes_max` (by `entry_bytes`) but at least one.
 
         Raises Compacted if low < first_index, Unavailable if high > last_index + 1.
         """

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from raft.core.errors import InvariantViolation, RaftError
 from raft.core.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, LogIndex
-from raft.runtime.disk_work import Worker
 from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES
 from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, finish_write
 from raft.runtime.stats import NodeStats
+from raft.runtime.worker import Worker
 
 SLICE_ENTRIES_MAX = 128
 """Entries in one apply. LevelDB's cost of a put no longer falls beyond batches of 64."""

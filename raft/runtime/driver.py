@@ -39,8 +39,8 @@ from raft.runtime.acks.waits import AckWaits
 from raft.runtime.applier import Applier
 from raft.runtime.config import NodeConfig
 from raft.runtime.deadlines import Deadlines
-from raft.runtime.disk_work import LogWriter, Worker
 from raft.runtime.log_stalls import StallDetector
+from raft.runtime.log_writer import LogWriter
 from raft.runtime.membership.group import Group
 from raft.runtime.parts import Parts
 from raft.runtime.proposals import Proposals
@@ -50,6 +50,7 @@ from raft.runtime.snapshots.installer import Installer, Phase
 from raft.runtime.snapshots.snapshots import Snapshots
 from raft.runtime.state_machine import SnapshotMachine, StateMachine, can_snapshot
 from raft.runtime.stats import NodeStats
+from raft.runtime.worker import Worker
 from raft.runtime.write_times import WriteTimes
 from raft.transport.interface import ClusterDescription, Pipe, PipeBroken
 

@@ -43,7 +43,6 @@ from raft.runtime.acks.policy import AckView
 from raft.runtime.acks.requests import AckedResult, AckRequest
 from raft.runtime.acks.stats import AckStats
 from raft.runtime.config import NodeConfig
-from raft.runtime.disk_work import ThreadWorker, Worker
 from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
 from raft.runtime.json_machine import CommandData, encode_command
@@ -57,6 +56,7 @@ from raft.runtime.parts import Closing, Parts, open_parts
 from raft.runtime.shared_rounds import PATIENCE_S_MAX
 from raft.runtime.state_machine import StateMachine, check_machine
 from raft.runtime.stats import NodeStats
+from raft.runtime.worker import ThreadWorker, Worker
 from raft.runtime.write_times import WriteTimes
 from raft.storage.directory import DataDirectory
 from raft.storage.durations import Durations

@@ -16,7 +16,7 @@ from raft.core.types import EntryKind, LogIndex, Term
 from raft.runtime.proposals import ORIGIN_BYTES
 from raft.runtime.state_machine import StateMachine, UnawaitedCommand, finish_write
 from raft.storage.inspection import Inspection, Verdict
-from raft.storage.log_store import TermRuns
+from raft.storage.log_index import TermRuns
 
 GROUP_ENTRIES_MAX: Final = 256
 GROUP_BYTES_MAX: Final = 1024 * 1024

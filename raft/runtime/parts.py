@@ -19,13 +19,13 @@ from raft.core.types import NO_NODE, NodeId
 from raft.runtime import startup
 from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.config import NodeConfig
-from raft.runtime.disk_work import Worker, run_in
 from raft.runtime.factories import NodeFactories, RandomBits
 from raft.runtime.membership.first_vote import FirstVote
 from raft.runtime.membership.group import REMOVED_TEXT
 from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.quiet_time import QuietTime
 from raft.runtime.state_machine import StateMachine, use_directory
+from raft.runtime.worker import Worker, run_in
 from raft.storage.append_limit import APPEND_LIMIT_NAME, AppendLimit, machine_s
 from raft.storage.directory import DataDirectory
 from raft.storage.errors import IncarnationMismatch, TooManyPeers

@@ -2,7 +2,8 @@
 
 Read log_store.py first, then recovery.py.
 
-    log_store               writes the log and reads its entries; has their index
+    log_store               writes the log and reads its entries
+    log_index               the term and the position of each entry, in memory
     recovery                opens a log: finds out what is torn, corrupt or lost, and repairs it
     record                  the format of the log's records
     segment                 the files of the log

@@ -94,7 +94,8 @@ from raft.storage.errors import (
     os_reason,
 )
 from raft.storage.high_water import HighWater, Mark, open_high_water
-from raft.storage.log_store import LogOptions, LogStore, PositionIndex, TermRuns
+from raft.storage.log_index import PositionIndex, TermRuns
+from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.membership_history import MembershipHistory
 from raft.storage.record import (
     FORMAT_VERSION,

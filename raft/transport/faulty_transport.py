@@ -37,9 +37,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raft.core.errors import RaftError
-from raft.core.log import entries_bytes
 from raft.core.messages import AppendEntries, Message, Propose
-from raft.core.types import NodeId
+from raft.core.types import NodeId, entries_bytes
 from raft.transport.interface import (
     ClusterDescription,
     Peer,

@@ -85,7 +85,7 @@ def a_removed_leader_counts_itself(patch: pytest.MonkeyPatch) -> None:
         membership, own = self._membership, self._config.node_id
         acked = {member: self.progress[member].match_index for member in self._members}
         counted = Membership(membership.voters | {own}, voters_outgoing=membership.voters_outgoing)
-        index = leader.quorum_index(counted, {**acked, own: self._log.stable_index})
+        index = counted.quorum_index({**acked, own: self._log.stable_index})
         is_ours = index > self._log.commit_index and self._log.term(index) == self.term
         return index if is_ours else self._log.commit_index
 

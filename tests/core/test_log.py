@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from raft.core.errors import Compacted, InvariantViolation, Unavailable
-from raft.core.log import RaftLog, entries_bytes
+from raft.core.log import RaftLog
 from raft.core.types import (
     ENTRY_OVERHEAD_BYTES,
     Entry,
@@ -20,6 +20,7 @@ from raft.core.types import (
     LogIndex,
     LogPosition,
     Term,
+    entries_bytes,
 )
 from tests.core.helpers.node import MemoryLog, terms_log
 

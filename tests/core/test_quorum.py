@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.core.leader import quorum_index
 from raft.core.messages import RequestVoteReply
 from raft.core.ready import Role
 from raft.core.types import Membership, NodeId
@@ -52,7 +51,7 @@ def test_quorum_index_is_the_best_that_some_quorum_has(
     membership: Membership, acked: dict[NodeId, int]
 ) -> None:
     """Unsorted progress would commit entries without a quorum (trap 8)."""
-    assert quorum_index(membership, acked) == brute_index(membership, acked)
+    assert membership.quorum_index(acked) == brute_index(membership, acked)
 
 
 @given(memberships(), st.dictionaries(st.integers(1, 12), st.booleans()))
@@ -86,7 +85,7 @@ def test_every_size_and_every_set_of_acknowledgements() -> None:
         for have in range(size + 1):
             for holders in itertools.combinations(range(1, size + 1), have):
                 acked = dict.fromkeys(holders, 5)
-                assert (quorum_index(membership, acked) == 5) is (2 * have > size)
+                assert (membership.quorum_index(acked) == 5) is (2 * have > size)
                 assert membership.has_quorum(holders) is (2 * have > size)
 
 
@@ -100,5 +99,5 @@ def test_any_two_quorums_overlap_also_across_a_joint_change() -> None:
 
 
 def test_without_voters_nothing_is_decided() -> None:
-    assert quorum_index(Membership(), {1: 5}) == 0
+    assert Membership().quorum_index({1: 5}) == 0
     assert not Membership().has_quorum({1, 2, 3})

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from raft.core.errors import StorageError
 from raft.core.ready import StorageAppend, StorageAppendDone
 from raft.core.types import Entry, LogIndex, Membership, SnapshotMeta
-from raft.runtime.disk_work import Done, Job, LogWriter
+from raft.runtime.log_writer import LogWriter
 from raft.runtime.stats import NodeStats
+from raft.runtime.worker import Done, Job
 
 
 class HeldWorker:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from raft.runtime.disk_work import ThreadWorker
+from raft.runtime.worker import ThreadWorker
 
 
 async def test_a_worker_runs_in_order_reports_on_the_loop_and_ends_after_the_last_job() -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from raft.runtime.disk_work import Done, Job, ThreadWorker
+from raft.runtime.worker import Done, Job, ThreadWorker
 
 
 class HeldWorker(ThreadWorker):

@@ -8,8 +8,7 @@ import random
 import pytest
 
 from raft.core.errors import Compacted, ConfigError, InvariantViolation, StorageError, Unavailable
-from raft.core.log import entry_bytes
-from raft.core.types import HardState, LogReader
+from raft.core.types import HardState, LogReader, entry_bytes
 from raft.storage import CorruptLog, LogOptions, MemoryDisk
 from raft.storage.high_water import HighWater, Mark
 from raft.storage.record import RecordReader, RecordType, decode_hard_state, identity_seed

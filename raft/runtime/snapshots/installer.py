@@ -35,10 +35,11 @@ from raft.core.raft import Raft
 from raft.core.term_history import NO_TERMS, TermHistory
 from raft.core.types import LogIndex, LogReader, Membership, NodeId, SnapshotMeta, Term
 from raft.runtime.applier import Applier, StateMachineError
-from raft.runtime.disk_work import LogWriter, Worker
+from raft.runtime.log_writer import LogWriter
 from raft.runtime.proposals import Proposals
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSink
 from raft.runtime.stats import NodeStats
+from raft.runtime.worker import Worker
 from raft.storage.past_terms import PastTerms
 from raft.transport.snapshot_codec import Outcome
 

@@ -27,10 +27,10 @@ from typing import Any
 
 from raft.core.types import NodeId
 from raft.runtime.config import NodeConfig
-from raft.runtime.disk_work import Worker
 from raft.runtime.snapshots.installer import Installer
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSink
 from raft.runtime.stats import NodeStats
+from raft.runtime.worker import Worker
 from raft.transport.codec import CodecError
 from raft.transport.interface import Pipe, PipeBroken
 from raft.transport.snapshot_codec import (

@@ -16,14 +16,15 @@ from raft.core.raft import Raft
 from raft.core.types import NO_NODE, LogIndex, LogReader, NodeId
 from raft.runtime.applier import Applier
 from raft.runtime.config import NodeConfig
-from raft.runtime.disk_work import LogWriter, Worker
 from raft.runtime.factories import RandomBits
+from raft.runtime.log_writer import LogWriter
 from raft.runtime.proposals import Proposals
 from raft.runtime.snapshots.installer import Installer, InstallNotes
 from raft.runtime.snapshots.receiver import SnapshotReceiver
 from raft.runtime.snapshots.sender import SnapshotSender
 from raft.runtime.state_machine import SnapshotMachine
 from raft.runtime.stats import NodeStats
+from raft.runtime.worker import Worker
 from raft.transport.interface import Transport
 
 logger = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raft.core.leader import Leadership, quorum_index
+from raft.core.leader import Leadership
 from raft.core.messages import AppendEntries
 from raft.core.raft import Raft
 from raft.core.ready import Ready, Role
@@ -19,8 +19,8 @@ class _CountsOldTerms(Leadership):
     __slots__ = ()
 
     def quorum_commit_index(self) -> LogIndex:
-        index = quorum_index(
-            self._membership, {member: self.progress[member].match_index for member in self._members}
+        index = self._membership.quorum_index(
+            {member: self.progress[member].match_index for member in self._members}
         )
         return max(index, self._log.commit_index)
 

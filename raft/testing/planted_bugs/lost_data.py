@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from raft.core.leader import Leadership, quorum_index
+from raft.core.leader import Leadership
 from raft.core.messages import PreVote, RequestVote
 from raft.core.progress import Progress
 from raft.core.raft import Raft
@@ -28,7 +28,7 @@ class _CountsEverybody(Leadership):
 
     def quorum_commit_index(self) -> LogIndex:
         matches = {member: self.progress[member].match_index for member in self._members}
-        index = quorum_index(self._membership, matches)
+        index = self._membership.quorum_index(matches)
         if index > self._log.commit_index and self._log.term(index) == self.term:
             return index
         return self._log.commit_index

@@ -17,9 +17,9 @@ from raft.core.term_history import TermHistory
 from raft.core.types import LogIndex, NodeId, Term
 from raft.runtime.acks.verdict import Verdict
 from raft.runtime.acks.waits import AckWaits
-from raft.runtime.disk_work import LogWriter
 from raft.runtime.driver import Driver
 from raft.runtime.log_stalls import StallDetector
+from raft.runtime.log_writer import LogWriter
 from raft.runtime.membership.first_vote import FirstVote
 from raft.runtime.node import Node
 from raft.runtime.proposals import Proposals

@@ -24,7 +24,7 @@ from contextvars import Context
 from math import ceil
 from typing import Any
 
-from raft.runtime.disk_work import Done, Job
+from raft.runtime.worker import Done, Job
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.clock import TICK, Time, VirtualClock
 from raft.testing.world.disk import PowerCut

@@ -15,7 +15,6 @@ from functools import lru_cache
 from raft.core import membership_codec
 from raft.core.config import Config
 from raft.core.errors import Compacted, Unavailable
-from raft.core.log import entry_bytes
 from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.core.ready import (
@@ -36,6 +35,7 @@ from raft.core.types import (
     NodeId,
     SnapshotMeta,
     Term,
+    entry_bytes,
 )
 from raft.runtime.acks.policy import AckView
 from raft.runtime.acks.tracker import AckTracker

@@ -12,7 +12,7 @@ import pytest
 import ngrpc
 from kvstore.commands import CommandKind
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse
-from kvstore.server import kv as kv_module
+from kvstore.server import direct
 from kvstore.server.context import ApiContext
 from kvstore.store import Store
 from raft import AckState, NoQuorum, OutcomeUnknown, Overloaded, PolicyUnmet
@@ -67,14 +67,14 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     taken: list[str] = []
 
     def watch(name: str) -> None:
-        usual = getattr(kv_module.DirectKv, name)
+        usual = getattr(direct.DirectKv, name)
 
         def note(self: Any, data: bytes, call: Any) -> Any:
             is_taken = usual(self, data, call)
             taken.extend([name] * is_taken)
             return is_taken
 
-        monkeypatch.setattr(kv_module.DirectKv, name, note)
+        monkeypatch.setattr(direct.DirectKv, name, note)
 
     watch("put")
     watch("get")
@@ -175,11 +175,11 @@ class Waiting:
 
 async def test_only_so_many_gets_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of clients that have gone wait, too. Others go the usual way, which has a limit of its own."""
-    monkeypatch.setattr(kv_module, "GETS_WAITING_MAX", 2)
+    monkeypatch.setattr(direct, "GETS_WAITING_MAX", 2)
     store = Store(str(tmp_path))
     replica, confirmed = LocalReplica(store), asyncio.Event()
     monkeypatch.setattr(replica, "read_barrier", lambda timeout_s: confirmed.wait())
-    kv, calls = kv_module.DirectKv(ApiContext(store, replica)), [Waiting() for _ in range(4)]
+    kv, calls = direct.DirectKv(ApiContext(store, replica)), [Waiting() for _ in range(4)]
     for call, is_taken in zip(calls, [True, True, False], strict=False):
         assert kv.get(get(b"a"), call) is is_taken
         await asyncio.sleep(0)

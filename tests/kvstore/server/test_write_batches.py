@@ -24,7 +24,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.server.context import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
+from kvstore.server.write_batches import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.store import GROUP_REVISIONS_MAX
 from raft import AckState, Command, Overloaded, PolicyUnmet
 from tests.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of

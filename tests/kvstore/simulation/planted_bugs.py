@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from kvstore.mvcc.leases import Lease
-from kvstore.server.kv import DirectKv
+from kvstore.server.direct import DirectKv
 from kvstore.state import State
 from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher

@@ -1,0 +1,93 @@
+"""Dispatches requests: parses one, calls its handler, and turns any exception into an ApiError."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+
+from google.protobuf.message import DecodeError, Message
+
+from kvstore.errors import (
+    INTERNAL,
+    SERVER_STOPPED,
+    UNPARSABLE,
+    ApiError,
+    from_raft,
+)
+from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, Reply, StreamMethod
+from kvstore.storage.errors import StateError
+from raft import RaftError
+
+logger = logging.getLogger(__name__)
+
+
+async def answer(method: Method, call: Call) -> bytes:
+    """Parse, handle, serialize. Raises only ApiError and CancelledError.
+
+    Every server calls this, so an exception in a handler always means the same.
+    """
+    request = _parse(method, call.request_bytes)
+    try:
+        reply = await method.handler(request, call)
+        return reply if isinstance(reply, bytes) else reply.SerializeToString()
+    except ApiError:
+        raise
+    except Exception as error:
+        raise as_api_error(method.path, error) from error
+
+
+async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[bytes, None]:
+    """Do the same for a stream. Each reply is made when it is asked for. The caller must close the
+    generator."""
+    async with aclosing(
+        _replies(method, method.handler(_parse(method, call.request_bytes), call))
+    ) as replies:
+        async for reply in replies:
+            yield reply
+
+
+async def answer_bidi(
+    method: BidiMethod, requests: AsyncIterator[bytes], call: Call
+) -> AsyncGenerator[bytes, None]:
+    """Do the same for a stream of requests. The caller must close the generator."""
+
+    async def parsed() -> AsyncGenerator[Message, None]:
+        async for request in requests:
+            yield _parse(method, request)
+
+    async with aclosing(_replies(method, method.handler(parsed(), call))) as replies:
+        async for reply in replies:
+            yield reply
+
+
+async def _replies(method: AnyMethod, handled: AsyncGenerator[Reply, None]) -> AsyncGenerator[bytes, None]:
+    try:
+        async with aclosing(handled) as replies:
+            async for reply in replies:
+                yield reply if isinstance(reply, bytes) else reply.SerializeToString()
+    except ApiError:
+        raise
+    except Exception as error:
+        raise as_api_error(method.path, error) from error
+
+
+def _parse(method: AnyMethod, request: bytes) -> Message:
+    try:
+        return method.request_type.FromString(request)
+    except DecodeError:
+        raise UNPARSABLE.error() from None
+
+
+def as_api_error(where: str, error: Exception) -> ApiError:
+    """Return what a client is told about an exception that nobody foresaw `where`, and log that one."""
+    if isinstance(error, RaftError):
+        return from_raft(error, leader_known=False)  # the node has not started yet, or is ending
+    if isinstance(error, StateError):
+        # Logged where it happened. This member is ending; another can serve.
+        return SERVER_STOPPED.error(applied="unknown")
+    # Type and frames, not the text: an exception's text may quote a key.
+    frames = "".join(traceback.format_tb(error.__traceback__))
+    logger.error("%s: unexpected %s\n%s", where, type(error).__name__, frames)
+    return INTERNAL.error(applied="unknown")

@@ -1,0 +1,167 @@
+"""Batches puts that arrive together into one command of the log, and txns likewise.
+
+Each member then writes, sends and applies one entry instead of hundreds, which is most of what a put costs. A
+batch is open for one iteration of the event loop: what arrives during it joins, and nothing waits for more.
+Each put or txn keeps its own revision, and each txn its own conditions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import count
+from typing import Final, Protocol
+
+from kvstore.commands import PREFIXES, CommandKind
+from kvstore.mvcc.txn import PUTS_AT_ONCE, PlainOutcome, encode_batch, is_plain
+from kvstore.pb.rpc_pb2 import PutRequest, TxnRequest
+from kvstore.replica import Replica
+from kvstore.validation import is_plain_put
+from raft import AckedResult, PolicyUnmet
+
+REQUEST_BYTES_MAX: Final = 16 * 1024
+"""The largest put or txn that joins a batch. A larger one has little to gain."""
+BATCH_BYTES_MAX: Final = 256 * 1024
+"""The size limit of a batch. It keeps entries small compared to what the log sends and writes at once."""
+OVERHEAD_BYTES_MAX: Final = 4
+"""What a batch adds to each request."""
+TIMEOUT_SPREAD_MAX: Final = 0.05
+"""How much the timeouts of a batch may differ, as a share: the whole batch ends at the same moment."""
+
+
+class Waiter(Protocol):
+    """Gets the result of a put or txn. The methods are those of asyncio.Future."""
+
+    def done(self) -> bool:
+        """Whether nobody waits any more."""
+        ...
+
+    def set_result(self, result: AckedResult, /) -> None: ...
+
+    def set_exception(self, exception: Exception, /) -> None: ...
+
+
+class _Batch:
+    def __init__(self, kind: CommandKind, timeout_s: float, free_bytes: int) -> None:
+        self.kind = kind
+        self.requests: list[bytes] = []
+        self.waiting: list[Waiter] = []
+        self.timeout_s = timeout_s
+        self.free_bytes = free_bytes
+
+    @property
+    def is_awaited(self) -> bool:
+        return not all(waiter.done() for waiter in self.waiting)
+
+    def command(self) -> bytes:
+        """Return what goes into the log. A lone request goes as it came."""
+        if len(self.requests) > 1:
+            return encode_batch(self.kind, self.requests)
+        lone_kind = CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN
+        return PREFIXES[lone_kind] + self.requests[0]
+
+    def succeed(self, done: AckedResult) -> None:
+        """Give each request its result. `done` is that of the command."""
+        result, *rest = done
+        for waiter, own in zip(self.waiting, _results(result), strict=False):
+            if waiter.done():  # its client may have gone
+                continue
+            if isinstance(own, Exception):
+                waiter.set_exception(own)
+            else:
+                waiter.set_result(AckedResult(own, *rest))  # type: ignore[arg-type]
+
+    def fail(self, error: Exception) -> None:
+        # What is applied has a revision, whatever the ack policy.
+        results = _results(error.result) if isinstance(error, PolicyUnmet) else count()
+        for waiter, own in zip(self.waiting, results, strict=False):
+            if not waiter.done():
+                waiter.set_exception(_with_result(error, own) if isinstance(error, PolicyUnmet) else error)
+
+
+class WriteBatches:
+    """All methods on the event loop's thread."""
+
+    def __init__(self, replica: Replica, max_request_bytes: int) -> None:
+        """`max_request_bytes`: the log takes commands of this size, and little more."""
+        self._replica = replica
+        self._bytes_max = min(BATCH_BYTES_MAX, max_request_bytes)
+        self._open: dict[CommandKind, _Batch] = {}
+        self._proposed: dict[asyncio.Future[AckedResult], _Batch] = {}
+
+    def join(self, request: PutRequest | TxnRequest, data: bytes, timeout_s: float, waiter: Waiter) -> bool:
+        """Add a request to the batch of this turn. Return False if this one must go alone.
+
+        `data`: the serialized `request`. `waiter` gets what `propose_acked` returns or raises.
+        """
+        needed_bytes = len(data) + OVERHEAD_BYTES_MAX
+        if len(data) > REQUEST_BYTES_MAX or needed_bytes > self._bytes_max:
+            return False
+        kind = CommandKind.PUTS if isinstance(request, PutRequest) else CommandKind.TXNS
+        batch = self._open.get(kind)
+        # Without a leader, a request waits here and must be forgotten with its client: that is easier alone.
+        if batch is None and (kind not in self._replica.command_kinds or not self._replica.leader):
+            return False
+        if not _can_share(request):
+            return False
+        if batch is None or needed_bytes > batch.free_bytes:
+            batch = self._open[kind] = _Batch(kind, timeout_s, self._bytes_max)
+            asyncio.get_running_loop().call_soon(self._propose, batch)
+        elif abs(timeout_s - batch.timeout_s) > TIMEOUT_SPREAD_MAX * batch.timeout_s:
+            return False
+        batch.free_bytes -= needed_bytes
+        batch.requests.append(data)
+        batch.waiting.append(waiter)
+        return True
+
+    def forget_cancelled(self) -> None:
+        """A client has gone. Withdraw the batches that nobody awaits any more, as far as that is possible."""
+        for proposed, batch in self._proposed.items():
+            if not batch.is_awaited:
+                proposed.cancel()
+
+    def _propose(self, batch: _Batch) -> None:
+        if self._open.get(batch.kind) is batch:  # otherwise it was full, and others have joined the next one
+            del self._open[batch.kind]
+        if not batch.is_awaited:
+            return
+        try:
+            proposed = self._replica.propose_acked_nowait(batch.command(), timeout_s=batch.timeout_s)
+        except Exception as error:
+            batch.fail(error)
+            return
+        self._proposed[proposed] = batch
+        proposed.add_done_callback(self._ended)
+
+    def _ended(self, proposed: asyncio.Future[AckedResult]) -> None:
+        batch = self._proposed.pop(proposed)
+        try:
+            done = proposed.result()
+        except asyncio.CancelledError:
+            return
+        except Exception as error:
+            batch.fail(error)
+        else:
+            batch.succeed(done)
+
+
+def _can_share(request: PutRequest | TxnRequest) -> bool:
+    if isinstance(request, PutRequest):
+        return is_plain_put(request)
+    return len(request.success) <= PUTS_AT_ONCE and is_plain(request)
+
+
+def _results(result: object) -> Iterable[object]:
+    """Return the result of each request, in order. `result` is that of their command."""
+    if isinstance(result, int):
+        return count(result)  # the revision of the first put
+    if isinstance(result, list):
+        return [each.response() if isinstance(each, PlainOutcome) else each for each in result]
+    return [result]
+
+
+def _with_result(error: PolicyUnmet, result: object) -> PolicyUnmet:
+    """Return the error of a batch as it concerns one of its requests."""
+    own = PolicyUnmet.__new__(PolicyUnmet, *error.args)
+    own.__dict__.update(error.__dict__, result=result)
+    return own
