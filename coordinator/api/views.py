@@ -184,7 +184,7 @@ def details(
             "status": call.status.value,
             "attempts": call.attempts,
             "failures": call.failures,
-            "running": call.is_running and not call.is_ahead,
+            "running": call.is_running and not call.is_write_ahead,
             "last_result": call.last_result.value if call.last_result else None,
             "next_attempt": rfc3339(knowing.unix_ms(retry_at)),
             "ended": rfc3339(call.ended_unix_ms),

@@ -12,7 +12,7 @@ from typing import Final
 
 from coordinator.execution.calls import Epoch
 from coordinator.storage.kv import KV, Write, together
-from coordinator.storage.records import EXECUTOR
+from coordinator.storage.records import REGISTRY
 
 OPERATIONS_MAX: Final = 64
 """The size limit of a group. The store is fastest with txns up to this size, and etcd accepts 128
@@ -25,7 +25,7 @@ async def carry_out(writes: Iterable[Write], kv: KV, epoch: Epoch) -> None:
 
 
 async def _write(group: Sequence[Write], kv: KV, epoch: Epoch) -> None:
-    condition = Write({EXECUTOR: epoch.revision})
+    condition = Write({REGISTRY: epoch.revision})
     if await kv.write(together([condition, *group])) is None and len(group) > 1:
         for write in group:  # a condition does not hold, which concerns only one of them
             await _write([write], kv, epoch)

@@ -51,7 +51,7 @@ class Epoch(Protocol):
         """The revision of the roll. Each write depends on it."""
         ...
 
-    def is_at_work(self, owner: int) -> bool:
+    def is_registered(self, owner: int) -> bool:
         """Return whether this executor is on the roll."""
         ...
 

@@ -1,4 +1,4 @@
-"""Executes this node's own transactions, while it is on the roll (`coordinator.execution.roll`).
+"""Executes this node's own transactions, while it is on the roll (`coordinator.execution.executor_registry`).
 
 A transaction has a runner while there is something to do for it. All others wait in the timer queue.
 """
@@ -111,8 +111,8 @@ class Executor:
     async def _work(self, epoch: HeldEpoch) -> None:
         """Run due transactions until the epoch is lost."""
         background = [
-            asyncio.create_task(self._membership.stay(epoch)),
-            asyncio.create_task(self._keep(epoch)),
+            asyncio.create_task(self._membership.send_heartbeats(epoch)),
+            asyncio.create_task(self._run_primary_tasks(epoch)),
         ]
         for task in background:
             task.add_done_callback(lambda task: self._background_ended(task, epoch))
@@ -136,9 +136,9 @@ class Executor:
                 task.cancel()
             await asyncio.wait(background)
 
-    async def _keep(self, epoch: HeldEpoch) -> None:
+    async def _run_primary_tasks(self, epoch: HeldEpoch) -> None:
         """Do what one executor does for all."""
-        await epoch.is_keeper.wait()
+        await epoch.is_primary.wait()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(remove_old(self._tools, epoch, self._retention_s))
             tasks.create_task(model_index.complete(self._tools, epoch))

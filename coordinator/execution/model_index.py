@@ -42,7 +42,7 @@ async def complete(tools: Tools, epoch: Epoch) -> None:
             if await records.lists_models(kv):
                 return
             await _compare(kv, epoch)
-            if await kv.write(Write({records.EXECUTOR: epoch.revision}, listed_in(epoch.number))) is not None:
+            if await kv.write(Write({records.REGISTRY: epoch.revision}, listed_in(epoch.number))) is not None:
                 return
             continue  # the roll has changed meanwhile
         except KVUnavailable as error:

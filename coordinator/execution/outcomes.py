@@ -38,7 +38,7 @@ def begin_calls(
         begin(transaction, key, now).executor = executor
 
 
-def note_ahead(
+def write_ahead(
     transaction: Transaction,
     model: Model,
     keys: Collection[CallKey],
@@ -58,7 +58,7 @@ def note_ahead(
             return []
     begin_calls(transaction, ahead, now, executor)
     for key in ahead:
-        transaction.calls[key].is_ahead = True
+        transaction.calls[key].is_write_ahead = True
     return ahead
 
 
@@ -97,7 +97,7 @@ def record(
     if call is None or call.running_since is None:
         return
     call.running_since = None
-    call.is_ahead = False
+    call.is_write_ahead = False
     call.last_result = result
     if result is Result.DONE:
         call.status = CallStatus.SUCCEED

@@ -1,7 +1,7 @@
 """The unfinished transactions, and when each needs attention next.
 
 Every node keeps this timer queue up to date from the changes that the store reports. It has the transactions of
-all nodes, and hands out those that are this node's own (`coordinator.execution.roll`). So when an executor is
+all nodes, and hands out those that are this node's own (`coordinator.execution.executor_registry`). So when an executor is
 gone, the others know its work at once.
 """
 

@@ -77,10 +77,10 @@ WORKFLOW: Final = "workflow"
 
 PREFIX: Final = "quorumlog/tx/"
 FORMAT: Final = PREFIX + "format"
-EXECUTOR: Final = PREFIX + "executor"
+REGISTRY: Final = PREFIX + "executor"
 CLOCK: Final = PREFIX + "clock"
 CLOCK_UNIX: Final = PREFIX + "clock-unix"
-SIGN: Final = EXECUTOR + "/"
+HEARTBEAT: Final = REGISTRY + "/"
 PARTICIPANTS: Final = PREFIX + "participants"
 """Only executors of earlier versions write it."""
 ALERTS: Final = PREFIX + "alerts"
@@ -144,8 +144,8 @@ def request_key(gid: str) -> str:
     return group(gid) + "request"
 
 
-def sign_key(executor: int) -> str:
-    return f"{SIGN}{executor}"
+def heartbeat_key(executor: int) -> str:
+    return f"{HEARTBEAT}{executor}"
 
 
 def topic_key(name: str) -> str:
@@ -342,7 +342,7 @@ def _call_fields(call: Call) -> dict[str, Any]:
         fields["last"] = call.last_result
     if call.ended_unix_ms:
         fields["ended"] = call.ended_unix_ms
-    if call.is_ahead:
+    if call.is_write_ahead:
         fields["ahead"] = True
     return fields
 
@@ -504,7 +504,7 @@ def result_key(gid: str, branch_id: str) -> str:
 
 
 def _conditions(key: str, revision: int, executor: int) -> dict[str, int]:
-    return {key: revision, EXECUTOR: executor} if executor else {key: revision}
+    return {key: revision, REGISTRY: executor} if executor else {key: revision}
 
 
 def branch_put(gid: str, branch: Branch) -> tuple[str, bytes]:
@@ -686,7 +686,7 @@ def _order(request: Transaction) -> str:
 
 async def lists_models(kv: KV) -> bool:
     """Return whether the index of models has all transactions (`coordinator.execution.model_index`)."""
-    listed, executor = await kv.get(MODELS), await kv.get(EXECUTOR)
+    listed, executor = await kv.get(MODELS), await kv.get(REGISTRY)
     if listed is None or executor is None:
         return False
     return bool(decode(listed.value) == decode(executor.value)["epoch"])

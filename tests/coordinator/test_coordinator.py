@@ -534,7 +534,7 @@ async def test_an_executor_without_its_epoch_writes_nothing() -> None:
         await world.client.submit(saga(steps=1))
         await world.until("call begins")
         earlier = {"node": "n0", "epoch": records.NEWEST_MS}
-        world.disk.write(Write({}, {records.EXECUTOR: records.encode(earlier)}))
+        world.disk.write(Write({}, {records.REGISTRY: records.encode(earlier)}))
         world.leader = other
         await world.finished("g")
         lost, done = await world.client.timeline("g")
@@ -592,7 +592,7 @@ async def test_finished_transactions_are_removed_before_their_outcome() -> None:
             await world.client.submit(message("m"))
         await asyncio.sleep(3600)
         left = [key for key in world.disk.items if key.count("/") > 2]
-        assert [key.rpartition("/")[0] for key in left] == [records.EXECUTOR], "what an executor says"
+        assert [key.rpartition("/")[0] for key in left] == [records.REGISTRY], "what an executor says"
 
 
 @virtually
@@ -634,7 +634,7 @@ async def test_a_restored_state_is_paused_until_an_operator_resumes_it(
         before = world.participants.count("g").total()
         await asyncio.sleep(1000)
         assert copy.coordinator.state().is_paused and world.participants.count("g").total() == before
-        assert not copy.coordinator.is_keeper, "it would tell people of the original's troubles"
+        assert not copy.coordinator.is_primary, "it would tell people of the original's troubles"
         assert "wait for an operator: quorumlog tx resume" in caplog.text
         with pytest.raises(Paused, match="quorumlog tx resume"):
             await copy.coordinator.submit(saga("new"))

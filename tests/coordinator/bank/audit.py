@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
-from coordinator.execution.roll import Roll
+from coordinator.execution.executor_registry import ExecutorRegistry
 from coordinator.storage.kv import Item, Write
 from coordinator.storage.records import (
     ATTEMPTS_KEPT_FIRST,
     ATTEMPTS_KEPT_LAST,
-    EXECUTOR,
+    REGISTRY,
     attempt_key,
     decode,
     gid_of,
@@ -169,7 +169,7 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
     this. `sent`: all requests to participants. Calls that were recorded when a transaction was created
     may be recorded again, but only if they were not sent.
     """
-    roll = Roll()
+    registry = ExecutorRegistry()
     begun: dict[tuple[str, int], tuple[int, int, str]] = {}
     """The epoch, the executor and the call of each attempt, by transaction and attempt number."""
     noted: dict[str, dict[str, Any]] = {}
@@ -177,9 +177,9 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
     told: set[tuple[str, int]] = set()
     """The entries of the timelines so far."""
     for write in writes:
-        if EXECUTOR in write.puts:
-            last, roll = roll.epoch, Roll.read(Item(EXECUTOR, write.puts[EXECUTOR], 0))
-            if roll.epoch <= last:
+        if REGISTRY in write.puts:
+            last, registry = registry.epoch, ExecutorRegistry.read(Item(REGISTRY, write.puts[REGISTRY], 0))
+            if registry.epoch <= last:
                 yield f"epoch {roll.epoch} came after {last}"
         for key in write.puts:
             if not key.endswith("/state"):
@@ -219,7 +219,7 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
                 if begun.get((gid, number), ("", 0, ""))[::2] == (epoch, name):
                     continue
                 begun[gid, number] = epoch, owner, name
-                if owner not in roll.executors or not owner <= epoch <= roll.epoch:
+                if owner not in registry.executors or not owner <= epoch <= registry.epoch:
                     yield f"{gid} {number}: {owner} has begun it in epoch {epoch}, which it may not"
 
 

@@ -43,18 +43,18 @@ def spare_who_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
 def hurry_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make calls that were recorded in advance together with the calls before them."""
 
-    async def begin_noted(self, transaction) -> None:
+    async def begin_intents(self, transaction) -> None:
         if self._tools.clock.now() < self._write_by:
-            slots = self._admit(transaction, self._noted)
-            self._noted = [key for key in self._noted if key not in slots]
+            slots = self._admit(transaction, self._intents)
+            self._intents = [key for key in self._intents if key not in slots]
             self._calls.begin(transaction, slots)
 
-    monkeypatch.setattr(Runner, "_go_straight", begin_noted)
+    monkeypatch.setattr(Runner, "_run_fast_path", begin_intents)
 
 
 def ignore_the_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a replaced executor write."""
-    ignore(monkeypatch, records.EXECUTOR)
+    ignore(monkeypatch, records.REGISTRY)
 
 
 def ignore_other_changes(monkeypatch: pytest.MonkeyPatch) -> None:

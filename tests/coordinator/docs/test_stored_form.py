@@ -39,7 +39,7 @@ FULL = Transaction(
             retry_at=1,
             last_result=Result.LOST,
             ended_unix_ms=1,
-            is_ahead=True,
+            is_write_ahead=True,
         )
     },
     query_prepared="http://b/",

@@ -201,11 +201,11 @@ def test_an_executor_is_reported_as_gone_only_if_it_was_struck_off(caplog, is_on
             write, has_tried = first.write, asyncio.Event()
 
             async def racing(wanted: Write) -> int | None:
-                signs = [key for key in wanted.conditions if key.startswith(records.SIGN)]
-                if signs and is_only_late:
-                    world.disk.write(Write(puts={signs[0]: b'{"participants":[]}'}))
+                heartbeats = [key for key in wanted.conditions if key.startswith(records.HEARTBEAT)]
+                if heartbeats and is_only_late:
+                    world.disk.write(Write(puts={heartbeats[0]: b'{"participants":[]}'}))
                 revision = await write(wanted)
-                if signs:
+                if heartbeats:
                     has_tried.set()
                 return revision
 

@@ -34,8 +34,8 @@ async def test_the_next_executor_completes_it() -> None:
         world.disk.write(Write(deletes=[key for key in world.disk.items if key.endswith("/removed")]))
         world.disk.write(Write(deletes=[records.state_key("removed")]))
         world.disk.write(Write(puts={records.MODEL + "saga/8299999999999/removed": b""}))
-        old = {"node": "n9", "epoch": records.decode(world.disk.items[records.EXECUTOR].value)["epoch"] + 1}
-        world.disk.write(Write(puts={records.EXECUTOR: records.encode(old)}))
+        old = {"node": "n9", "epoch": records.decode(world.disk.items[records.REGISTRY].value)["epoch"] + 1}
+        world.disk.write(Write(puts={records.REGISTRY: records.encode(old)}))
         found = await world.client.find(Query(model="msg"))
         assert [transaction.gid for transaction in found.transactions] == ["old"]
 

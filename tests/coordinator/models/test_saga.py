@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
-from coordinator.execution.outcomes import begin_calls, note_ahead
+from coordinator.execution.outcomes import begin_calls, write_ahead
 from coordinator.models import saga
 from coordinator.transaction import Branch, CallKey, Result, Status
 from tests.coordinator.models.machine import FAILURES, TransactionMachine, transaction_of
@@ -59,13 +59,13 @@ def sagas(draw):
 
 
 @given(sagas(), st.booleans())
-def test_the_opening_has_the_first_call_and_the_one_that_is_noted_ahead(transaction, passes_results):
+def test_the_opening_has_the_first_call_and_its_write_ahead_intent(transaction, passes_results):
     transaction.status, transaction.options.passes_results = Status.SUBMITTED, passes_results
     opening = saga.opening(transaction)
     saga.advance(transaction, 0)
     first = saga.next_calls(transaction, 0)
     begin_calls(transaction, first, 0, ("n1", 1))
-    ahead = note_ahead(transaction, saga, first, first, 0, ("n1", 1))
+    ahead = write_ahead(transaction, saga, first, first, 0, ("n1", 1))
     assert not opening or (opening[:1], opening[1:], [*transaction.calls]) == (first, ahead, opening)
 
 

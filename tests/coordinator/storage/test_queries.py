@@ -49,7 +49,7 @@ def stored(transactions: list[Transaction], *, lists_models: bool = True) -> KV:
     for transaction in transactions:
         kv.disk.write(Stored(transaction).update())
     epoch = 7 if lists_models else 6
-    kv.disk.write(Write(puts={records.EXECUTOR: records.encode({"epoch": 7}), records.MODELS: b"%d" % epoch}))
+    kv.disk.write(Write(puts={records.REGISTRY: records.encode({"epoch": 7}), records.MODELS: b"%d" % epoch}))
     return kv
 
 

@@ -63,7 +63,7 @@ async def test_no_xa_transaction_begins_while_an_older_node_is_the_executor() ->
     async with World() as world:
         world.leader = None
         older = records.encode({"node": "n0", "epoch": 1})
-        world.disk.write(Write(puts={records.EXECUTOR: older, records.CLOCK: b"1000"}))
+        world.disk.write(Write(puts={records.REGISTRY: older, records.CLOCK: b"1000"}))
         with pytest.raises(TooNew, match="n0 calls the participants, and its version does not know XA"):
             await world.client.prepare(xa())
         await asyncio.sleep(5)  # it has ended, and left its name

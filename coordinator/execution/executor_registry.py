@@ -25,15 +25,15 @@ from zlib import crc32
 from coordinator.storage import records
 from coordinator.storage.kv import Change, Item
 
-SILENT_S: Final = 1.0
+HEARTBEAT_TIMEOUT_S: Final = 1.0
 """After this long without a sign of life, an executor is struck off."""
-SIGNS_MISSED: Final = 2
+HEARTBEATS_MISSED: Final = 2
 """An executor strikes off another one only if the store has accepted this many of its own signs in that time.
 During an outage, everybody is silent."""
 
 
 @dataclass(frozen=True, slots=True)
-class Roll:
+class ExecutorRegistry:
     """Who executes transactions."""
 
     revision: int = 0
@@ -44,10 +44,10 @@ class Roll:
     """The name of the keeper, or of the only executor of an earlier version."""
     executors: Mapping[int, str] = field(default_factory=dict)
     """The names of the executors by their numbers, the keeper first. Empty with an earlier version."""
-    knows_xa: bool = False
+    supports_xa: bool = False
 
     @classmethod
-    def read(cls, item: Item | Change) -> Roll:
+    def read(cls, item: Item | Change) -> ExecutorRegistry:
         if item.value is None:
             return cls(item.revision)
         fields = records.decode(item.value)
@@ -60,7 +60,7 @@ class Roll:
         return bool(self.executors) or not self.node
 
     @property
-    def keeper(self) -> int:
+    def primary(self) -> int:
         """The number of the keeper; 0 if there is none."""
         return next(iter(self.executors), 0)
 
@@ -70,7 +70,7 @@ class Roll:
         if owner in self.executors:
             return owner
         if not (owner and self.executors):
-            return self.keeper
+            return self.primary
         numbers = [*self.executors]
         return numbers[crc32(gid.encode(errors="surrogatepass")) % len(numbers)]
 

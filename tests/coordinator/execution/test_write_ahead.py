@@ -111,7 +111,7 @@ def test_an_executor_of_an_earlier_version_notes_its_calls_itself() -> None:
             await with_executor(world)
             world.leader = None
             earlier = {"node": "n0", "epoch": records.NEWEST_MS}
-            world.disk.write(Write({}, {records.EXECUTOR: records.encode(earlier)}))
+            world.disk.write(Write({}, {records.REGISTRY: records.encode(earlier)}))
             await world.client.submit(saga())
             assert not (await world.client.get("g")).calls
 
