@@ -68,7 +68,7 @@ class Knowing(Protocol):
     """What this needs from `Coordinator`."""
 
     @property
-    def is_keeper(self) -> bool: ...
+    def is_primary(self) -> bool: ...
 
     async def find(self, query: Query) -> Page: ...
 
@@ -104,7 +104,7 @@ class Alerts:
         """Look again and again, until cancelled. Only the keeper tells anybody."""
         while True:
             await asyncio.sleep(LOOK_S)
-            if self._knowing.is_keeper:
+            if self._knowing.is_primary:
                 try:
                     await self.look()
                 except Exception as error:  # whatever it is, the next look may succeed

@@ -122,7 +122,7 @@ async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
         )
         format_ = await client.get(records.FORMAT.encode(), serializable=True)
         signs = await client.range(
-            records.SIGN.encode(), prefix_end(records.SIGN).encode(), serializable=True
+            records.HEARTBEAT.encode(), prefix_end(records.HEARTBEAT).encode(), serializable=True
         )
     except ClientError:
         return 0, False, ()

@@ -180,7 +180,7 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
         if REGISTRY in write.puts:
             last, registry = registry.epoch, ExecutorRegistry.read(Item(REGISTRY, write.puts[REGISTRY], 0))
             if registry.epoch <= last:
-                yield f"epoch {roll.epoch} came after {last}"
+                yield f"epoch {registry.epoch} came after {last}"
         for key in write.puts:
             if not key.endswith("/state"):
                 continue
