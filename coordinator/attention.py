@@ -162,7 +162,7 @@ class Attention:
             with suppress(records.UnknownVersion):  # newer nodes know about it
                 stored = await records.read(self._kv, gid)
                 if stored is not None and gid in self._timers and self.why(stored.transaction):
-                    key = records.ATTENTION + records.place(stored.transaction)
+                    key = records.ATTENTION + records.position(stored.transaction)
         self._list(gid, key)
 
     def _list(self, gid: str, key: str | None) -> None:

@@ -21,8 +21,8 @@ from coordinator.execution.bulk import carry_out
 from coordinator.execution.calls import Epoch, Tools
 from coordinator.models import MODELS
 from coordinator.storage import records
+from coordinator.storage.index_cursors import IntersectionCursor, UnionCursor
 from coordinator.storage.kv import KV, KVUnavailable, Write
-from coordinator.storage.places import CommonPlaces, Places
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
@@ -63,30 +63,32 @@ def listed_in(epoch: int) -> dict[str, bytes]:
 async def _compare(kv: KV, epoch: Epoch) -> None:
     end = records.age(0) + "~"
     statuses = [records.status_prefix(status) for status in Status]
-    stored, listed = (CommonPlaces([Places(kv, prefixes, end)]) for prefixes in (statuses, _PREFIXES))
+    stored, listed = (
+        IntersectionCursor([UnionCursor(kv, prefixes, end)]) for prefixes in (statuses, _PREFIXES)
+    )
     stored_at, listed_at = await stored.next(""), await listed.next("")
     different = []
     while stored_at is not None or listed_at is not None:
-        place = min(place for place in (stored_at, listed_at) if place is not None)
+        position = min(position for position in (stored_at, listed_at) if position is not None)
         if stored_at != listed_at:
-            different.append(place)
-        if stored_at == place:
-            stored_at = await stored.next(place)
-        if listed_at == place:
-            listed_at = await listed.next(place)
+            different.append(position)
+        if stored_at == position:
+            stored_at = await stored.next(position)
+        if listed_at == position:
+            listed_at = await listed.next(position)
         if len(different) == BATCH:
-            await carry_out([await _correction(kv, place) for place in different], kv, epoch)
+            await carry_out([await _correction(kv, position) for position in different], kv, epoch)
             different.clear()
-    await carry_out([await _correction(kv, place) for place in different], kv, epoch)
+    await carry_out([await _correction(kv, position) for position in different], kv, epoch)
 
 
-async def _correction(kv: KV, place: str) -> Write:
+async def _correction(kv: KV, position: str) -> Write:
     """Return the write that lists a transaction, or no longer lists one that is gone."""
-    gid = records.gid_of(place)
+    gid = records.gid_of(position)
     try:
         stored = await records.read(kv, gid)
     except records.UnknownVersion:
         return Write()  # whoever wrote it knows the index
-    if stored is None or stored.was_removed or records.place(stored.transaction) != place:
-        return Write(deletes=[prefix + place for prefix in _PREFIXES])
+    if stored is None or stored.was_removed or records.position(stored.transaction) != position:
+        return Write(deletes=[prefix + position for prefix in _PREFIXES])
     return Write({records.state_key(gid): stored.revision}, {records.model_entry(stored.transaction): b""})

@@ -1,6 +1,6 @@
 """Finds transactions by their properties, page by page, in the order of their creation.
 
-A cursor is the place of the last transaction of a page (`coordinator.storage.places`). The next page begins
+A cursor is the place of the last transaction of a page (`coordinator.storage.index_cursors`). The next page begins
 after it, whatever was added since.
 """
 
@@ -12,12 +12,12 @@ from typing import Final, Protocol
 
 from coordinator.models import MODELS
 from coordinator.storage import records
+from coordinator.storage.index_cursors import IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
-from coordinator.storage.places import CommonPlaces, Places, Ranges
 from coordinator.storage.unfinished import INDEXES
 from coordinator.transaction import Status, Transaction
 
-BEHIND: Final = "0"
+AFTER_SLASH: Final = "0"
 """Sorts after the slash that follows a time, and so after all entries with that time."""
 
 
@@ -49,20 +49,20 @@ class Page:
     """Empty on the last page."""
 
 
-class Attention(Ranges, Protocol):
+class Attention(RangeReader, Protocol):
     """Knows all transactions that need a person. The index in the store lacks those that wait for others
     (`coordinator.attention`)."""
 
     def why(self, transaction: Transaction) -> str: ...
 
 
-async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unfinished: Ranges) -> Page:
+async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unfinished: RangeReader) -> Page:
     """Return the matching transactions, as this node has them.
 
     `unfinished` has the indexes in `coordinator.storage.unfinished`.
     """
 
-    def source(indexes: Sequence[str]) -> Ranges:
+    def source(indexes: Sequence[str]) -> RangeReader:
         if records.ATTENTION in indexes:
             return attention
         return unfinished if {*indexes} <= {*INDEXES} else kv
@@ -73,23 +73,23 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     until = query.until_unix_ms or records.NEWEST_MS
     if query.stuck_s:
         until = min(until, now_unix_ms - query.stuck_s * 1000)
-    newest, oldest = records.age(until) + BEHIND, records.age(query.since_unix_ms) + BEHIND
+    newest, oldest = records.age(until) + AFTER_SLASH, records.age(query.since_unix_ms) + AFTER_SLASH
     if query.newest_first:
-        place, end = max(query.cursor, newest), oldest
+        position, end = max(query.cursor, newest), oldest
     else:
-        place, end = min(query.cursor or oldest, oldest), newest
-    matches = CommonPlaces(
+        position, end = min(query.cursor or oldest, oldest), newest
+    matches = IntersectionCursor(
         [
-            Places(source(indexes), indexes, end, newest_first=query.newest_first)
+            UnionCursor(source(indexes), indexes, end, newest_first=query.newest_first)
             for indexes in _indexes(query, has_models=await records.lists_models(kv))
         ]
     )
     found: list[tuple[str, Transaction]] = []
-    while len(found) <= query.limit and (following := await matches.next(place)) is not None:
-        place = following
-        stored = await records.read(kv, records.gid_of(place))
-        if stored is not None and _fits(stored.transaction, query, attention):
-            found.append((place, stored.transaction))
+    while len(found) <= query.limit and (following := await matches.next(position)) is not None:
+        position = following
+        stored = await records.read(kv, records.gid_of(position))
+        if stored is not None and _matches(stored.transaction, query, attention):
+            found.append((position, stored.transaction))
     page = found[: query.limit]
     return Page([transaction for _, transaction in page], page[-1][0] if len(found) > len(page) else "")
 
@@ -113,7 +113,7 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
         yield [*map(records.model_prefix, MODELS)] if has_models else [*map(records.status_prefix, Status)]
 
 
-def _fits(transaction: Transaction, query: Query, attention: Attention) -> bool:
+def _matches(transaction: Transaction, query: Query, attention: Attention) -> bool:
     """Return whether the transaction still is what its index said, and meets the other conditions."""
     return (
         query.status in (None, transaction.status)

@@ -170,14 +170,14 @@ def age(created_unix_ms: int) -> str:
     return str(NEWEST_MS - created_unix_ms).zfill(_MS_DIGITS)
 
 
-def created_unix_ms(place: str) -> int:
+def created_unix_ms(position: str) -> int:
     """Return the time at the beginning of a place."""
-    return NEWEST_MS - int(place.partition("/")[0])
+    return NEWEST_MS - int(position.partition("/")[0])
 
 
-def gid_of(place: str) -> str:
+def gid_of(position: str) -> str:
     """Return the transaction id at the end of an index key."""
-    return unescape(place.rpartition("/")[2])
+    return unescape(position.rpartition("/")[2])
 
 
 def tag_prefix(tag: str) -> str:
@@ -194,13 +194,13 @@ def model_prefix(model: str) -> str:
     return f"{MODEL}{escape(model)}/"
 
 
-def place(transaction: Transaction) -> str:
+def position(transaction: Transaction) -> str:
     """Return the end of all index keys of a transaction."""
     return f"{age(transaction.created_unix_ms)}/{escape(transaction.gid)}"
 
 
 def model_entry(transaction: Transaction) -> str:
-    return model_prefix(transaction.model) + place(transaction)
+    return model_prefix(transaction.model) + position(transaction)
 
 
 PENDING: Final = (*(status_prefix(status) for status in Status if not status.is_final), LATE)
@@ -213,7 +213,7 @@ LISTS: Final = (*(status_prefix(status) for status in Status if status.is_final)
 
 def indexes(transaction: Transaction) -> dict[str, bytes]:
     """Return the index entries of a transaction in its current state."""
-    at = place(transaction)
+    at = position(transaction)
     is_final = transaction.status.is_final
     time = transaction.finished_unix_ms if is_final else transaction.due
     found = {status_prefix(transaction.status) + at: b"%d" % time, model_prefix(transaction.model) + at: b""}

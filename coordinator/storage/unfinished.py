@@ -18,7 +18,7 @@ INDEXES: Final = tuple(records.status_prefix(status) for status in Status if not
 
 
 class Unfinished:
-    """Implements `coordinator.storage.places.Ranges`."""
+    """Implements `coordinator.storage.index_cursors.Ranges`."""
 
     def __init__(self, kv: KV) -> None:
         self._kv = kv
@@ -35,12 +35,12 @@ class Unfinished:
         if not key.startswith(INDEXES):
             return
         keys = self._keys
-        place = bisect_left(keys, key)
-        is_known = place < len(keys) and keys[place] == key
+        index = bisect_left(keys, key)
+        is_known = index < len(keys) and keys[index] == key
         if value is not None and not is_known:
-            keys.insert(place, key)
+            keys.insert(index, key)
         elif value is None and is_known:
-            del keys[place]
+            del keys[index]
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         """Return the entries in [start, end) as the store does, but without values."""

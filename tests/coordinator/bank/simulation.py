@@ -19,7 +19,7 @@ from coordinator.api.fields import Fields
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict, NotFound, Unavailable
 from coordinator.participants import Request
-from coordinator.storage import places, records
+from coordinator.storage import index_cursors, records
 from coordinator.transaction import Attempt, Branch, Result, Transaction
 from quorumlog import Refused
 from tests.bench.virtual_loop import run_virtually
@@ -275,7 +275,10 @@ def simulate(seed: int) -> list[str]:
     logger.addHandler(errors)
     try:
         # Long work gives others a turn after some real time, which would differ from run to run.
-        with patch.object(places, "perf_counter", float), patch.object(attention, "perf_counter", float):
+        with (
+            patch.object(index_cursors, "perf_counter", float),
+            patch.object(attention, "perf_counter", float),
+        ):
             return run_virtually(_run(seed)) + errors.texts
     finally:
         logger.removeHandler(errors)
