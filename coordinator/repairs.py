@@ -34,7 +34,7 @@ def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
 
 
 def redirect(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
-    transaction.moved[key] = url
+    transaction.redirects[key] = url
     call = transaction.calls.setdefault(key, Call())
     call.retry_at = call.failures = 0
 
@@ -49,7 +49,7 @@ REPAIRS: Final[Mapping[str, Callable[[Transaction, CallKey, int, str], None]]] =
 def was_made(transaction: Transaction, key: CallKey, how: str, url: str) -> bool:
     """Return whether there is nothing left to repair: the answer to the first request may have got lost."""
     if how == "redirect":
-        return transaction.moved.get(key) == url
+        return transaction.redirects.get(key) == url
     undoing = _UNDOING.get(key.op) if how == "skip" else None
     return transaction.is_done(key) and (
         undoing is None or transaction.is_done(CallKey(key.branch_id, undoing))

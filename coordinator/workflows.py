@@ -262,7 +262,7 @@ class Workflows:
             if run.process != process:  # else this request is repeated
                 known = self._services.get(service, _Service())
                 if _is_closed(run, process):
-                    return Busy(stored.transaction.trouble)
+                    return Busy(stored.transaction.last_error)
                 if known.is_alive(run.process, self._tools.clock.now()):
                     return Busy()
                 mine = replace(run, process=process, starts=run.starts + 1)
@@ -313,7 +313,7 @@ class Workflows:
         is not final, it is being rolled back. Raises Replaced."""
 
         def change(now: Transaction) -> None:
-            now.status, now.trouble = status, ""
+            now.status, now.last_error = status, ""
             if status is Status.SUCCEED:
                 now.results[records.WORKFLOW] = text
             else:
@@ -326,7 +326,7 @@ class Workflows:
         cannot continue it, `everywhere` if none may before an operator has said so. Raises Replaced."""
 
         def change(now: Transaction) -> None:
-            now.trouble = trouble
+            now.last_error = trouble
 
         await self._change(gid, service, claim, change, stop)
 

@@ -23,7 +23,7 @@ from coordinator.models import MODELS
 from coordinator.models.orders import Circle, simplified
 from coordinator.participants import check_headers
 from coordinator.participants.protocol import check_query, is_json_rpc
-from coordinator.transaction import TWO_PHASE, USUAL_OPTIONS, Branch, Options, Status, Transaction
+from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options, Status, Transaction
 from kvstore.text.words import plain
 
 GID_CHARACTERS_MAX: Final = 128
@@ -243,7 +243,7 @@ def read_options(body: Fields) -> Options:
 
 def _options(body: Fields, custom: Fields, branches: Sequence[Branch]) -> Options:
     if custom is _NO_CUSTOM_DATA and body.names.isdisjoint(_RARE_OPTIONS) and not body.flag("concurrent"):
-        return USUAL_OPTIONS[body.flag("wait_result")]
+        return DEFAULT_OPTIONS[body.flag("wait_result")]
     is_concurrent = custom.flag("concurrent") or body.flag("concurrent")
     steps = sum("then" not in branch.urls for branch in branches)
     return Options(

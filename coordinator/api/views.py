@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import NamedTuple, Protocol, TypeAlias
 
-from coordinator.coordinator import State, why_not_undone
+from coordinator.coordinator import State, why_irreversible
 from coordinator.models.message import CHECK_BACK
 from coordinator.models.workflow import NEVER
 from coordinator.participants import Participant
@@ -55,7 +55,7 @@ def _rows(transaction: Transaction) -> Iterator[_Row]:
     for branch in transaction.branches:
         for op, url in branch.urls.items():
             key = CallKey(branch.branch_id, op)
-            yield _Row(key, transaction.moved.get(key, url), branch.payload, transaction.call(key))
+            yield _Row(key, transaction.redirects.get(key, url), branch.payload, transaction.call(key))
 
 
 # --- as DTM has it ------------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ def summary(transaction: Transaction, knowing: Knowing) -> Json:
         "finished": rfc3339(transaction.finished_unix_ms),
         "rollback_reason": transaction.rollback_reason,
         "stopped": transaction.is_stopped,
-        "irreversible": "" if transaction.status.is_final else why_not_undone(transaction),
+        "irreversible": "" if transaction.status.is_final else why_irreversible(transaction),
         "attempts": transaction.attempts,
         "next_attempt": rfc3339(knowing.unix_ms(transaction.due if has_due else 0)),
     }

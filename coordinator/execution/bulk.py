@@ -19,7 +19,7 @@ OPERATIONS_MAX: Final = 64
 operations."""
 
 
-async def carry_out(writes: Iterable[Write], kv: KV, epoch: Epoch) -> None:
+async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch) -> None:
     """Carry out those whose conditions hold, as long as the epoch is not lost."""
     await asyncio.gather(*(_write(group, kv, epoch) for group in _groups(writes)))
 

@@ -83,7 +83,7 @@ class Tools:
     counts: Counts = field(default_factory=Counts)
 
 
-class Ended(NamedTuple):
+class EndedAttempt(NamedTuple):
     """An attempt that has ended, and its answer."""
 
     key: CallKey
@@ -103,11 +103,11 @@ class _Call(NamedTuple):
 class Calls:
     """The calls under way."""
 
-    def __init__(self, tools: Tools, epoch: Epoch, tell: Callable[[], None]) -> None:
+    def __init__(self, tools: Tools, epoch: Epoch, notify: Callable[[], None]) -> None:
         """`tell` is called whenever a call has ended."""
         self._tools = tools
         self._epoch = epoch
-        self._tell = tell
+        self._notify = notify
         self._calls: dict[CallKey, _Call] = {}
 
     def __contains__(self, key: CallKey) -> bool:
@@ -123,28 +123,28 @@ class Calls:
             answer.add_done_callback(partial(self._ended, slot))
             self._calls[key] = _Call(transaction.call(key).number, self._tools.unix_ms(), answer)
 
-    async def make(self, transaction: Transaction, key: CallKey, slot: Slot) -> Ended:
+    async def make(self, transaction: Transaction, key: CallKey, slot: Slot) -> EndedAttempt:
         """Make a call, and return how it ended."""
         number, started_unix_ms = transaction.calls[key].number, self._tools.unix_ms()
         try:
-            return Ended(key, number, started_unix_ms, await self._call(transaction, key, slot))
+            return EndedAttempt(key, number, started_unix_ms, await self._call(transaction, key, slot))
         except BaseException:
             slot.release()
             raise
 
-    def collect(self, unsaved: Sequence[Ended]) -> list[Ended]:
+    def collect(self, unsaved: Sequence[EndedAttempt]) -> list[EndedAttempt]:
         """Return the calls that have ended since the last time, as far as one write can store them together
         with those that are still `unsaved`.
 
         Raises what a call has raised. That call stays among those under way: nobody knows how it ended.
         """
-        ended: list[Ended] = []
+        ended: list[EndedAttempt] = []
         for key, call in [(key, call) for key, call in self._calls.items() if call.answer.done()]:
             if is_full([*unsaved, *ended]):
-                self._tell()  # there is more
+                self._notify()  # there is more
                 break
             answer = self._lost(call) if call.answer.cancelled() else call.answer.result()
-            ended.append(Ended(key, call.number, call.started_unix_ms, answer))
+            ended.append(EndedAttempt(key, call.number, call.started_unix_ms, answer))
             del self._calls[key]
         return ended
 
@@ -159,7 +159,7 @@ class Calls:
 
     def _ended(self, slot: Slot, _: asyncio.Task[Answer]) -> None:
         slot.release()  # if the call has not done so with its result
-        self._tell()
+        self._notify()
 
     async def _call(self, transaction: Transaction, key: CallKey, slot: Slot) -> Answer:
         if self._epoch.is_lost:
@@ -171,8 +171,8 @@ class Calls:
             slot.release()
             return Answer(Result.REFUSED, None, str(error), 0, "")
         answer, is_from_elsewhere = None, False
-        if request.attempt > 1 and (check_back := _check_back(transaction, key)) is not None:
-            answer = await self._ask(request, check_back)
+        if request.attempt > 1 and (check_back := _check_back_url(transaction, key)) is not None:
+            answer = await self._check_back(request, check_back)
             is_from_elsewhere = address_of(check_back) != address_of(request.url)
             if (answer.status, answer.detail) == (404, NEVER_CAME):
                 request = replace(request, timeout_s=timeout_s - answer.duration_ms / 1000)
@@ -182,11 +182,11 @@ class Calls:
         slot.release(None if is_from_elsewhere else answer, timeout_s)
         return answer
 
-    async def _ask(self, request: Request, check_back: str) -> Answer:
+    async def _check_back(self, request: Request, check_back: str) -> Answer:
         """Ask what became of earlier attempts of a call. At least half of its time is left for the call."""
         timeout_s = request.timeout_s / 2
-        asking = replace(request, url=check_back, payload="", protocol="", timeout_s=timeout_s)
-        return await self._tools.participants.call(asking)
+        question = replace(request, url=check_back, payload="", protocol="", timeout_s=timeout_s)
+        return await self._tools.participants.call(question)
 
     def _request(self, transaction: Transaction, key: CallKey, timeout_s: int) -> Request:
         branch = transaction.branch(key.branch_id)
@@ -209,20 +209,20 @@ class Calls:
         )
 
 
-def _check_back(transaction: Transaction, key: CallKey) -> str | None:
+def _check_back_url(transaction: Transaction, key: CallKey) -> str | None:
     """Return where to ask what became of the earlier attempts of a call; None if the last one was refused, or
     if nobody can be asked."""
     branch = transaction.branch(key.branch_id)
     if branch is None or not branch.check_back or transaction.call(key).last_result is Result.REFUSED:
         return None
-    if key in transaction.moved:  # the service has moved, and its check-back with it
+    if key in transaction.redirects:  # the service has moved, and its check-back with it
         asked, old = parse_url(branch.check_back).url, address_of(branch.urls[key.op])
         if address_of(asked) == old:
-            return address_of(transaction.moved[key]) + asked.removeprefix(old)
+            return address_of(transaction.redirects[key]) + asked.removeprefix(old)
     return branch.check_back
 
 
-def is_full(ended: Sequence[Ended]) -> bool:
+def is_full(ended: Sequence[EndedAttempt]) -> bool:
     """Return whether a write cannot store the ends of more calls than these."""
     return len(ended) >= ENDED_MAX or sum(len(each.answer.body) for each in ended) > BODIES_CHARACTERS_MAX
 

@@ -18,24 +18,24 @@ from coordinator.execution.runner import Runner
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.storage import records
 from coordinator.storage.kv import KVUnavailable
-from coordinator.storage.records import Outcome, Stored
+from coordinator.storage.records import Stored, TransactionOutcome
 from coordinator.transaction import Transaction
 
 logger = logging.getLogger(__name__)
 
-LOOK_S: Final = 1.0
+POLL_S_MAX: Final = 1.0
 """The longest pause between two looks at the timer queue. The coordinator's clock may stand still, or jump."""
 RUNNERS_MAX: Final = 2_000
 """Transactions in memory. Those that call somebody are fewer, and none stays only to wait for a participant.
 So there is always room for others."""
-END_S_MAX: Final = 3.0
+DRAIN_S_MAX: Final = 3.0
 """Time for calls under way when this member stops."""
 LAST_WRITE_S_MAX: Final = 1.0
 """Time to record the calls that have not ended by then, and again to tell the other executors."""
-IDLE_PAUSE_MS: Final = 100
+IDLE_DELAY_MS: Final = 100
 """Pause before the next look at a transaction for which nothing could be done."""
-UNREADABLE_PAUSE_MS: Final = 1_000
-FAULT_PAUSE_MS: Final = 30_000
+UNREADABLE_BACKOFF_MS: Final = 1_000
+BUG_BACKOFF_MS: Final = 30_000
 """Pause before the next try after a fault of this program."""
 
 
@@ -52,9 +52,9 @@ class Executor:
         """The tasks of the runners."""
         self._interrupted: set[str] = set()
         """Unfinished transactions whose runner ended here without recording the end of all its calls."""
-        timers.on_change = lambda gid, revision: self._runners[gid].note_change(revision)
-        timers.on_drop = self._leave_lines
-        tools.admission.call_up = self._call_up
+        timers.on_change = lambda gid, revision: self._runners[gid].on_change(revision)
+        timers.on_drop = self._leave_wait_queues
+        tools.admission.on_dequeue = self._on_dequeued
 
     async def run(self) -> None:
         """Execute transactions whenever this node should do so, until cancelled."""
@@ -67,7 +67,7 @@ class Executor:
             finally:
                 epoch.is_lost = True
                 await self._end_runners()
-                for gid in self._tools.admission.leave_all():
+                for gid in self._tools.admission.clear_queues():
                     self._timers.make_due(gid)  # when this node executes it again
             logger.info("this member was replaced as an executor of transactions")
 
@@ -79,9 +79,9 @@ class Executor:
             return
         epoch.is_ending = True
         if self._tasks:
-            await asyncio.wait(self._tasks.values(), timeout=END_S_MAX)
+            await asyncio.wait(self._tasks.values(), timeout=DRAIN_S_MAX)
         for runner in self._runners.values():
-            runner.give_up_calls()
+            runner.cancel_calls()
         if self._tasks:
             await asyncio.wait(self._tasks.values(), timeout=LAST_WRITE_S_MAX)
         with suppress(TimeoutError):
@@ -92,14 +92,14 @@ class Executor:
         """Store a new transaction, and execute it. Return False if the id is in use. None if this node cannot
         begin it now; then nothing was stored. Raises KVUnavailable."""
         epoch = self._membership.held
-        if epoch is None or not (self._has_room(epoch) and self._timers.reserve(transaction.gid)):
+        if epoch is None or not (self._has_capacity(epoch) and self._timers.reserve(transaction.gid)):
             return None
         transaction.owner = epoch.owner
         runner = Runner(transaction.gid, self._tools, epoch, self._loop, Stored(transaction))
         self._start(runner, epoch)
         return await runner.created
 
-    async def outcome(self, gid: str) -> Outcome | None:
+    async def outcome(self, gid: str) -> TransactionOutcome | None:
         """Wait for the outcome of a transaction that is executed here now. Return None if it is not, or if
         the work ends first."""
         runner = self._runners.get(gid)
@@ -120,16 +120,16 @@ class Executor:
         try:
             while not epoch.is_lost:
                 timers.changed.clear()
-                while self._has_room(epoch) and (gid := timers.take(clock.now())) is not None:
+                while self._has_capacity(epoch) and (gid := timers.take(clock.now())) is not None:
                     runner = Runner(
                         gid, self._tools, epoch, self._loop, is_first=gid not in self._interrupted
                     )
                     self._start(runner, epoch)
                     await asyncio.sleep(0)  # thousands may be due, and the log must go on meanwhile
-                next_at = timers.next_at() if self._has_room(epoch) else None
-                pause_s = None if next_at is None else min(max(next_at - clock.now(), 1) / 1000, LOOK_S)
+                next_at = timers.next_at() if self._has_capacity(epoch) else None
+                sleep_s = None if next_at is None else min(max(next_at - clock.now(), 1) / 1000, POLL_S_MAX)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
+                    async with asyncio.timeout(sleep_s):
                         await timers.changed.wait()
         finally:
             for task in background:
@@ -143,7 +143,7 @@ class Executor:
             tasks.create_task(remove_old(self._tools, epoch, self._retention_s))
             tasks.create_task(model_index.complete(self._tools, epoch))
 
-    def _has_room(self, epoch: HeldEpoch) -> bool:
+    def _has_capacity(self, epoch: HeldEpoch) -> bool:
         return len(self._runners) < RUNNERS_MAX and not (epoch.is_ending or epoch.is_lost)
 
     def _background_ended(self, task: asyncio.Task[None], epoch: HeldEpoch) -> None:
@@ -162,39 +162,39 @@ class Executor:
         clock = self._tools.clock
         again_at = 0
         try:
-            again_at = await runner.run() or clock.now() + IDLE_PAUSE_MS
+            again_at = await runner.run() or clock.now() + IDLE_DELAY_MS
         except EpochLost:
             epoch.is_lost = True
         except KVUnavailable as error:
-            runner.end_creation(error)
+            runner.resolve_creation(error)
             logger.info("transaction %s cannot be read: %s", gid, error)
-            again_at = clock.now() + UNREADABLE_PAUSE_MS
+            again_at = clock.now() + UNREADABLE_BACKOFF_MS
         except records.UnknownVersion as error:
             logger.warning("%s", error)
-            again_at = clock.now() + FAULT_PAUSE_MS
+            again_at = clock.now() + BUG_BACKOFF_MS
         except Exception:
             # This is a bug. It must not stop other transactions, and this one must not be forgotten.
-            logger.exception("transaction %s stopped; it is tried again in %d s", gid, FAULT_PAUSE_MS // 1000)
-            again_at = clock.now() + FAULT_PAUSE_MS
+            logger.exception("transaction %s stopped; it is tried again in %d s", gid, BUG_BACKOFF_MS // 1000)
+            again_at = clock.now() + BUG_BACKOFF_MS
         finally:
-            self._dismiss(runner, again_at)
+            self._release(runner, again_at)
 
-    def _call_up(self, gid: str) -> None:
+    def _on_dequeued(self, gid: str) -> None:
         """Let a transaction go on that has waited for a participant."""
         if gid in self._runners:
-            self._runners[gid].call_up()
+            self._runners[gid].on_dequeued()
         elif gid in self._timers:
             self._timers.make_due(gid)
         else:
-            self._leave_lines(gid)
+            self._leave_wait_queues(gid)
 
-    def _leave_lines(self, gid: str) -> None:
+    def _leave_wait_queues(self, gid: str) -> None:
         if gid in self._tools.admission:
             self._loop.call_soon(self._tools.admission.admit, gid, ())
 
-    def _dismiss(self, runner: Runner, again_at: int) -> None:
+    def _release(self, runner: Runner, again_at: int) -> None:
         del self._runners[runner.gid], self._tasks[runner.gid]
-        runner.end_creation(None)
+        runner.resolve_creation(None)
         runner.is_settled.set()
         if runner.was_interrupted:
             self._interrupted.add(runner.gid)
@@ -208,4 +208,4 @@ class Executor:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         for runner in list(self._runners.values()):  # whose task was cancelled before it began
-            self._dismiss(runner, 0)
+            self._release(runner, 0)

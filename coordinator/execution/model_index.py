@@ -17,7 +17,7 @@ import asyncio
 import logging
 from typing import Final
 
-from coordinator.execution.bulk import carry_out
+from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch, Tools
 from coordinator.models import MODELS
 from coordinator.storage import records
@@ -77,9 +77,9 @@ async def _compare(kv: KV, epoch: Epoch) -> None:
         if listed_at == position:
             listed_at = await listed.next(position)
         if len(different) == BATCH:
-            await carry_out([await _correction(kv, position) for position in different], kv, epoch)
+            await write_all([await _correction(kv, position) for position in different], kv, epoch)
             different.clear()
-    await carry_out([await _correction(kv, position) for position in different], kv, epoch)
+    await write_all([await _correction(kv, position) for position in different], kv, epoch)
 
 
 async def _correction(kv: KV, position: str) -> Write:

@@ -16,7 +16,7 @@ from typing import Final
 from coordinator.models import Model
 from coordinator.transaction import Call, CallKey, CallStatus, Options, Result, Transaction
 
-MAX_PAUSE_MS: Final = 300_000
+BACKOFF_MS_MAX: Final = 300_000
 """A longer `retry_interval` than this is respected, but does not grow."""
 
 
@@ -42,7 +42,7 @@ def write_ahead(
     transaction: Transaction,
     model: Model,
     keys: Collection[CallKey],
-    turn: Collection[CallKey],
+    runnable: Collection[CallKey],
     now: int,
     executor: tuple[str, int],
 ) -> list[CallKey]:
@@ -51,7 +51,7 @@ def write_ahead(
     already. `turn`: all calls whose turn has come."""
     if transaction.options.passes_results or any(map(_has_failed, transaction.calls.values())):
         return []
-    earlier = {*transaction.calls, *turn}
+    earlier = {*transaction.calls, *runnable}
     ahead = [key for key in _next_if_done(transaction, model, keys, now) if key not in earlier]
     for key in ahead:
         if key.op == "then" or not transaction.url(key):  # a decision must be stored first
@@ -122,9 +122,9 @@ def retry_at(call: Call, options: Options, now: int, random: Random) -> int:
     """
     if call.last_result is Result.LOST:
         return now  # whoever found it lost has waited for it
-    interval_ms = options.first_pause_s * 1000
+    interval_ms = options.initial_backoff_s * 1000
     if call.last_result is Result.ONGOING or call.failures <= 1:
         return now + interval_ms
-    max_ms = max(interval_ms, MAX_PAUSE_MS)
-    pause_ms = min(interval_ms << (call.failures - 1), max_ms)
-    return now + min(pause_ms + random.randint(0, pause_ms // 10), max_ms)
+    max_ms = max(interval_ms, BACKOFF_MS_MAX)
+    backoff_ms = min(interval_ms << (call.failures - 1), max_ms)
+    return now + min(backoff_ms + random.randint(0, backoff_ms // 10), max_ms)

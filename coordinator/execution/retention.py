@@ -19,7 +19,7 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
-from coordinator.execution.bulk import carry_out
+from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch, Tools
 from coordinator.storage import records, workflows
 from coordinator.storage.kv import Item, KVUnavailable, Write
@@ -27,17 +27,17 @@ from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
 
-OUTCOME_MS: Final = 7 * 86_400_000
+TOMBSTONE_MS: Final = 7 * 86_400_000
 """How long the outcome of a removed transaction stays known."""
-LOOK_S: Final = 5.0
+SCAN_INTERVAL_S: Final = 5.0
 """Pause between two looks. It is shorter if transactions are kept for less time."""
 QUICK_MS: Final = 10_000
 """Transactions that take less time are found by the first look at their time of creation."""
-ALL_SHARE: Final = 0.01
+FULL_SCAN_SHARE: Final = 0.01
 """Reading all old transactions takes at most this share of the time, even if millions must still be kept."""
 BATCH: Final = 64
 """Transactions to remove before others get a turn. Their writes are under way at the same time."""
-PAUSE_S: Final = 0.005
+YIELD_S: Final = 0.005
 
 
 async def remove_old(tools: Tools, epoch: Epoch, retention_s: int) -> None:
@@ -49,16 +49,16 @@ async def remove_old(tools: Tools, epoch: Epoch, retention_s: int) -> None:
             await retention.forget(tools.unix_ms())
         except KVUnavailable as error:
             logger.info("finished transactions are removed later: %s", error)
-        await asyncio.sleep(min(LOOK_S, max(retention_s, 1)))
+        await asyncio.sleep(min(SCAN_INTERVAL_S, max(retention_s, 1)))
 
 
 class _Retention:
     def __init__(self, tools: Tools, epoch: Epoch) -> None:
         self._tools = tools
         self._epoch = epoch
-        self._looked_until = 0
+        self._scanned_until = 0
         """All that finished before this time are removed, except those that took long."""
-        self._all_at = 0.0
+        self._full_scan_at = 0.0
         """When to look for those, by the event loop's clock."""
         self._reading_s = 0.0
         self._forgotten_until = 0
@@ -66,8 +66,8 @@ class _Retention:
     async def remove_finished(self, latest: int) -> None:
         """Remove the transactions that finished before `latest`."""
         loop = asyncio.get_running_loop()
-        is_for_all = loop.time() >= self._all_at
-        since = 0 if is_for_all else max(self._looked_until - QUICK_MS, 0)
+        is_full_scan = loop.time() >= self._full_scan_at
+        since = 0 if is_full_scan else max(self._scanned_until - QUICK_MS, 0)
         self._reading_s = 0.0
         for status in Status:
             if not status.is_final:
@@ -76,10 +76,10 @@ class _Retention:
             first, end = index + records.age(latest), index + records.age(since) + "~"
             async for items in self._read(first, end):
                 old = [item for item in items if int(item.value) < latest]
-                await carry_out([await self._removal(item) for item in old], self._tools.kv, self._epoch)
-        self._looked_until = latest
-        if is_for_all:
-            self._all_at = loop.time() + self._reading_s / ALL_SHARE
+                await write_all([await self._removal(item) for item in old], self._tools.kv, self._epoch)
+        self._scanned_until = latest
+        if is_full_scan:
+            self._full_scan_at = loop.time() + self._reading_s / FULL_SCAN_SHARE
 
     async def forget(self, until: int) -> None:
         """Remove the outcomes that were to be kept until then."""
@@ -88,7 +88,7 @@ class _Retention:
         async for items in self._read(first, records.timed(records.FORGET, until, "")):
             outcomes = [records.state_key(records.gid_of(item.key)) for item in items]
             removals = [Write(deletes=[key, item.key]) for key, item in zip(outcomes, items, strict=True)]
-            await carry_out(removals, self._tools.kv, self._epoch)
+            await write_all(removals, self._tools.kv, self._epoch)
         self._forgotten_until = until
 
     async def _read(self, first: str, end: str) -> AsyncIterator[Sequence[Item]]:
@@ -102,7 +102,7 @@ class _Retention:
                 return
             yield items
             first = items[-1].key + "\0"
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(YIELD_S)
 
     async def _removal(self, item: Item) -> Write:
         """Return the write that removes a transaction, given its index entry."""
@@ -115,4 +115,4 @@ class _Retention:
         result = ""
         if stored.transaction.model == "workflow":
             result = await workflows.result(self._tools.kv, stored)
-        return records.removal(stored, self._tools.unix_ms() + OUTCOME_MS, result)
+        return records.removal(stored, self._tools.unix_ms() + TOMBSTONE_MS, result)

@@ -58,7 +58,7 @@ def _waits_until(transaction: Transaction) -> int:
         return transaction.began + (options.timeout_to_fail_s or DEFAULT_TIMEOUT_S) * 1000
     if transaction.status is Status.SUBMITTED and options.delay_s:
         # An outage does not prolong a delay.
-        return transaction.began + options.delay_s * 1000 - transaction.stood_still_ms
+        return transaction.began + options.delay_s * 1000 - transaction.clock_stopped_ms
     # Without a delay calls begin now, even if the clock of the accepting node is ahead of this one.
     return 0
 

@@ -33,7 +33,7 @@ def advance(transaction: Transaction, now: int) -> None:
             transaction.calls[key] = Call(
                 attempts=call.attempts,
                 number=call.number,
-                retry_at=now + transaction.options.first_pause_s * 1000,
+                retry_at=now + transaction.options.initial_backoff_s * 1000,
                 last_result=call.last_result,
             )
 

@@ -46,8 +46,8 @@ import orjson
 from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import KV, Item, Write, prefix_end
 from coordinator.transaction import (
+    DEFAULT_OPTIONS,
     TWO_PHASE,
-    USUAL_OPTIONS,
     Attempt,
     Branch,
     Call,
@@ -270,10 +270,10 @@ def _state(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
         state["stopped"] = True
     if transaction.is_decided:
         state["decided"] = True
-    if transaction.trouble:
-        state["trouble"] = transaction.trouble
-    if transaction.moved:
-        state["moved"] = {str(key): url for key, url in transaction.moved.items()}
+    if transaction.last_error:
+        state["trouble"] = transaction.last_error
+    if transaction.redirects:
+        state["moved"] = {str(key): url for key, url in transaction.redirects.items()}
     if options := _option_fields(transaction.options):
         state["options"] = options
     if timeline:
@@ -303,10 +303,10 @@ def _has_new_calls(transaction: Transaction) -> bool:
     for branch in transaction.branches:
         if branch.check_back or "then" in branch.urls:
             return True
-    return bool(transaction.moved) or transaction.model == "xa"
+    return bool(transaction.redirects) or transaction.model == "xa"
 
 
-class Outcome(NamedTuple):
+class TransactionOutcome(NamedTuple):
     """The outcome of a transaction, or its current status."""
 
     status: Status
@@ -322,11 +322,11 @@ class Outcome(NamedTuple):
         return self.is_decided and self.status is not Status.FAILED
 
 
-def outcome(state: bytes) -> Outcome:
+def outcome(state: bytes) -> TransactionOutcome:
     fields = decode(state)
     status = Status(fields["status"])
     is_decided = status.is_final or "decided" in fields
-    return Outcome(status, fields.get("reason", ""), is_decided, fields.get("stopped", False))
+    return TransactionOutcome(status, fields.get("reason", ""), is_decided, fields.get("stopped", False))
 
 
 def _call_fields(call: Call) -> dict[str, Any]:
@@ -373,7 +373,7 @@ def _encode_request(transaction: Transaction) -> bytes:
 
 def _option_fields(options: Options) -> dict[str, Any]:
     """Return the options that differ from their defaults, all of which are false."""
-    if options is USUAL_OPTIONS[options.wait_result]:
+    if options is DEFAULT_OPTIONS[options.wait_result]:
         return {"wait_result": True} if options.wait_result else {}
     fields = {name: value for name in Options.__dataclass_fields__ if (value := getattr(options, name))}
     if options.orders:
@@ -582,7 +582,7 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
         status=Status(state["status"]),
         began=state["began"],
         created_unix_ms=state["created"],
-        options=_options(state["options"]) if "options" in state else USUAL_OPTIONS[False],
+        options=_options(state["options"]) if "options" in state else DEFAULT_OPTIONS[False],
         branches=branches,
         calls={CallKey(*key.rsplit("/", 1)): _call(fields) for key, fields in state["calls"].items()},
         query_prepared=request.get("query_prepared", ""),
@@ -592,14 +592,14 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
         tags=tuple(state.get("tags", ())),
         rollback_reason=state.get("reason", ""),
         attempts=state["attempts"],
-        moved={CallKey(*key.rsplit("/", 1)): url for key, url in state.get("moved", {}).items()},
+        redirects={CallKey(*key.rsplit("/", 1)): url for key, url in state.get("moved", {}).items()},
         results={gid_of(item.key): item.value.decode() for item in parts if item.key.startswith(results)},
         due=state["due"],
         updated_unix_ms=state["updated"],
         finished_unix_ms=state.get("finished", 0),
         is_stopped=state.get("stopped", False),
         owner=state.get("owner", 0),
-        trouble=state.get("trouble", ""),
+        last_error=state.get("trouble", ""),
     )
     known = indexes(transaction)
     if "listed" not in request:  # an earlier version stored it: the next write completes the index of models

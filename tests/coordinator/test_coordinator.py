@@ -125,7 +125,7 @@ async def test_an_id_belongs_to_its_content_even_when_only_the_outcome_is_left()
     async with World() as world:
         await world.client.submit(asked(saga()))
         await world.finished("g")
-        await asyncio.sleep(RETENTION_S + 2 * retention.LOOK_S)
+        await asyncio.sleep(RETENTION_S + 2 * retention.SCAN_INTERVAL_S)
         assert not (await world.client.get("g")).branches
         await world.client.submit(asked(saga()))
         with pytest.raises(Conflict, match="another transaction with the id g"):
@@ -611,7 +611,7 @@ async def test_retention_counts_from_the_end_of_a_transaction() -> None:
 
 @pytest.fixture(autouse=True)
 def short_memory(monkeypatch) -> None:
-    monkeypatch.setattr(retention, "OUTCOME_MS", 3_600_000)
+    monkeypatch.setattr(retention, "TOMBSTONE_MS", 3_600_000)
 
 
 # --- backups ------------------------------------------------------------------------------------------------

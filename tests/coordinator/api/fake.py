@@ -9,7 +9,7 @@ from coordinator.coordinator import State
 from coordinator.errors import Conflict, NotFound
 from coordinator.participants import Participant
 from coordinator.storage.queries import Page, Query
-from coordinator.storage.records import Outcome
+from coordinator.storage.records import TransactionOutcome
 from coordinator.storage.topics import Topic
 from coordinator.transaction import TWO_PHASE, Attempt, Branch, CallKey, Result, Status, Transaction
 from coordinator.workflows import Whereabouts, Workflows
@@ -108,10 +108,12 @@ class FakeCoordinator:
         end = begin + query.limit
         return Page(found[begin:end], str(end) if len(found) > end else "")
 
-    async def wait(self, gid: str, timeout_s: float) -> Outcome:
+    async def wait(self, gid: str, timeout_s: float) -> TransactionOutcome:
         self.waits_s.append(timeout_s)
         found = self._find(gid)
-        return Outcome(found.status, found.rollback_reason, found.status.is_final or found.is_decided)
+        return TransactionOutcome(
+            found.status, found.rollback_reason, found.status.is_final or found.is_decided
+        )
 
     async def retry(self, gid: str, by: str, reason: str = "") -> None:
         self._act("retry", gid, by)

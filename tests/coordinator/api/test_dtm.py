@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.bodies import REQUEST_BYTES_MAX
-from coordinator.storage.records import Outcome
+from coordinator.storage.records import TransactionOutcome
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status
 
 URL = "http://a.example/do"
@@ -161,7 +161,7 @@ async def test_subscribers_count_against_the_size_of_a_message(call, coordinator
 async def test_the_answer_waits_for_the_result(call, coordinator, monkeypatch, status, expected) -> None:
     async def finish(gid: str, timeout_s: float):
         coordinator.transactions[gid].status = status
-        return Outcome(status, "no money", status.is_final)
+        return TransactionOutcome(status, "no money", status.is_final)
 
     monkeypatch.setattr(coordinator, "wait", finish)
     assert await call("submit", {**SAGA, "wait_result": True}) == expected
@@ -169,7 +169,7 @@ async def test_the_answer_waits_for_the_result(call, coordinator, monkeypatch, s
 
 async def test_who_waits_learns_what_fails(call, coordinator, monkeypatch) -> None:
     async def go_on(gid: str, timeout_s: float):
-        return Outcome(Status.SUBMITTED, "", False)
+        return TransactionOutcome(Status.SUBMITTED, "", False)
 
     monkeypatch.setattr(coordinator, "wait", go_on)
     done = Attempt(1, "01", "action", "n1", 1, 1, 1, Result.DONE)

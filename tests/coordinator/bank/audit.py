@@ -57,7 +57,7 @@ class Sent(NamedTuple):
 
 
 @dataclass
-class Outcome:
+class Report:
     """The coordinator's report about a transaction."""
 
     type: str
@@ -79,7 +79,7 @@ class Order:
 
 
 def check(
-    orders: Mapping[str, Order], outcomes: Mapping[str, Outcome], effects: Counter[Effect]
+    orders: Mapping[str, Order], outcomes: Mapping[str, Report], effects: Counter[Effect]
 ) -> Iterator[str]:
     """Yield all errors. All arguments are by the ids of transactions."""
     done: dict[str, dict[tuple[str, int], set[str]]] = defaultdict(lambda: defaultdict(set))
@@ -107,7 +107,7 @@ def check(
         yield from (f"{gid}: {problem}" for problem in check_timeline(outcome))
 
 
-def check_timeline(outcome: Outcome) -> Iterator[str]:
+def check_timeline(outcome: Report) -> Iterator[str]:
     """Compare the timeline with the calls of the transaction."""
     last = outcome.attempts
     numbers = [entry.number for entry in outcome.timeline]

@@ -25,7 +25,7 @@ from quorumlog import Refused
 from tests.bench.virtual_loop import run_virtually
 
 from . import audit, ledger, transfers
-from .audit import Entry, Order, Outcome
+from .audit import Entry, Order, Report
 from .cluster import Cluster, Node
 from .network import Network
 
@@ -258,8 +258,8 @@ def _read(wire: dict[str, Any]) -> Transaction:
     return read_transaction(Fields(wire, ""), lambda url: None)
 
 
-def _outcome(transaction: Transaction, timeline: list[Attempt]) -> Outcome:
-    return Outcome(
+def _outcome(transaction: Transaction, timeline: list[Attempt]) -> Report:
+    return Report(
         transaction.model,
         transaction.status,
         transaction.attempts,

@@ -54,8 +54,8 @@ FULL = Transaction(
     finished_unix_ms=1,
     is_stopped=True,
     owner=7,
-    trouble="t",
-    moved={CallKey("01", "action"): "http://c/"},
+    last_error="t",
+    redirects={CallKey("01", "action"): "http://c/"},
 )
 """A transaction without any default value."""
 

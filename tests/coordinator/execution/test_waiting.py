@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.execution import executor
-from coordinator.participants import admission
+from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result, Status
 from tests.coordinator.world import Node, World, message, saga, saga_at, virtually
@@ -63,7 +63,7 @@ async def test_a_time_out_takes_effect_while_the_participant_has_a_pause() -> No
 
 @virtually
 async def test_a_backlog_takes_no_place_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor, "RUNNERS_MAX", 2 * admission.FIRST_CALLS)
+    monkeypatch.setattr(executor, "RUNNERS_MAX", 2 * INITIAL_LIMIT)
     async with World() as world:
         make_slow(world, "slow", 50)
         for number in range(100):

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from coordinator.participants import Answer, admission
+from coordinator.participants import Answer
+from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.storage import records
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.transaction import Branch, Result, Status
@@ -128,7 +129,7 @@ def test_calls_whose_participants_get_a_pause_are_noted_again() -> None:
         async with World(nodes=2) as world:
             await with_executor(world)
             admit = world.nodes[0].tools.admission.admit
-            first, second = (admit(url, [url] * admission.FIRST_CALLS) for url in urls)
+            first, second = (admit(url, [url] * INITIAL_LIMIT) for url in urls)
             transaction = saga(concurrent=True)
             transaction.branches = [
                 Branch(f"{number:02d}", {"compensate": url, "action": url}) for number, url in enumerate(urls)
@@ -150,7 +151,7 @@ def test_a_call_that_waits_for_a_pause_does_not_count_as_running() -> None:
     async def main() -> None:
         async with World(nodes=2) as world:
             await with_executor(world)
-            slots = world.nodes[0].tools.admission.admit("", ["http://a.example/do"] * admission.FIRST_CALLS)
+            slots = world.nodes[0].tools.admission.admit("", ["http://a.example/do"] * INITIAL_LIMIT)
             for slot in slots:
                 slot.release(FAILURE, 3)
             await world.client.submit(saga())

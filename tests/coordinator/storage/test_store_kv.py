@@ -16,7 +16,7 @@ from coordinator.storage.kv import Change, Item, KVUnavailable, Write
 from coordinator.storage.store_kv import (
     ENTRY_BYTES_MAX,
     GROUP_WAIT_S_MAX,
-    JOINING_PAUSE_GROUPS,
+    MERGE_INTERVAL_GROUPS,
     SHARING_BYTES_MAX,
     StoreKV,
 )
@@ -87,12 +87,12 @@ def test_callers_that_take_turns_in_two_small_groups_come_together(callers, last
 
         async def keep_writing(first_s: float) -> None:
             await asyncio.sleep(first_s)
-            for _ in range(3 * JOINING_PAUSE_GROUPS):
+            for _ in range(3 * MERGE_INTERVAL_GROUPS):
                 await kv.write(Write())
                 await asyncio.sleep(0.002)
 
         await asyncio.gather(*map(keep_writing, [0, 0.005] * (callers // 2)))
-        assert [*Counter(log.came_at).values()][2 * JOINING_PAUSE_GROUPS :][:2] == last_groups
+        assert [*Counter(log.came_at).values()][2 * MERGE_INTERVAL_GROUPS :][:2] == last_groups
 
     run_virtually(main())
 
