@@ -185,8 +185,6 @@ class Membership:
             puts[records.heartbeat_key(epoch)] = self.report()
         puts |= await model_index.inherit(kv, registry.epoch, epoch)
         deletes = [records.heartbeat_key(number) for number in gone]
-        if not registry.executors:
-            deletes.append(records.PARTICIPANTS)  # of an earlier version
         await kv.write(Write({records.REGISTRY: registry.revision, **(conditions or {})}, puts, deletes))
 
     # --- signs of life --------------------------------------------------------------------------------------
