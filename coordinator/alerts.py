@@ -21,7 +21,7 @@ from hashlib import sha256
 from typing import Any, Final, Protocol
 
 from coordinator.participants import Participant, route_of
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Write
 from coordinator.storage.queries import Page, Query
 from coordinator.transaction import Transaction
@@ -115,8 +115,8 @@ class Alerts:
     async def look(self) -> None:
         """Compare the causes with those of the last look, and tell whoever does not know yet."""
         now = self._unix_ms()
-        item = await self._kv.get(records.ALERTS)
-        known: dict[str, dict[str, Any]] = records.decode(item.value) if item else {}
+        item = await self._kv.get(keys.ALERTS)
+        known: dict[str, dict[str, Any]] = encoding.decode(item.value) if item else {}
         found = self._causes(await self._transactions(now))
         for cause in found:
             known.setdefault(cause, {"since": now, "told": []})["seen"] = now
@@ -142,9 +142,7 @@ class Alerts:
             await self._store(left, revision)
 
     async def _store(self, known: Mapping[str, Any], revision: int) -> int | None:
-        return await self._kv.write(
-            Write({records.ALERTS: revision}, {records.ALERTS: records.encode(known)})
-        )
+        return await self._kv.write(Write({keys.ALERTS: revision}, {keys.ALERTS: encoding.encode(known)}))
 
     async def _transactions(self, now: int) -> Iterable[Transaction]:
         """Return the newest that need somebody, and some of the others, the oldest first. So thousands that

@@ -23,7 +23,7 @@ from typing import Final
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.models import MODELS
 from coordinator.participants import Participant, called_by
-from coordinator.storage import records
+from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Transaction
 
@@ -97,7 +97,7 @@ class Attention:
 
     async def load(self) -> None:
         """Read everything again. `receive` keeps it up to date."""
-        prefix = records.ATTENTION
+        prefix = keys.ATTENTION
         self._indexed = {item.key for item in await self._kv.range(prefix, prefix_end(prefix))}
         self._look_at_all()
         self._news.set()
@@ -111,7 +111,7 @@ class Attention:
         if not (self._failing or self._held_up):
             return
         for change in changes:
-            gid = records.gid_of_state(change.key)
+            gid = keys.gid_of_state(change.key)
             if gid in self._timers:
                 self._changed.add(gid)
                 self._news.set()
@@ -159,10 +159,10 @@ class Attention:
     async def _look(self, gid: str) -> None:
         key = None
         if self._failing and gid in self._timers:
-            with suppress(records.UnknownVersion):  # newer nodes know about it
+            with suppress(encoding.UnknownVersion):  # newer nodes know about it
                 stored = await records.read(self._kv, gid)
                 if stored is not None and gid in self._timers and self.why(stored.transaction):
-                    key = records.ATTENTION + records.position(stored.transaction)
+                    key = keys.ATTENTION + keys.position(stored.transaction)
         self._list(gid, key)
 
     def _list(self, gid: str, key: str | None) -> None:
@@ -181,5 +181,5 @@ class Attention:
         first, last = bisect_left(known, start), bisect_left(known, end)
         if limit:
             first, last = (max(first, last - limit), last) if backwards else (first, min(last, first + limit))
-        keys = sorted({item.key for item in items}.union(known[first:last]), reverse=backwards)
-        return [Item(key, b"", 0) for key in (keys[:limit] if limit else keys)]
+        found = sorted({item.key for item in items}.union(known[first:last]), reverse=backwards)
+        return [Item(key, b"", 0) for key in (found[:limit] if limit else found)]

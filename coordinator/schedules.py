@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from coordinator import cron
 from coordinator.errors import BadRequest, Conflict, CoordinatorError, NotFound, TooMany, Unavailable
 from coordinator.execution.calls import Tools
-from coordinator.storage import records, workflows
+from coordinator.storage import keys, workflows
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
 from coordinator.storage.workflows import Run, Schedule, schedule_key
 from coordinator.transaction import Transaction
@@ -77,7 +77,7 @@ class Schedules:
 
     def receive(self, item: Item | Change) -> None:
         """Learn what has changed."""
-        name = records.unescape(item.key.removeprefix(workflows.SCHEDULES))
+        name = keys.unescape(item.key.removeprefix(workflows.SCHEDULES))
         self._known.pop(name, None)  # what has just begun something comes last
         if item.value is not None:
             schedule = workflows.schedule(item.value)
@@ -145,7 +145,7 @@ class Schedules:
         key = schedule_key(name)
         moved = Write({key: revision}, {key: replace(schedule, due=turn.next).encode()})
         gid = f"{name}-{cron.text_of(turn.begins or 0)}"
-        if turn.begins is None or await self._tools.kv.get(records.state_key(gid)) is not None:
+        if turn.begins is None or await self._tools.kv.get(keys.state_key(gid)) is not None:
             return await self._write(moved) is not None
         transaction = workflows.new(gid, schedule.service, schedule.function, schedule.arguments)
         transaction.tags = (*transaction.tags, name)
@@ -159,7 +159,7 @@ class Schedules:
         """Return all schedules by their names."""
         items = await self._tools.kv.range(workflows.SCHEDULES, prefix_end(workflows.SCHEDULES))
         return {
-            records.unescape(item.key.removeprefix(workflows.SCHEDULES)): workflows.schedule(item.value)
+            keys.unescape(item.key.removeprefix(workflows.SCHEDULES)): workflows.schedule(item.value)
             for item in items
         }
 

@@ -23,7 +23,7 @@ from coordinator.errors import Conflict, IdTaken, NotFound, Replaced, TooMany
 from coordinator.execution.calls import Tools
 from coordinator.models.workflow import NEVER
 from coordinator.schedules import Schedules
-from coordinator.storage import records, workflows
+from coordinator.storage import digests, encoding, keys, records, workflows
 from coordinator.storage.kv import Change, Item, Write, prefix_end, together
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Outcome, Queue, Run, Step, run_key
@@ -189,7 +189,7 @@ class Workflows:
 
     def receive(self, item: Item | Change) -> None:
         """Learn what has changed."""
-        name, kind, last, *event = map(records.unescape, item.key.removeprefix(workflows.SERVICES).split("/"))
+        name, kind, last, *event = map(keys.unescape, item.key.removeprefix(workflows.SERVICES).split("/"))
         service = self._services.setdefault(name, _Service())
         if kind == "event":
             if item.value is not None:
@@ -205,7 +205,7 @@ class Workflows:
         elif item.value is None:
             service.processes.pop(last, None)
         else:
-            patience_ms = records.decode(item.value)["patience_ms"]
+            patience_ms = encoding.decode(item.value)["patience_ms"]
             service.processes[last] = _Process(item.revision, patience_ms, self._tools.clock.now())
         if kind != "process":
             service.changed.set()
@@ -219,12 +219,12 @@ class Workflows:
     ) -> Claim | Ended | Busy:
         """Begin a workflow, or continue it if its process has ended. If its function has `limits`, it may
         have to wait for its turn. Raises IdTaken."""
-        if await self._tools.kv.get(records.state_key(request.gid)) is None:
+        if await self._tools.kv.get(keys.state_key(request.gid)) is None:
             claim = await self._create(request, service, limits or Run(process))
             if claim is not None and limits is None:
                 return claim
         known = (await self._existing(request.gid)).transaction
-        if not records.repeats(request, known):
+        if not digests.is_duplicate(request, known):
             raise IdTaken(
                 f"there is another transaction with the id {known.gid}: another function, or other arguments"
             )
@@ -315,7 +315,7 @@ class Workflows:
         def change(now: Transaction) -> None:
             now.status, now.last_error = status, ""
             if status is Status.SUCCEED:
-                now.results[records.WORKFLOW] = text
+                now.results[encoding.WORKFLOW] = text
             else:
                 now.rollback_reason = now.rollback_reason or text
 
@@ -389,7 +389,7 @@ class Workflows:
             events = self._services[place.service].events.get(gid, {})
             if event not in events and [*events.values()].count(False) >= EVENTS_MAX:
                 raise TooMany(f"workflow {gid} has {EVENTS_MAX} events that it has not received")
-            value = records.encode({"data": data})
+            value = encoding.encode({"data": data})
             known, item = await self._tools.kv.get(key), await self._tools.kv.get(run)
             if known is not None and known.value not in (value, workflows.RECEIVED):
                 raise Conflict(f"workflow {gid} was told something else as {event}. Give this another name")
@@ -402,7 +402,7 @@ class Workflows:
         """Return the data of an event that a workflow has not received; None if there is none."""
         item = await self._tools.kv.get(workflows.event_key(service, gid, event))
         return (
-            None if item is None or item.value == workflows.RECEIVED else records.decode(item.value)["data"]
+            None if item is None or item.value == workflows.RECEIVED else encoding.decode(item.value)["data"]
         )
 
     async def renew(
@@ -417,7 +417,7 @@ class Workflows:
         """Note that a process lives, and return the news; if there are none, wait for some, up to `wait_s`.
         `waits`: the workflows for whose end it waits; `own`: those of them that it believes to run itself."""
         key = workflows.process_key(service, process)
-        await self._write(Write(puts={key: records.encode({"patience_ms": patience_ms})}))
+        await self._write(Write(puts={key: encoding.encode({"patience_ms": patience_ms})}))
         loop = asyncio.get_running_loop()
         until = loop.time() + wait_s
         await self._tidy(service)
@@ -504,7 +504,7 @@ class Workflows:
         place = workflows.outcome_key(gid, key)
         while True:
             stored = await self._prepared(gid)
-            state = {records.state_key(gid): stored.revision}
+            state = {keys.state_key(gid): stored.revision}
             if await self._write(Write({**state, place: 0}, {place: outcome.encode()})) is not None:
                 return
             for step in await workflows.steps(self._tools.kv, gid):
@@ -525,7 +525,7 @@ class Workflows:
             transaction.status = status
             transaction.finished_unix_ms = transaction.updated_unix_ms = self._tools.unix_ms()
             if status is Status.SUCCEED:
-                transaction.results[records.WORKFLOW] = text
+                transaction.results[encoding.WORKFLOW] = text
             else:
                 transaction.rollback_reason = text
             if await self._write(stored.update()) is not None:

@@ -18,7 +18,7 @@ from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.routes import Route
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest
-from coordinator.storage.records import digest
+from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
 
 BASE: Final = "/api/dtmsvr"

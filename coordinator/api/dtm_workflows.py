@@ -29,7 +29,7 @@ from coordinator.api.messages import Request, Response
 from coordinator.coordinator import Coordinator
 from coordinator.errors import AlreadyDecided, BadRequest, NotFound
 from coordinator.models.workflow import CALLED
-from coordinator.storage import records
+from coordinator.storage import digests
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import Branch, CallKey, CallStatus, Status, Transaction
 
@@ -93,7 +93,7 @@ class DtmWorkflows:
             tags=(name[: bodies.TAG_CHARACTERS_MAX],),
         )
         same = replace(transaction, branches=[], custom_data=json.dumps([name, data]))
-        transaction.digest = records.digest(same)
+        transaction.digest = digests.digest(same)
         return transaction
 
     async def register(self, body: Fields) -> Sequence[str]:

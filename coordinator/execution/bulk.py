@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from coordinator.execution.calls import Epoch
+from coordinator.storage.keys import REGISTRY
 from coordinator.storage.kv import KV, Write, together
-from coordinator.storage.records import REGISTRY
 
 OPERATIONS_MAX: Final = 64
 """The size limit of a group. The store is fastest with txns up to this size, and etcd accepts 128

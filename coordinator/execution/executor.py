@@ -16,10 +16,10 @@ from coordinator.execution.membership import HeldEpoch, Membership
 from coordinator.execution.retention import remove_old
 from coordinator.execution.runner import Runner
 from coordinator.execution.timer_queue import TimerQueue
-from coordinator.storage import records
+from coordinator.storage import encoding
 from coordinator.storage.kv import KVUnavailable
-from coordinator.storage.records import Stored, TransactionOutcome
-from coordinator.transaction import Transaction
+from coordinator.storage.records import Stored
+from coordinator.transaction import Transaction, TransactionOutcome
 
 logger = logging.getLogger(__name__)
 
@@ -169,7 +169,7 @@ class Executor:
             runner.resolve_creation(error)
             logger.info("transaction %s cannot be read: %s", gid, error)
             again_at = clock.now() + UNREADABLE_BACKOFF_MS
-        except records.UnknownVersion as error:
+        except encoding.UnknownVersion as error:
             logger.warning("%s", error)
             again_at = clock.now() + BUG_BACKOFF_MS
         except Exception:

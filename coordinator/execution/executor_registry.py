@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from zlib import crc32
 
-from coordinator.storage import records
+from coordinator.storage import encoding
 from coordinator.storage.kv import Change, Item
 
 HEARTBEAT_TIMEOUT_S: Final = 1.0
@@ -50,7 +50,7 @@ class ExecutorRegistry:
     def read(cls, item: Item | Change) -> ExecutorRegistry:
         if item.value is None:
             return cls(item.revision)
-        fields = records.decode(item.value)
+        fields = encoding.decode(item.value)
         executors = {number: name for number, name in fields.get("executors", ())}
         return cls(item.revision, fields["epoch"], fields["node"], executors, fields.get("xa", False))
 
@@ -82,4 +82,4 @@ class ExecutorRegistry:
         """Return the value of the key after a change. Executors of earlier versions read the first four
         fields."""
         fields: dict[str, Any] = {"node": next(iter(executors.values()), ""), "epoch": epoch}
-        return records.encode({**fields, "ahead": True, "xa": True, "executors": [*executors.items()]})
+        return encoding.encode({**fields, "ahead": True, "xa": True, "executors": [*executors.items()]})

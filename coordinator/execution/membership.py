@@ -15,7 +15,7 @@ from coordinator.execution import model_index
 from coordinator.execution.calls import Tools
 from coordinator.execution.executor_registry import HEARTBEAT_TIMEOUT_S, HEARTBEATS_MISSED, ExecutorRegistry
 from coordinator.execution.timer_queue import TimerQueue
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write
 
 logger = logging.getLogger(__name__)
@@ -119,7 +119,7 @@ class Membership:
     def receive_heartbeat(self, change: Item | Change) -> None:
         """Learn that an executor lives."""
         if change.value is not None:
-            number = int(change.key.removeprefix(records.HEARTBEAT))
+            number = int(change.key.removeprefix(keys.HEARTBEAT))
             self._heartbeats[number] = _Heartbeat(change.revision, _now_s())
 
     # --- joining and leaving --------------------------------------------------------------------------------
@@ -180,12 +180,12 @@ class Membership:
     ) -> None:
         """Write another roll, unless somebody else was faster."""
         registry, kv = self.registry, self._tools.kv
-        puts = {records.REGISTRY: registry.value(epoch, executors)}
+        puts = {keys.REGISTRY: registry.value(epoch, executors)}
         if epoch in executors:
-            puts[records.heartbeat_key(epoch)] = self.report()
+            puts[keys.heartbeat_key(epoch)] = self.report()
         puts |= await model_index.inherit(kv, registry.epoch, epoch)
-        deletes = [records.heartbeat_key(number) for number in gone]
-        await kv.write(Write({records.REGISTRY: registry.revision, **(conditions or {})}, puts, deletes))
+        deletes = [keys.heartbeat_key(number) for number in gone]
+        await kv.write(Write({keys.REGISTRY: registry.revision, **(conditions or {})}, puts, deletes))
 
     # --- signs of life --------------------------------------------------------------------------------------
 
@@ -216,11 +216,11 @@ class Membership:
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
     async def _send_heartbeat(self, epoch: HeldEpoch, now: int, unix_ms: int, report: bytes) -> bool:
-        puts = {records.heartbeat_key(epoch.owner): report}
+        puts = {keys.heartbeat_key(epoch.owner): report}
         if epoch.is_primary.is_set():
-            puts |= {records.CLOCK: records.encode(now), records.CLOCK_UNIX: records.encode(unix_ms)}
+            puts |= {keys.CLOCK: encoding.encode(now), keys.CLOCK_UNIX: encoding.encode(unix_ms)}
         while not epoch.is_lost:
-            heartbeat = Write({records.REGISTRY: epoch.revision}, puts, is_periodic=True)
+            heartbeat = Write({keys.REGISTRY: epoch.revision}, puts, is_periodic=True)
             if await self._tools.kv.write(heartbeat) is not None:
                 return True
         return False
@@ -235,7 +235,7 @@ class Membership:
                 silent[number] = heartbeat.revision
         if silent:
             names = ", ".join(self.registry.executors[number] for number in silent)
-            unchanged = {records.heartbeat_key(number): revision for number, revision in silent.items()}
+            unchanged = {keys.heartbeat_key(number): revision for number, revision in silent.items()}
             await self._fence(silent, unchanged)
             if self.registry.executors.keys().isdisjoint(silent):  # else a late sign has come first
                 logger.warning("%s executes no transactions any more; others continue them", names)
@@ -243,7 +243,7 @@ class Membership:
     async def _wall_clock_ahead_ms(self) -> int:
         """Return how far the wall clock was ahead of the coordinator's at the last renewal."""
         tools = self._tools
-        clock, unix = await tools.kv.get(records.CLOCK), await tools.kv.get(records.CLOCK_UNIX)
+        clock, unix = await tools.kv.get(keys.CLOCK), await tools.kv.get(keys.CLOCK_UNIX)
         if clock is None or unix is None or clock.revision != unix.revision:
             return tools.unix_ms() - tools.clock.now()
         return int(unix.value) - int(clock.value)

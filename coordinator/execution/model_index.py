@@ -20,7 +20,7 @@ from typing import Final
 from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch, Tools
 from coordinator.models import MODELS
-from coordinator.storage import records
+from coordinator.storage import encoding, keys, records
 from coordinator.storage.index_cursors import IntersectionCursor, UnionCursor
 from coordinator.storage.kv import KV, KVUnavailable, Write
 from coordinator.transaction import Status
@@ -31,7 +31,7 @@ RETRY_S: Final = 5.0
 BATCH: Final = 64
 """Transactions to correct before others get a turn."""
 
-_PREFIXES: Final = [records.model_prefix(model) for model in MODELS]
+_PREFIXES: Final = [keys.model_prefix(model) for model in MODELS]
 
 
 async def complete(tools: Tools, epoch: Epoch) -> None:
@@ -42,7 +42,7 @@ async def complete(tools: Tools, epoch: Epoch) -> None:
             if await records.lists_models(kv):
                 return
             await _compare(kv, epoch)
-            if await kv.write(Write({records.REGISTRY: epoch.revision}, listed_in(epoch.number))) is not None:
+            if await kv.write(Write({keys.REGISTRY: epoch.revision}, listed_in(epoch.number))) is not None:
                 return
             continue  # the roll has changed meanwhile
         except KVUnavailable as error:
@@ -52,17 +52,17 @@ async def complete(tools: Tools, epoch: Epoch) -> None:
 
 async def inherit(kv: KV, last: int, number: int) -> dict[str, bytes]:
     """Return what is stored with the roll when epoch `number` follows epoch `last`."""
-    listed = await kv.get(records.MODELS)
-    return listed_in(number) if listed is not None and records.decode(listed.value) == last else {}
+    listed = await kv.get(keys.MODELS)
+    return listed_in(number) if listed is not None and encoding.decode(listed.value) == last else {}
 
 
 def listed_in(epoch: int) -> dict[str, bytes]:
-    return {records.MODELS: records.encode(epoch)}
+    return {keys.MODELS: encoding.encode(epoch)}
 
 
 async def _compare(kv: KV, epoch: Epoch) -> None:
-    end = records.age(0) + "~"
-    statuses = [records.status_prefix(status) for status in Status]
+    end = keys.age(0) + "~"
+    statuses = [keys.status_prefix(status) for status in Status]
     stored, listed = (
         IntersectionCursor([UnionCursor(kv, prefixes, end)]) for prefixes in (statuses, _PREFIXES)
     )
@@ -84,11 +84,11 @@ async def _compare(kv: KV, epoch: Epoch) -> None:
 
 async def _correction(kv: KV, position: str) -> Write:
     """Return the write that lists a transaction, or no longer lists one that is gone."""
-    gid = records.gid_of(position)
+    gid = keys.gid_of(position)
     try:
         stored = await records.read(kv, gid)
-    except records.UnknownVersion:
+    except encoding.UnknownVersion:
         return Write()  # whoever wrote it knows the index
-    if stored is None or stored.was_removed or records.position(stored.transaction) != position:
+    if stored is None or stored.was_removed or keys.position(stored.transaction) != position:
         return Write(deletes=[prefix + position for prefix in _PREFIXES])
-    return Write({records.state_key(gid): stored.revision}, {records.model_entry(stored.transaction): b""})
+    return Write({keys.state_key(gid): stored.revision}, {keys.model_entry(stored.transaction): b""})

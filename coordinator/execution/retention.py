@@ -21,8 +21,9 @@ from typing import Final
 
 from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch, Tools
-from coordinator.storage import records, workflows
+from coordinator.storage import encoding, keys, records, workflows
 from coordinator.storage.kv import Item, KVUnavailable, Write
+from coordinator.storage.removal import removal_write
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
@@ -72,8 +73,8 @@ class _Retention:
         for status in Status:
             if not status.is_final:
                 continue
-            index = records.status_prefix(status)
-            first, end = index + records.age(latest), index + records.age(since) + "~"
+            index = keys.status_prefix(status)
+            first, end = index + keys.age(latest), index + keys.age(since) + "~"
             async for items in self._read(first, end):
                 old = [item for item in items if int(item.value) < latest]
                 await write_all([await self._removal(item) for item in old], self._tools.kv, self._epoch)
@@ -84,9 +85,9 @@ class _Retention:
     async def forget(self, until: int) -> None:
         """Remove the outcomes that were to be kept until then."""
         since = self._forgotten_until if self._forgotten_until <= until else 0  # else the clock was corrected
-        first = records.timed(records.FORGET, since, "")
-        async for items in self._read(first, records.timed(records.FORGET, until, "")):
-            outcomes = [records.state_key(records.gid_of(item.key)) for item in items]
+        first = keys.timed_key(keys.FORGET, since, "")
+        async for items in self._read(first, keys.timed_key(keys.FORGET, until, "")):
+            outcomes = [keys.state_key(keys.gid_of(item.key)) for item in items]
             removals = [Write(deletes=[key, item.key]) for key, item in zip(outcomes, items, strict=True)]
             await write_all(removals, self._tools.kv, self._epoch)
         self._forgotten_until = until
@@ -107,12 +108,12 @@ class _Retention:
     async def _removal(self, item: Item) -> Write:
         """Return the write that removes a transaction, given its index entry."""
         try:
-            stored = await records.read(self._tools.kv, records.gid_of(item.key))
-        except records.UnknownVersion:
+            stored = await records.read(self._tools.kv, keys.gid_of(item.key))
+        except encoding.UnknownVersion:
             return Write()  # a newer executor will remove it
         if stored is None or item.key not in stored.indexes:
             return Write({item.key: item.revision}, deletes=[item.key])  # it leads nowhere
         result = ""
         if stored.transaction.model == "workflow":
             result = await workflows.result(self._tools.kv, stored)
-        return records.removal(stored, self._tools.unix_ms() + TOMBSTONE_MS, result)
+        return removal_write(stored, self._tools.unix_ms() + TOMBSTONE_MS, result)

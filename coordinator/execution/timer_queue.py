@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Change, prefix_end
 from coordinator.transaction import Status
 
@@ -70,21 +70,21 @@ class TimerQueue:
     def by_status(self) -> dict[Status, int]:
         """Return how many transactions have each unfinished status."""
         found = Counter(
-            entry.key.removeprefix(records.STATUS).partition("/")[0] for entry in self._stored.values()
+            entry.key.removeprefix(keys.STATUS).partition("/")[0] for entry in self._stored.values()
         )
         return {status: found[status] for status in Status if not status.is_final}
 
     async def load(self) -> None:
         """Read the whole timer queue from the store."""
-        items = [item for index in records.PENDING for item in await self._kv.range(index, prefix_end(index))]
+        items = [item for index in keys.PENDING for item in await self._kv.range(index, prefix_end(index))]
         self._stored.clear()
         self._next.clear()
         self._heap.clear()
         self._owners.clear()
         for number, item in enumerate(items):
-            gid = records.gid_of(item.key)
-            state = await self._kv.get(records.state_key(gid))
-            if state is not None and (owner := records.owner_of(state.value)):
+            gid = keys.gid_of(item.key)
+            state = await self._kv.get(keys.state_key(gid))
+            if state is not None and (owner := encoding.owner_of(state.value)):
                 self._owners[gid] = owner
             self._update(item.key, item.value, item.revision)
             if number % BATCH == 0:
@@ -99,11 +99,11 @@ class TimerQueue:
         self.changed.set()
 
     def receive(self, change: Change) -> None:
-        """Apply a change of an index in `records.PENDING`."""
+        """Apply a change of an index in `keys.PENDING`."""
         if change.value is not None:
             self._update(change.key, change.value, change.revision)
             return
-        gid = records.gid_of(change.key)
+        gid = keys.gid_of(change.key)
         entry = self._stored.get(gid)
         if entry is not None and entry.key == change.key:  # else the same write has moved it
             del self._stored[gid], self._next[gid]
@@ -113,7 +113,7 @@ class TimerQueue:
 
     def receive_state(self, change: Change) -> None:
         """Learn from a transaction's new state who owns it."""
-        gid, owner = records.gid_of_state(change.key), records.owner_of(change.value or b"")
+        gid, owner = keys.gid_of_state(change.key), encoding.owner_of(change.value or b"")
         before = self._owners.pop(gid, 0)
         if owner:
             self._owners[gid] = owner
@@ -121,7 +121,7 @@ class TimerQueue:
             self._set(gid, self._next[gid])
 
     def _update(self, key: str, value: bytes, revision: int) -> None:
-        gid, due = records.gid_of(key), int(value)
+        gid, due = keys.gid_of(key), int(value)
         self.updates += 1
         if not self._stored:
             self.changed.set()

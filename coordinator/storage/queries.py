@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from coordinator.models import MODELS
-from coordinator.storage import records
+from coordinator.storage import keys, records
 from coordinator.storage.index_cursors import IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
 from coordinator.storage.unfinished import INDEXES
@@ -63,17 +63,17 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     """
 
     def source(indexes: Sequence[str]) -> RangeReader:
-        if records.ATTENTION in indexes:
+        if keys.ATTENTION in indexes:
             return attention
         return unfinished if {*indexes} <= {*INDEXES} else kv
 
     if query.gids:
         known = [await records.read(kv, gid) for gid in query.gids]
         return Page([stored.transaction for stored in known if stored is not None], "")
-    until = query.until_unix_ms or records.NEWEST_MS
+    until = query.until_unix_ms or keys.NEWEST_MS
     if query.stuck_s:
         until = min(until, now_unix_ms - query.stuck_s * 1000)
-    newest, oldest = records.age(until) + AFTER_SLASH, records.age(query.since_unix_ms) + AFTER_SLASH
+    newest, oldest = keys.age(until) + AFTER_SLASH, keys.age(query.since_unix_ms) + AFTER_SLASH
     if query.newest_first:
         position, end = max(query.cursor, newest), oldest
     else:
@@ -87,7 +87,7 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     found: list[tuple[str, Transaction]] = []
     while len(found) <= query.limit and (following := await matches.next(position)) is not None:
         position = following
-        stored = await records.read(kv, records.gid_of(position))
+        stored = await records.read(kv, keys.gid_of(position))
         if stored is not None and _matches(stored.transaction, query, attention):
             found.append((position, stored.transaction))
     page = found[: query.limit]
@@ -100,17 +100,17 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
     `has_models`: whether there is a complete index of models.
     """
     if query.needs_attention:
-        yield (records.ATTENTION,)
+        yield (keys.ATTENTION,)
     if query.tag:
-        yield (records.tag_prefix(query.tag),)
+        yield (keys.tag_prefix(query.tag),)
     if query.model and has_models:
-        yield (records.model_prefix(query.model),)
+        yield (keys.model_prefix(query.model),)
     if query.status is not None:
-        yield (records.status_prefix(query.status),)
+        yield (keys.status_prefix(query.status),)
     elif query.stuck_s:
         yield INDEXES
     elif not (query.needs_attention or query.tag or (query.model and has_models)):
-        yield [*map(records.model_prefix, MODELS)] if has_models else [*map(records.status_prefix, Status)]
+        yield [*map(keys.model_prefix, MODELS)] if has_models else [*map(keys.status_prefix, Status)]
 
 
 def _matches(transaction: Transaction, query: Query, attention: Attention) -> bool:

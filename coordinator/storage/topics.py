@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordinator.errors import Conflict, NotFound, TooMany
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Item, Write, prefix_end
 
 URLS_MAX: Final = 100
@@ -26,7 +26,7 @@ class Topic:
 
 async def topics(kv: KV) -> list[Topic]:
     """Return all topics by name, as this node has them."""
-    return [_topic(item) for item in await kv.range(records.TOPIC, prefix_end(records.TOPIC))]
+    return [_topic(item) for item in await kv.range(keys.TOPIC, prefix_end(keys.TOPIC))]
 
 
 def subscription(url: str, remark: str) -> Callable[[Topic], None]:
@@ -55,17 +55,17 @@ def cancellation(url: str) -> Callable[[Topic], None]:
 
 async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
     """Return the write that applies `change` to a topic. It fails if somebody else was faster."""
-    key = records.topic_key(name)
+    key = keys.topic_key(name)
     item = await kv.get(key)
     topic = _topic(item) if item is not None else Topic(name, {}, 0)
     change(topic)
-    value = records.encode({"name": name, "urls": topic.urls, "version": topic.version + 1})
+    value = encoding.encode({"name": name, "urls": topic.urls, "version": topic.version + 1})
     return Write({key: item.revision if item is not None else 0}, {key: value})
 
 
 async def removed(kv: KV, name: str) -> Write:
     """Return the write that removes a topic."""
-    key = records.topic_key(name)
+    key = keys.topic_key(name)
     item = await kv.get(key)
     if item is None:
         raise NotFound(f"there is no topic {name}")
@@ -73,5 +73,5 @@ async def removed(kv: KV, name: str) -> Write:
 
 
 def _topic(item: Item) -> Topic:
-    fields = records.decode(item.value)
+    fields = encoding.decode(item.value)
     return Topic(fields["name"], fields["urls"], fields["version"])

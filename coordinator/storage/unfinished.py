@@ -10,11 +10,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import Final
 
-from coordinator.storage import records
+from coordinator.storage import keys
 from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Status
 
-INDEXES: Final = tuple(records.status_prefix(status) for status in Status if not status.is_final)
+INDEXES: Final = tuple(keys.status_prefix(status) for status in Status if not status.is_final)
 
 
 class Unfinished:
@@ -34,13 +34,13 @@ class Unfinished:
         key, value, _ = change
         if not key.startswith(INDEXES):
             return
-        keys = self._keys
-        index = bisect_left(keys, key)
-        is_known = index < len(keys) and keys[index] == key
+        known = self._keys
+        index = bisect_left(known, key)
+        is_known = index < len(known) and known[index] == key
         if value is not None and not is_known:
-            keys.insert(index, key)
+            known.insert(index, key)
         elif value is None and is_known:
-            del keys[index]
+            del known[index]
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         """Return the entries in [start, end) as the store does, but without values."""

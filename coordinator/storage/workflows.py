@@ -19,29 +19,29 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from coordinator.cron import Missed
-from coordinator.storage import records
+from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KV, Item, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Result, Status, Transaction
 
-SERVICES: Final = records.PREFIX + "service/"
-SCHEDULES: Final = records.PREFIX + "schedule/"
+SERVICES: Final = keys.PREFIX + "service/"
+SCHEDULES: Final = keys.PREFIX + "schedule/"
 
 
 def run_prefix(service: str) -> str:
-    return f"{SERVICES}{records.escape(service)}/run/"
+    return f"{SERVICES}{keys.escape(service)}/run/"
 
 
 def run_key(service: str, gid: str) -> str:
-    return run_prefix(service) + records.escape(gid)
+    return run_prefix(service) + keys.escape(gid)
 
 
 def process_key(service: str, process: str) -> str:
-    return f"{SERVICES}{records.escape(service)}/process/{records.escape(process)}"
+    return f"{SERVICES}{keys.escape(service)}/process/{keys.escape(process)}"
 
 
 def event_key(service: str, gid: str, event: str) -> str:
-    return f"{SERVICES}{records.escape(service)}/event/{records.escape(gid)}/{records.escape(event)}"
+    return f"{SERVICES}{keys.escape(service)}/event/{keys.escape(gid)}/{keys.escape(event)}"
 
 
 RECEIVED: Final = b"{}"
@@ -49,7 +49,7 @@ RECEIVED: Final = b"{}"
 
 
 def outcome_key(gid: str, key: CallKey) -> str:
-    return f"{records.group(gid)}outcome/{records.escape(key.branch_id)}/{records.escape(key.op)}"
+    return f"{keys.group(gid)}outcome/{keys.escape(key.branch_id)}/{keys.escape(key.op)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Run:
     """If a schedule has begun it: for which time, in Unix time."""
 
     def encode(self) -> bytes:
-        return records.encode(self)
+        return encoding.encode(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,15 +98,15 @@ class Schedule:
     """The operator who has paused it."""
 
     def encode(self) -> bytes:
-        return records.encode(self)
+        return encoding.encode(self)
 
 
 def schedule(value: bytes) -> Schedule:
-    return Schedule(**_known(Schedule, records.decode(value)))
+    return Schedule(**_known(Schedule, encoding.decode(value)))
 
 
 def schedule_key(name: str) -> str:
-    return SCHEDULES + records.escape(name)
+    return SCHEDULES + keys.escape(name)
 
 
 def new(gid: str, service: str, function: str, arguments: str) -> Transaction:
@@ -121,7 +121,7 @@ def new(gid: str, service: str, function: str, arguments: str) -> Transaction:
         custom_data=json.dumps(known),
         tags=(function,),
     )
-    transaction.digest = records.digest(transaction)
+    transaction.digest = digests.digest(transaction)
     return transaction
 
 
@@ -135,20 +135,20 @@ class Queue:
     """When those of the last minute began, by the coordinator's clock."""
 
     def encode(self) -> bytes:
-        return records.encode(self)
+        return encoding.encode(self)
 
 
 def queue(value: bytes) -> Queue:
-    fields = records.decode(value)
+    fields = encoding.decode(value)
     return Queue(tuple(fields["running"]), tuple(fields["begun"]))
 
 
 def queue_key(service: str, function: str) -> str:
-    return f"{SERVICES}{records.escape(service)}/queue/{records.escape(function)}"
+    return f"{SERVICES}{keys.escape(service)}/queue/{keys.escape(function)}"
 
 
 def run(value: bytes) -> Run:
-    fields = _known(Run, records.decode(value))
+    fields = _known(Run, encoding.decode(value))
     return Run(**fields | {"tried": tuple(fields.get("tried", ()))})
 
 
@@ -175,7 +175,7 @@ class Outcome:
     """What will undo it, if anything does: a function or a URL."""
 
     def encode(self) -> bytes:
-        return records.encode(self)
+        return encoding.encode(self)
 
 
 class Step(NamedTuple):
@@ -193,15 +193,15 @@ def _known(kind: type, fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _step(item: Item) -> Step:
-    fields = _known(Outcome, records.decode(item.value))
+    fields = _known(Outcome, encoding.decode(item.value))
     fields["status"] = CallStatus(fields["status"])
     branch, op = item.key.rsplit("/", 2)[1:]
-    return Step(CallKey(records.unescape(branch), records.unescape(op)), Outcome(**fields), item.revision)
+    return Step(CallKey(keys.unescape(branch), keys.unescape(op)), Outcome(**fields), item.revision)
 
 
 async def steps(kv: KV, gid: str) -> list[Step]:
     """Return the steps of a workflow that have ended, in that order."""
-    prefix = records.group(gid) + "outcome/"
+    prefix = keys.group(gid) + "outcome/"
     found = map(_step, await kv.range(prefix, prefix_end(prefix)))
     return sorted(found, key=lambda step: step.revision)
 
@@ -210,8 +210,8 @@ async def result(kv: KV, stored: Stored) -> str:
     """Return the result of a workflow as JSON; "" if it has none."""
     transaction = stored.transaction
     if stored.was_removed:
-        return transaction.results.get(records.WORKFLOW, "")
-    found = await kv.get(records.result_key(transaction.gid, records.WORKFLOW))
+        return transaction.results.get(encoding.WORKFLOW, "")
+    found = await kv.get(keys.result_key(transaction.gid, encoding.WORKFLOW))
     return "" if found is None else found.value.decode()
 
 

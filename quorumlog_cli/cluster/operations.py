@@ -83,7 +83,7 @@ def _plan(cluster: Cluster, size: int | None) -> None:
 
 def restore(cluster: Cluster, output: Output, backup: str, size: int | None = None) -> None:
     """Start a new cluster that begins with the content of a backup."""
-    from coordinator.storage.records import FORMAT
+    from coordinator.storage.keys import FORMAT
     from quorumlog_cli.cluster.probe import has_key
     from quorumlog_cli.cluster.restore import restore_nodes
 

@@ -13,7 +13,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final, NamedTuple
 
 from coordinator.participants import Participant, Reports
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import Client, ClientError, MemberStatus
 from quorumlog_cli.doctor.cluster import CLIENTS, PEERS, Facts, Failing, Seen
@@ -115,23 +115,23 @@ def _numbers(text: str) -> Mapping[str, float]:
 async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
     """Return how many transactions need attention, whether all wait because they came from a backup, and the
     services that fail."""
-    prefix = records.ATTENTION
+    prefix = keys.ATTENTION
     try:
         found = await client.range(
             prefix.encode(), prefix_end(prefix).encode(), count_only=True, serializable=True
         )
-        format_ = await client.get(records.FORMAT.encode(), serializable=True)
+        format_ = await client.get(keys.FORMAT.encode(), serializable=True)
         signs = await client.range(
-            records.HEARTBEAT.encode(), prefix_end(records.HEARTBEAT).encode(), serializable=True
+            keys.HEARTBEAT.encode(), prefix_end(keys.HEARTBEAT).encode(), serializable=True
         )
     except ClientError:
         return 0, False, ()
     is_paused = (
-        format_ is not None and records.decode(format_.value)["cluster"] != f"{found.header.cluster_id:x}"
+        format_ is not None and encoding.decode(format_.value)["cluster"] != f"{found.header.cluster_id:x}"
     )
     reports = Reports()
     for number, sign in enumerate(signs.kvs):
-        reports.receive(number, records.decode(sign.value)["participants"])
+        reports.receive(number, encoding.decode(sign.value)["participants"])
     return found.count, is_paused, _failing(reports.together())
 
 

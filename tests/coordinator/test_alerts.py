@@ -8,7 +8,7 @@ import pytest
 
 from coordinator import alerts as module
 from coordinator.alerts import FORGOTTEN_MS, Alerts, Recipient
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.transaction import CallKey, Result
 from tests.coordinator.world import World, saga_at, virtually
 
@@ -163,4 +163,4 @@ async def test_a_cause_among_many_transactions_is_found_and_told_once(monkeypatc
         world.participants.answers.clear()
         await asyncio.sleep(1000)
         await look_for(alerts, 180)
-        assert not records.decode((await world.nodes[0].get(records.ALERTS)).value)
+        assert not encoding.decode((await world.nodes[0].get(keys.ALERTS)).value)

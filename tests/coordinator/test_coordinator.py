@@ -21,7 +21,7 @@ from coordinator.errors import (
 from coordinator.execution import executor, retention
 from coordinator.models.message import CHECK_BACK
 from coordinator.participants import Answer
-from coordinator.storage import records
+from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.queries import Query
 from coordinator.transaction import Branch, CallKey, Result, Status, Transaction
@@ -117,7 +117,7 @@ async def test_a_timeout_takes_effect_while_a_call_is_under_way() -> None:
 
 def asked(transaction: Transaction) -> Transaction:
     """Return a request as the API passes it on."""
-    return replace(transaction, digest=records.digest(transaction))
+    return replace(transaction, digest=digests.digest(transaction))
 
 
 @virtually
@@ -142,8 +142,8 @@ def test_a_message_to_a_topic_is_recognized_when_others_subscribe() -> None:
         Branch("01-02", {"action": "http://b.example"}),
     ]
     known = replace(to("orders"), branches=resolved)
-    assert records.repeats(to("orders"), known)
-    assert not records.repeats(to("returns"), known)
+    assert digests.is_duplicate(to("orders"), known)
+    assert not digests.is_duplicate(to("returns"), known)
 
 
 def with_delay(transaction: Transaction, delay_s: int) -> Transaction:
@@ -533,8 +533,8 @@ async def test_an_executor_without_its_epoch_writes_nothing() -> None:
         world.participants.takes_s = 1
         await world.client.submit(saga(steps=1))
         await world.until("call begins")
-        earlier = {"node": "n0", "epoch": records.NEWEST_MS}
-        world.disk.write(Write({}, {records.REGISTRY: records.encode(earlier)}))
+        earlier = {"node": "n0", "epoch": keys.NEWEST_MS}
+        world.disk.write(Write({}, {keys.REGISTRY: encoding.encode(earlier)}))
         world.leader = other
         await world.finished("g")
         lost, done = await world.client.timeline("g")
@@ -584,7 +584,7 @@ async def test_finished_transactions_are_removed_before_their_outcome() -> None:
         await world.finished("g")
         await asyncio.sleep(RETENTION_S + 60)
         left = {key for key in world.disk.items if "/g/" in key or "/status/" in key}
-        assert left == {records.state_key("g"), records.state_key("m")}
+        assert left == {keys.state_key("g"), keys.state_key("m")}
         await world.client.submit(saga())  # a late repeated request
         assert world.participants.count("g").total() == 2
         assert (await world.client.get("g")).status is Status.SUCCEED
@@ -592,7 +592,7 @@ async def test_finished_transactions_are_removed_before_their_outcome() -> None:
             await world.client.submit(message("m"))
         await asyncio.sleep(3600)
         left = [key for key in world.disk.items if key.count("/") > 2]
-        assert [key.rpartition("/")[0] for key in left] == [records.REGISTRY], "what an executor says"
+        assert [key.rpartition("/")[0] for key in left] == [keys.REGISTRY], "what an executor says"
 
 
 @virtually
@@ -650,9 +650,9 @@ async def test_data_of_a_newer_version_is_not_touched() -> None:
     async with World() as world:
         world.leader = None
         await world.client.submit(saga())
-        key = records.state_key("g")
-        state = {**records.decode(world.disk.items[key].value), "v": records.VERSION + 1}
-        world.disk.write(Write(puts={key: records.encode(state)}))
+        key = keys.state_key("g")
+        state = {**encoding.decode(world.disk.items[key].value), "v": encoding.VERSION + 1}
+        world.disk.write(Write(puts={key: encoding.encode(state)}))
         with pytest.raises(TooNew, match="newer version"):
             await world.client.get("g")
         world.leader = world.nodes[0]
@@ -709,7 +709,7 @@ async def test_a_transaction_starts_at_once_wherever_it_was_submitted() -> None:
         assert asyncio.get_running_loop().time() - began_s < 1
 
 
-@pytest.mark.parametrize("index", [records.status_prefix(Status.SUBMITTED), records.ATTENTION])
+@pytest.mark.parametrize("index", [keys.status_prefix(Status.SUBMITTED), keys.ATTENTION])
 def test_changes_during_a_read_are_not_lost(index: str) -> None:
     """A long range takes some time, and returns the store as it was at the beginning."""
 

@@ -9,8 +9,8 @@ import pytest
 
 from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
 from coordinator.models.workflow import NEVER
-from coordinator.storage import records, workflows
-from coordinator.storage.records import digest
+from coordinator.storage import keys, workflows
+from coordinator.storage.digests import digest
 from coordinator.storage.workflows import Outcome, Run
 from coordinator.transaction import Branch, CallKey, CallStatus, Options, Result, Status, Transaction
 from coordinator.workflows import Busy, Claim, Ended, Whereabouts
@@ -169,7 +169,7 @@ async def test_the_result_stays_as_long_as_the_id() -> None:
         await world.client.workflows.store("g", "shop", claim.revision, FIRST, DONE)
         await world.client.workflows.end("g", "shop", claim.revision, Status.SUCCEED, "7")
         await asyncio.sleep(RETENTION_S + 60)
-        assert [key for key in world.disk.items if "/g/g/" in key] == [records.state_key("g")]
+        assert [key for key in world.disk.items if "/g/g/" in key] == [keys.state_key("g")]
         assert (await begin(world)).result == "7"
         with pytest.raises(IdTaken):
             await begin(world, arguments="[1]")

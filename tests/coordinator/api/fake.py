@@ -9,9 +9,17 @@ from coordinator.coordinator import State
 from coordinator.errors import Conflict, NotFound
 from coordinator.participants import Participant
 from coordinator.storage.queries import Page, Query
-from coordinator.storage.records import TransactionOutcome
 from coordinator.storage.topics import Topic
-from coordinator.transaction import TWO_PHASE, Attempt, Branch, CallKey, Result, Status, Transaction
+from coordinator.transaction import (
+    TWO_PHASE,
+    Attempt,
+    Branch,
+    CallKey,
+    Result,
+    Status,
+    Transaction,
+    TransactionOutcome,
+)
 from coordinator.workflows import Whereabouts, Workflows
 
 CLOCK_BEHIND_MS = 5_000

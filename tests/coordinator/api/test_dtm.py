@@ -9,8 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.bodies import REQUEST_BYTES_MAX
-from coordinator.storage.records import TransactionOutcome
-from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status
+from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, TransactionOutcome
 
 URL = "http://a.example/do"
 SAGA = {"gid": "s", "trans_type": "saga", "steps": [{"action": URL, "compensate": URL}], "payloads": ["{}"]}

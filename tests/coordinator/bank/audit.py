@@ -9,15 +9,10 @@ from math import inf
 from typing import Any, NamedTuple
 
 from coordinator.execution.executor_registry import ExecutorRegistry
+from coordinator.storage.encoding import decode
+from coordinator.storage.keys import REGISTRY, attempt_key, gid_of
 from coordinator.storage.kv import Item, Write
-from coordinator.storage.records import (
-    ATTEMPTS_KEPT_FIRST,
-    ATTEMPTS_KEPT_LAST,
-    REGISTRY,
-    attempt_key,
-    decode,
-    gid_of,
-)
+from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST
 
 from .ledger import Effect
 

@@ -16,8 +16,9 @@ from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, Answer, Request
+from coordinator.storage.keys import STATE_END
 from coordinator.storage.kv import Change, Item, KVUnavailable, Receiver, Write
-from coordinator.storage.records import EXECUTOR, STATE_END
+from coordinator.storage.records import EXECUTOR
 
 from .network import Network
 

@@ -19,7 +19,7 @@ from coordinator.api.fields import Fields
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict, NotFound, Unavailable
 from coordinator.participants import Request
-from coordinator.storage import index_cursors, records
+from coordinator.storage import index_cursors, keys
 from coordinator.transaction import Attempt, Branch, Result, Transaction
 from quorumlog import Refused
 from tests.bench.virtual_loop import run_virtually
@@ -36,7 +36,7 @@ PEACE_S_MAX = 3600
 """A transaction that is not finished after this time is stuck. The pauses between retries reach five
 minutes."""
 ANSWER_S_MAX = 8.0
-INDEXES = (records.MODEL, records.STATUS, records.LATE, records.TAG, records.ATTENTION)
+INDEXES = (keys.MODEL, keys.STATUS, keys.LATE, keys.TAG, keys.ATTENTION)
 
 
 class Simulation:
@@ -245,7 +245,7 @@ class Simulation:
             yield f"{missing} is missing in the accounts"
         if self._spins():
             yield f"there were {self.cluster.reads} reads and only {len(self.cluster.log)} writes"
-        indexes = {key for transaction in found for key in records.indexes(transaction)}
+        indexes = {key for transaction in found for key in keys.indexes(transaction)}
         for node in self.cluster.nodes:
             state = node.coordinator.state()
             if state.unfinished or state.attention:

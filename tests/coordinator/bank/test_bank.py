@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.execution.runner import Runner
 from coordinator.models import saga
-from coordinator.storage import records
+from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.transaction import CallStatus
 
@@ -54,12 +54,12 @@ def hurry_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def ignore_the_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a replaced executor write."""
-    ignore(monkeypatch, records.REGISTRY)
+    ignore(monkeypatch, keys.REGISTRY)
 
 
 def ignore_other_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an executor overwrite data that it has not read."""
-    ignore(monkeypatch, records.STATE_END)
+    ignore(monkeypatch, keys.STATE_END)
 
 
 def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
@@ -67,7 +67,7 @@ def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
     write = Node.write
 
     async def write_anyway(self, changes: Write) -> int | None:
-        if any(revision for key, revision in changes.conditions.items() if key.endswith(records.STATE_END)):
+        if any(revision for key, revision in changes.conditions.items() if key.endswith(keys.STATE_END)):
             kept = {key: revision for key, revision in changes.conditions.items() if not key.endswith(end)}
             changes = replace(changes, conditions=kept)
         return await write(self, changes)

@@ -6,8 +6,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from coordinator.storage import records
+from coordinator.storage import encoding, keys, records
 from coordinator.storage.records import Stored
+from coordinator.storage.removal import removal_write
 from coordinator.transaction import (
     Attempt,
     Branch,
@@ -71,24 +72,24 @@ def rows(heading: str) -> dict[str, set[str]]:
 
 
 def test_the_version() -> None:
-    assert f"\nVersion {records.VERSION}. All keys begin with `{records.PREFIX}`" in PAGE
+    assert f"\nVersion {encoding.VERSION}. All keys begin with `{keys.PREFIX}`" in PAGE
 
 
 def test_every_key() -> None:
     listed = set(rows("key"))
-    assert listed == set(re.findall(rf"^    {records.PREFIX}(\S+)", records.__doc__, re.M))
+    assert listed == set(re.findall(rf"^    {keys.PREFIX}(\S+)", keys.__doc__, re.M))
 
 
 def test_every_field() -> None:
     puts = Stored(FULL).update().puts
     attempt = Attempt(1, "01", "action", "n1", 1, 1, 1, Result.DONE)
     update = records.Stored(FULL, 1, {}).update([attempt])
-    state = records.decode(update.puts["quorumlog/tx/g/g/state"])
+    state = encoding.decode(update.puts["quorumlog/tx/g/g/state"])
     fields = rows("field of `state`")
     assert set(fields) == set(state)
     assert fields["calls"] == set(state["calls"]["01/action"])
-    keys = rows("key")
-    assert keys["g/GID/request"] == set(records.decode(puts["quorumlog/tx/g/g/request"]))
-    assert keys["g/GID/branch/ID"] == set(records.decode(records.branch_put("g", FULL.branches[0])[1]))
-    outcome = records.removal(records.Stored(FULL, 1, {}), 1).puts["quorumlog/tx/g/g/state"]
-    assert keys["g/GID/state"] == set(records.decode(outcome))
+    names = rows("key")
+    assert names["g/GID/request"] == set(encoding.decode(puts["quorumlog/tx/g/g/request"]))
+    assert names["g/GID/branch/ID"] == set(encoding.decode(records.branch_put("g", FULL.branches[0])[1]))
+    outcome = removal_write(records.Stored(FULL, 1, {}), 1).puts["quorumlog/tx/g/g/state"]
+    assert names["g/GID/state"] == set(encoding.decode(outcome))

@@ -10,7 +10,7 @@ import asyncio
 
 import pytest
 
-from coordinator.storage import records
+from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write
 from coordinator.transaction import Result, Status
 from tests.bench.virtual_loop import run_virtually
@@ -201,7 +201,7 @@ def test_an_executor_is_reported_as_gone_only_if_it_was_struck_off(caplog, is_on
             write, has_tried = first.write, asyncio.Event()
 
             async def racing(wanted: Write) -> int | None:
-                heartbeats = [key for key in wanted.conditions if key.startswith(records.HEARTBEAT)]
+                heartbeats = [key for key in wanted.conditions if key.startswith(keys.HEARTBEAT)]
                 if heartbeats and is_only_late:
                     world.disk.write(Write(puts={heartbeats[0]: b'{"participants":[]}'}))
                 revision = await write(wanted)

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import asyncio
 
-from coordinator.storage import records
+from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query
 from tests.coordinator.world import World, message, saga, virtually
 
 
 def listed(world: World) -> set[str]:
-    return {records.gid_of(key) for key in world.disk.items if key.startswith(records.MODEL)}
+    return {keys.gid_of(key) for key in world.disk.items if key.startswith(keys.MODEL)}
 
 
 def forget_index(world: World, gid: str) -> None:
     """Leave a transaction as an earlier version stores it."""
-    key = records.request_key(gid)
-    request = records.decode(world.disk.items[key].value)
+    key = keys.request_key(gid)
+    request = encoding.decode(world.disk.items[key].value)
     del request["listed"]
-    entries = [key for key in world.disk.items if key.startswith(records.MODEL) and key.endswith("/" + gid)]
-    world.disk.write(Write(puts={key: records.encode(request)}, deletes=entries))
+    entries = [key for key in world.disk.items if key.startswith(keys.MODEL) and key.endswith("/" + gid)]
+    world.disk.write(Write(puts={key: encoding.encode(request)}, deletes=entries))
 
 
 @virtually
@@ -32,10 +32,10 @@ async def test_the_next_executor_completes_it() -> None:
         await world.finished("old")
         forget_index(world, "old")
         world.disk.write(Write(deletes=[key for key in world.disk.items if key.endswith("/removed")]))
-        world.disk.write(Write(deletes=[records.state_key("removed")]))
-        world.disk.write(Write(puts={records.MODEL + "saga/8299999999999/removed": b""}))
-        old = {"node": "n9", "epoch": records.decode(world.disk.items[records.REGISTRY].value)["epoch"] + 1}
-        world.disk.write(Write(puts={records.REGISTRY: records.encode(old)}))
+        world.disk.write(Write(deletes=[keys.state_key("removed")]))
+        world.disk.write(Write(puts={keys.MODEL + "saga/8299999999999/removed": b""}))
+        old = {"node": "n9", "epoch": encoding.decode(world.disk.items[keys.REGISTRY].value)["epoch"] + 1}
+        world.disk.write(Write(puts={keys.REGISTRY: encoding.encode(old)}))
         found = await world.client.find(Query(model="msg"))
         assert [transaction.gid for transaction in found.transactions] == ["old"]
 
@@ -74,4 +74,4 @@ async def test_a_complete_index_is_not_compared_again() -> None:
         await world.client.submit(saga("g2"))
         await asyncio.sleep(10)
         assert await records.lists_models(heir)
-        assert read and not any(start.startswith(records.MODEL) for start in read)
+        assert read and not any(start.startswith(keys.MODEL) for start in read)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from coordinator.storage import records
+from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.storage.records import Stored
 from coordinator.testing.cluster import UNIX_MS
@@ -25,7 +25,7 @@ def add_finished(world: World, created_unix_ms: int, took_ms: int = 100) -> None
 
 
 def finished(world: World) -> list[str]:
-    return [key for key in world.disk.items if key.startswith(records.status_prefix(Status.SUCCEED))]
+    return [key for key in world.disk.items if key.startswith(keys.status_prefix(Status.SUCCEED))]
 
 
 async def begin(world: World) -> None:
@@ -47,7 +47,7 @@ async def test_a_thousand_a_second_are_removed() -> None:
 async def test_a_change_delays_the_removal_of_no_other_transaction() -> None:
     async with World() as world:
         add_finished(world, UNIX_MS - RETENTION_S * 1000 - 60_000)
-        write, changed = world.disk.write, records.state_key("g7")
+        write, changed = world.disk.write, keys.state_key("g7")
 
         def write_late(asked: Write) -> int | None:
             if changed in asked.puts:
@@ -58,7 +58,7 @@ async def test_a_change_delays_the_removal_of_no_other_transaction() -> None:
         world.disk.write = write_late
         await begin(world)
         await asyncio.sleep(1)
-        assert [records.gid_of(key) for key in finished(world)] == ["g7", "new"]
+        assert [keys.gid_of(key) for key in finished(world)] == ["g7", "new"]
 
 
 @virtually
@@ -72,7 +72,7 @@ async def test_what_must_be_kept_is_not_read_again_and_again() -> None:
         async def count(start: str, end: str, **options) -> list:
             nonlocal read
             found = await range_of(start, end, **options)
-            if found and start.startswith(records.status_prefix(Status.SUCCEED)):
+            if found and start.startswith(keys.status_prefix(Status.SUCCEED)):
                 read += len(found)
                 await asyncio.sleep(0.1)
             return found

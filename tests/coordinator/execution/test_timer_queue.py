@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from coordinator.execution.timer_queue import TimerQueue
-from coordinator.storage import records
+from coordinator.storage import keys
 from coordinator.storage.kv import Change
 from coordinator.transaction import Status
 
-SUBMITTED = records.status_prefix(Status.SUBMITTED) + "1/g"
-ABORTING = records.status_prefix(Status.ABORTING) + "1/g"
+SUBMITTED = keys.status_prefix(Status.SUBMITTED) + "1/g"
+ABORTING = keys.status_prefix(Status.ABORTING) + "1/g"
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.participants import Answer
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.transaction import Branch, Result, Status
 from tests.bench.virtual_loop import run_virtually
@@ -111,8 +111,8 @@ def test_an_executor_of_an_earlier_version_notes_its_calls_itself() -> None:
         async with World(nodes=2) as world:
             await with_executor(world)
             world.leader = None
-            earlier = {"node": "n0", "epoch": records.NEWEST_MS}
-            world.disk.write(Write({}, {records.REGISTRY: records.encode(earlier)}))
+            earlier = {"node": "n0", "epoch": keys.NEWEST_MS}
+            world.disk.write(Write({}, {keys.REGISTRY: encoding.encode(earlier)}))
             await world.client.submit(saga())
             assert not (await world.client.get("g")).calls
 
@@ -169,15 +169,15 @@ def test_a_call_that_waits_for_a_pause_does_not_count_as_running() -> None:
 def miss_an_answer(world: World, is_it: Callable[[Any], bool]) -> None:
     """Lose the answer to the executor's first write with calls of `g` for which `is_it` is true. Another
     node changes the transaction before the executor tries again."""
-    executor, key = world.nodes[0], records.state_key("g")
+    executor, key = world.nodes[0], keys.state_key("g")
     write = executor.write
     missed = []
 
     async def miss(given: Write) -> int | None:
         revision = await write(given)
-        if key in given.puts and not missed and is_it((state := records.decode(given.puts[key]))["calls"]):
+        if key in given.puts and not missed and is_it((state := encoding.decode(given.puts[key]))["calls"]):
             missed.append(revision)
-            world.disk.write(Write({}, {key: records.encode({**state, "updated": 0})}))
+            world.disk.write(Write({}, {key: encoding.encode({**state, "updated": 0})}))
             raise KVUnavailable("no answer", may_be_applied=True)
         return revision
 

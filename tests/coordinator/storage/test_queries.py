@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from coordinator.attention import FAILING_MS, Attention
 from coordinator.participants import Participant
-from coordinator.storage import records
+from coordinator.storage import encoding, keys
 from coordinator.storage.kv import Item, Write
 from coordinator.storage.queries import Page, Query, find
 from coordinator.storage.records import Stored
@@ -38,8 +38,8 @@ class KV:
         return self.disk.items.get(key)
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
-        keys = sorted(key for key in self.disk.items if start <= key < end)
-        found = (keys[::-1] if backwards else keys)[: limit or None]
+        names = sorted(key for key in self.disk.items if start <= key < end)
+        found = (names[::-1] if backwards else names)[: limit or None]
         self.read += len(found)
         return [self.disk.items[key] for key in found]
 
@@ -49,7 +49,7 @@ def stored(transactions: list[Transaction], *, lists_models: bool = True) -> KV:
     for transaction in transactions:
         kv.disk.write(Stored(transaction).update())
     epoch = 7 if lists_models else 6
-    kv.disk.write(Write(puts={records.REGISTRY: records.encode({"epoch": 7}), records.MODELS: b"%d" % epoch}))
+    kv.disk.write(Write(puts={keys.REGISTRY: encoding.encode({"epoch": 7}), keys.MODELS: b"%d" % epoch}))
     return kv
 
 
@@ -172,10 +172,10 @@ def test_unfinished_transactions_are_known_without_the_store():
     random = Random(1)
     kv = KV()
     unfinished = Unfinished(kv)
-    kv.disk.followers.append((records.PREFIX, lambda changes: [*map(unfinished.receive, changes)], ()))
-    keys = [f"{records.status_prefix(status)}{number:02}" for status in Status for number in range(20)]
+    kv.disk.followers.append((keys.PREFIX, lambda changes: [*map(unfinished.receive, changes)], ()))
+    names = [f"{keys.status_prefix(status)}{number:02}" for status in Status for number in range(20)]
     for step in range(600):
-        put, gone = random.sample(keys, 2)
+        put, gone = random.sample(names, 2)
         kv.disk.write(Write(puts={put: b"1"}, deletes=[gone]))
         if step == 300:
             run_virtually(unfinished.load())

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from coordinator.errors import TooNew
-from coordinator.storage import records
+from coordinator.storage import encoding, keys, records
 from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import Write
 from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST, Stored, timeline
@@ -44,17 +44,17 @@ async def test_older_nodes_do_not_touch_an_xa_transaction_before_its_end() -> No
     async with World() as world:
 
         def version() -> int:
-            return records.decode(world.disk.items[records.state_key("g")].value)["v"]
+            return encoding.decode(world.disk.items[keys.state_key("g")].value)["v"]
 
         world.participants.answers["commit"] = [Result.TIMEOUT, Result.DONE]
         await world.client.prepare(xa())
         await world.client.register("g", "xa", xa_branch(1))
-        assert version() == records.WITH_NEW_CALLS
+        assert version() == encoding.V_NEW_CALLS
         await world.client.submit(xa())
         await world.until("call is done")
-        assert version() == records.WITH_NEW_CALLS
+        assert version() == encoding.V_NEW_CALLS
         await world.finished("g")
-        assert version() == records.WHOLE
+        assert version() == encoding.V_PLAIN
         assert [branch.branch_id for branch in (await world.client.get("g")).branches] == ["01"]
 
 
@@ -62,8 +62,8 @@ async def test_older_nodes_do_not_touch_an_xa_transaction_before_its_end() -> No
 async def test_no_xa_transaction_begins_while_an_older_node_is_the_executor() -> None:
     async with World() as world:
         world.leader = None
-        older = records.encode({"node": "n0", "epoch": 1})
-        world.disk.write(Write(puts={records.REGISTRY: older, records.CLOCK: b"1000"}))
+        older = encoding.encode({"node": "n0", "epoch": 1})
+        world.disk.write(Write(puts={keys.REGISTRY: older, keys.CLOCK: b"1000"}))
         with pytest.raises(TooNew, match="n0 calls the participants, and its version does not know XA"):
             await world.client.prepare(xa())
         await asyncio.sleep(5)  # it has ended, and left its name
@@ -85,8 +85,8 @@ async def test_a_long_xa_transaction_keeps_its_version() -> None:
             await world.client.register("g", "xa", xa_branch(number))
         await world.client.submit(xa())
         await world.until("call begins")
-        state = records.decode(world.disk.items[records.state_key("g")].value)
-        assert (state["v"], type(state["calls"])) == (records.WITH_NEW_CALLS, int)
+        state = encoding.decode(world.disk.items[keys.state_key("g")].value)
+        assert (state["v"], type(state["calls"])) == (encoding.V_NEW_CALLS, int)
         assert (await world.finished("g")).status is Status.SUCCEED
         assert len(world.participants.count("g")) == len(numbers)
 
@@ -138,8 +138,8 @@ async def test_a_long_saga_survives_its_executor_and_an_operator() -> None:
         world.participants.answers["72/action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga(steps=80))
         await asyncio.sleep(1)
-        state = records.decode(world.disk.items[records.state_key("g")].value)
-        assert state["v"] == records.WITH_LOG
+        state = encoding.decode(world.disk.items[keys.state_key("g")].value)
+        assert state["v"] == encoding.V_CALL_LOG
         assert (await world.client.get("g")).is_done(CallKey("39", "action"))
         assert (await world.client.timeline("g"))[0].branch_id == "01"
         world.leader.kill()
@@ -153,9 +153,9 @@ async def test_a_long_saga_survives_its_executor_and_an_operator() -> None:
         await asyncio.sleep(10)
         after = await world.client.get("g")
         assert after.calls.keys() == before.calls.keys() and after.options == before.options
-        state = records.decode(world.disk.items[records.state_key("g")].value)
-        assert state["v"] == records.WHOLE
-        left = {key.split("/")[4] for key in world.disk.items if key.startswith(records.group("g"))}
+        state = encoding.decode(world.disk.items[keys.state_key("g")].value)
+        assert state["v"] == encoding.V_PLAIN
+        left = {key.split("/")[4] for key in world.disk.items if key.startswith(keys.group("g"))}
         assert left == {"attempt", "request", "state"}
 
 

@@ -1,0 +1,43 @@
+"""Tells a retried request from a different one that reuses the same transaction id.
+
+This makes requests idempotent: a duplicate gets the original answer, and other content is rejected.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Final
+
+from coordinator.storage.encoding import encode
+from coordinator.transaction import (
+    Transaction,
+)
+
+DIGEST_CHARACTERS: Final = 16
+"""Enough that nobody reuses an id with other content by accident and is not told."""
+
+
+def digest(request: Transaction) -> str:
+    """Identify the steps of a request as they were given, with topics by name. Even when these have other
+    subscribers, or the steps were removed, this shows whether another request has the same content."""
+    if not request.branches and request.model != "workflow":
+        return ""
+    steps = [(branch.branch_id, [*branch.urls.values()], branch.payload) for branch in request.branches]
+    return sha256(encode([steps, _order(request)])).hexdigest()[:DIGEST_CHARACTERS]
+
+
+def _order(request: Transaction) -> str:
+    """Return the part of `custom_data` that must not change. That of a message has only the delay, which
+    DTM's clients in Go and Node send with the submit."""
+    return "" if request.model == "msg" else request.custom_data
+
+
+def is_duplicate(request: Transaction, known: Transaction) -> bool:
+    """Return whether `request` repeats a known transaction. It may omit the steps."""
+    if request.model != known.model:
+        return False
+    if request.digest and known.digest:
+        return request.digest == known.digest
+    if not request.branches or not known.branches:
+        return True
+    return request.branches == known.branches and _order(request) == _order(known)

@@ -1,0 +1,307 @@
+"""The values that are stored for a transaction: JSON with the fields in docs/internals/coordinator.md.
+
+Nodes of two releases share these values during a rolling upgrade, so the names of the fields never change.
+Most are short forms of the attributes in `coordinator.transaction`. These differ:
+
+    trouble    `Transaction.last_error`
+    moved      `Transaction.redirects`
+    ahead      `Call.is_write_ahead`
+    listed     in a request: its transaction was created with an entry in the model index
+
+Each state has a format version, `v`: the lowest that can express it. A node leaves a transaction alone if its
+version is too high. Release c5f6273 knows only version 1.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from functools import lru_cache
+from typing import Any, Final
+
+import orjson
+
+from coordinator.storage.kv import Item
+from coordinator.transaction import (
+    DEFAULT_OPTIONS,
+    Attempt,
+    Branch,
+    Call,
+    CallKey,
+    CallStatus,
+    Options,
+    Result,
+    Status,
+    Transaction,
+    TransactionOutcome,
+)
+
+VERSION: Final = 4
+V_PLAIN: Final = 1
+"""The version of a state that has everything, and that all releases understand."""
+V_CALL_LOG: Final = 2
+"""The version of a long transaction, whose calls are stored as a log."""
+V_NEW_CALLS: Final = 3
+"""The version of an XA transaction, of a saga with calls that follow it, and of calls that have a
+check-back or go to another URL; with or without a log. An executor that does not know them leaves the
+transaction to the next one."""
+V_WORKFLOW: Final = 4
+"""The version of a workflow (`coordinator.storage.workflows`), also when it has ended: an executor that does
+not know them would remove its result too early."""
+
+WORKFLOW: Final = "workflow"
+"""The name under which the result of a whole workflow is stored, beside those of branches."""
+
+_OWNER: Final = re.compile(rb'\{"owner":([0-9]{1,14}),')
+_OWNER_BYTES_MAX: Final = 24
+
+
+class UnknownVersion(Exception):
+    """A newer version of this program wrote the record."""
+
+
+def encode(value: Any) -> bytes:
+    try:
+        return orjson.dumps(value)
+    except orjson.JSONEncodeError:
+        # Texts of users may have half a surrogate pair, which JSON can represent but UTF-8 cannot.
+        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=asdict)
+        return text.encode("utf-8", "surrogatepass")
+
+
+def decode(value: bytes) -> Any:
+    try:
+        return orjson.loads(value)
+    except orjson.JSONDecodeError:
+        return json.loads(value.decode("utf-8", "surrogatepass"))
+
+
+# --- writing ------------------------------------------------------------------------------------------------
+
+
+def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
+    state: dict[str, Any] = {
+        "owner": transaction.owner,
+        "v": _version(transaction),
+        "model": transaction.model,
+        "status": transaction.status,
+        "began": transaction.began,
+        "created": transaction.created_unix_ms,
+        "updated": transaction.updated_unix_ms,
+        "due": transaction.due,
+        "attempts": transaction.attempts,
+        "calls": {"/".join(key): _call_fields(call) for key, call in transaction.calls.items()},
+    }
+    if not transaction.owner:
+        del state["owner"]
+    if transaction.finished_unix_ms:
+        state["finished"] = transaction.finished_unix_ms
+    if transaction.tags:
+        state["tags"] = transaction.tags
+    if transaction.rollback_reason:
+        state["reason"] = transaction.rollback_reason
+    if transaction.is_stopped:
+        state["stopped"] = True
+    if transaction.is_decided:
+        state["decided"] = True
+    if transaction.last_error:
+        state["trouble"] = transaction.last_error
+    if transaction.redirects:
+        state["moved"] = {str(key): url for key, url in transaction.redirects.items()}
+    if options := _option_fields(transaction.options):
+        state["options"] = options
+    if timeline:
+        state["timeline"] = timeline
+    return state
+
+
+def _version(transaction: Transaction) -> int:
+    if transaction.model == "workflow":
+        return V_WORKFLOW
+    is_over = transaction.status.is_final and not transaction.running()
+    return V_PLAIN if is_over or not _has_new_calls(transaction) else V_NEW_CALLS
+
+
+def _has_new_calls(transaction: Transaction) -> bool:
+    for branch in transaction.branches:
+        if branch.check_back or "then" in branch.urls:
+            return True
+    return bool(transaction.redirects) or transaction.model == "xa"
+
+
+def _call_fields(call: Call) -> dict[str, Any]:
+    fields: dict[str, Any] = {"status": call.status, "attempts": call.attempts, "number": call.number}
+    if call.failures:
+        fields["failures"] = call.failures
+    if call.running_since is not None:
+        fields["running"] = call.running_since
+        fields["executor"] = call.executor
+    if call.retry_at:
+        fields["retry"] = call.retry_at
+    if call.last_result is not None:
+        fields["last"] = call.last_result
+    if call.ended_unix_ms:
+        fields["ended"] = call.ended_unix_ms
+    if call.is_write_ahead:
+        fields["ahead"] = True
+    return fields
+
+
+def _option_fields(options: Options) -> dict[str, Any]:
+    """Return the options that differ from their defaults, all of which are false."""
+    if options is DEFAULT_OPTIONS[options.wait_result]:
+        return {"wait_result": True} if options.wait_result else {}
+    fields = {name: value for name in Options.__dataclass_fields__ if (value := getattr(options, name))}
+    if options.orders:
+        fields["orders"] = {str(step): earlier for step, earlier in options.orders.items()}
+    return fields
+
+
+def encode_request(transaction: Transaction) -> bytes:
+    request: dict[str, Any] = {"branches": [*map(branch_fields, transaction.branches)], "listed": True}
+    for name in ("query_prepared", "custom_data", "protocol", "digest"):
+        if value := getattr(transaction, name):
+            request[name] = value
+    return encode(request)
+
+
+def branch_fields(branch: Branch) -> dict[str, Any]:
+    fields = {"id": branch.branch_id, "urls": dict(branch.urls), "payload": branch.payload}
+    return fields | {"check_back": branch.check_back} if branch.check_back else fields
+
+
+def encode_tombstone(transaction: Transaction, result: str) -> bytes:
+    """Return the `state` of a removed transaction. `result` is that of a workflow as JSON, or ""."""
+    fields = {
+        "v": V_PLAIN,
+        "model": transaction.model,
+        "status": transaction.status,
+        "created": transaction.created_unix_ms,
+        "finished": transaction.finished_unix_ms,
+        "reason": transaction.rollback_reason,
+        "digest": transaction.digest,
+    }
+    if result:
+        fields["result"] = result
+    return encode(fields)
+
+
+# --- reading ------------------------------------------------------------------------------------------------
+
+
+def decode_state(gid: str, found: Item) -> dict[str, Any]:
+    state: dict[str, Any] = decode(found.value)
+    if state["v"] > VERSION:
+        raise UnknownVersion(
+            f"transaction {gid} was written by a newer version of quorumlog. Ask a node that has it, or "
+            "upgrade this one"
+        )
+    return state
+
+
+def has_log(state: Mapping[str, Any]) -> bool:
+    return isinstance(state.get("calls"), int)
+
+
+def owner_of(state: bytes) -> int:
+    """Return the owner of a transaction without decoding the rest: it is the first field, if there is one."""
+    return _owner_in(state[:_OWNER_BYTES_MAX])
+
+
+@lru_cache(maxsize=64)
+def _owner_in(beginning: bytes) -> int:
+    found = _OWNER.match(beginning)
+    return int(found[1]) if found else 0
+
+
+def outcome(state: bytes) -> TransactionOutcome:
+    fields = decode(state)
+    status = Status(fields["status"])
+    is_decided = status.is_final or "decided" in fields
+    return TransactionOutcome(status, fields.get("reason", ""), is_decided, fields.get("stopped", False))
+
+
+def transaction_from(
+    gid: str,
+    state: Mapping[str, Any],
+    request: Mapping[str, Any],
+    branches: list[Branch],
+    results: dict[str, str],
+) -> Transaction:
+    """Build a transaction from its decoded `state` and `request`, and the parts that have their own keys."""
+    return Transaction(
+        gid=gid,
+        model=state["model"],
+        status=Status(state["status"]),
+        began=state["began"],
+        created_unix_ms=state["created"],
+        options=_options_from(state["options"]) if "options" in state else DEFAULT_OPTIONS[False],
+        branches=branches,
+        calls={CallKey(*key.rsplit("/", 1)): _call_from(fields) for key, fields in state["calls"].items()},
+        query_prepared=request.get("query_prepared", ""),
+        custom_data=request.get("custom_data", ""),
+        protocol=request.get("protocol", ""),
+        digest=request.get("digest", ""),
+        tags=tuple(state.get("tags", ())),
+        rollback_reason=state.get("reason", ""),
+        attempts=state["attempts"],
+        redirects={CallKey(*key.rsplit("/", 1)): url for key, url in state.get("moved", {}).items()},
+        results=results,
+        due=state["due"],
+        updated_unix_ms=state["updated"],
+        finished_unix_ms=state.get("finished", 0),
+        is_stopped=state.get("stopped", False),
+        owner=state.get("owner", 0),
+        last_error=state.get("trouble", ""),
+    )
+
+
+def _call_from(fields: Mapping[str, Any]) -> Call:
+    last = fields.get("last")
+    return Call(
+        CallStatus(fields["status"]),
+        fields["attempts"],
+        fields["number"],
+        fields.get("failures", 0),
+        fields.get("running"),
+        tuple(fields.get("executor", ("", 0))),
+        fields.get("retry", 0),
+        None if last is None else Result(last),
+        fields.get("ended", 0),
+        fields.get("ahead", False),
+    )
+
+
+def _options_from(fields: Mapping[str, Any]) -> Options:
+    known = {name: value for name, value in fields.items() if name in Options.__dataclass_fields__}
+    if "orders" in known:
+        known["orders"] = {int(step): tuple(earlier) for step, earlier in known["orders"].items()}
+    return Options(**known)
+
+
+def branch_from(fields: Mapping[str, Any]) -> Branch:
+    return Branch(fields["id"], fields["urls"], fields["payload"], fields.get("check_back", ""))
+
+
+def attempt_from(fields: Mapping[str, Any]) -> Attempt:
+    known = {name: value for name, value in fields.items() if name in Attempt.__dataclass_fields__}
+    known["result"] = Result(known["result"])
+    return Attempt(**known)
+
+
+def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
+    """Build what is known of a removed transaction: its outcome, without branches or timeline."""
+    return Transaction(
+        gid=gid,
+        model=fields["model"],
+        status=Status(fields["status"]),
+        began=0,
+        created_unix_ms=fields["created"],
+        updated_unix_ms=fields["finished"],
+        finished_unix_ms=fields["finished"],
+        rollback_reason=fields["reason"],
+        digest=fields.get("digest", ""),
+        results={WORKFLOW: fields["result"]} if "result" in fields else {},
+    )

@@ -1,0 +1,188 @@
+"""The stored form of transactions: plain keys with JSON values, which `etcdctl get --prefix` shows.
+
+    quorumlog/tx/format                          the version of this format, and the id of the cluster
+    quorumlog/tx/executor                        who calls participants: the roll of the executors
+    quorumlog/tx/executor/NUMBER                 a sign of life of each, and the participants as it sees them
+    quorumlog/tx/clock                           the coordinator's time, renewed while there is work
+    quorumlog/tx/clock-unix                      the Unix time of that renewal
+    quorumlog/tx/alerts                          why transactions need somebody, and who was told
+    quorumlog/tx/g/GID/state                     the state of a transaction, and the beginning of its timeline
+    quorumlog/tx/g/GID/request                   the request of its initiator. It never changes
+    quorumlog/tx/g/GID/branch/ID                 a branch that was registered later (TCC, XA)
+    quorumlog/tx/g/GID/result/ID                 the answer of a branch, if later payloads refer to it
+    quorumlog/tx/g/GID/attempt/NUMBER            the rest of its timeline
+    quorumlog/tx/g/GID/call/NUMBER               long and unfinished: changes of its calls
+    quorumlog/tx/g/GID/head                      the same: what else `state` has of other transactions
+    quorumlog/tx/status/STATUS/AGE/GID           when it is due; if it is finished, when that was
+    quorumlog/tx/late/AGE/GID                    finished, but a call is still under way: when that is due
+    quorumlog/tx/model/MODEL/AGE/GID
+    quorumlog/tx/models                          the epoch in which the index of models is complete
+    quorumlog/tx/tag/TAG/AGE/GID
+    quorumlog/tx/attention/AGE/GID
+    quorumlog/tx/forget/TIME/GID                 removed: when its outcome is forgotten as well
+    quorumlog/tx/topic/NAME                      the subscribers of a topic
+
+Each step rewrites `state`. The indexes are a function of it, and the same write updates those that have
+changed. AGE is smaller for newer transactions. A reader must treat an index as a hint, because the state
+may have changed since: read it before acting.
+
+Every member writes every key, so a transaction has few. A saga of two quick steps makes seven changes.
+"""
+
+from __future__ import annotations
+
+from functools import cache, lru_cache
+from typing import Final
+from urllib.parse import quote, unquote
+
+from coordinator.transaction import (
+    Status,
+    Transaction,
+)
+
+PREFIX: Final = "quorumlog/tx/"
+FORMAT: Final = PREFIX + "format"
+REGISTRY: Final = PREFIX + "executor"
+HEARTBEAT: Final = REGISTRY + "/"
+CLOCK: Final = PREFIX + "clock"
+CLOCK_UNIX: Final = PREFIX + "clock-unix"
+ALERTS: Final = PREFIX + "alerts"
+GROUP: Final = PREFIX + "g/"
+STATE_END: Final = "/state"
+STATUS: Final = PREFIX + "status/"
+MODEL: Final = PREFIX + "model/"
+MODELS: Final = PREFIX + "models"
+TAG: Final = PREFIX + "tag/"
+ATTENTION: Final = PREFIX + "attention/"
+LATE: Final = PREFIX + "late/"
+FORGET: Final = PREFIX + "forget/"
+TOPIC: Final = PREFIX + "topic/"
+
+_MS_DIGITS: Final = 13
+NEWEST_MS: Final = 10**_MS_DIGITS - 1
+
+
+@lru_cache(maxsize=16_384)
+def escape(text: str) -> str:
+    """Escape `text` so that it can be one part of a key."""
+    return text if text.isascii() and text.isalnum() else quote(text, safe=" !$&'()*+,:;=@[]{}<>|^")
+
+
+def unescape(part: str) -> str:
+    return unquote(part) if "%" in part else part
+
+
+def heartbeat_key(executor: int) -> str:
+    return f"{HEARTBEAT}{executor}"
+
+
+def topic_key(name: str) -> str:
+    return TOPIC + escape(name)
+
+
+# --- the keys of one transaction ----------------------------------------------------------------------------
+
+
+def group(gid: str) -> str:
+    """Return the common prefix of all keys of a transaction."""
+    return f"{GROUP}{escape(gid)}/"
+
+
+def state_key(gid: str) -> str:
+    return f"{GROUP}{escape(gid)}{STATE_END}"
+
+
+def gid_of_state(key: str) -> str:
+    """Return the transaction id in the key of its state."""
+    return unescape(key[len(GROUP) : -len(STATE_END)])
+
+
+def request_key(gid: str) -> str:
+    return group(gid) + "request"
+
+
+def branch_key(gid: str, branch_id: str) -> str:
+    return f"{group(gid)}branch/{escape(branch_id)}"
+
+
+def result_key(gid: str, branch_id: str) -> str:
+    return f"{group(gid)}result/{escape(branch_id)}"
+
+
+def attempt_key(gid: str, number: int) -> str:
+    return f"{group(gid)}attempt/{number:08}"
+
+
+def call_key(gid: str, number: int) -> str:
+    return f"{group(gid)}call/{number:08}"
+
+
+def head_key(gid: str) -> str:
+    return group(gid) + "head"
+
+
+# --- indexes ------------------------------------------------------------------------------------------------
+
+
+def age(created_unix_ms: int) -> str:
+    """Format a time for an index that begins with the newest."""
+    return str(NEWEST_MS - created_unix_ms).zfill(_MS_DIGITS)
+
+
+def position(transaction: Transaction) -> str:
+    """Return the end of all index keys of a transaction."""
+    return f"{age(transaction.created_unix_ms)}/{escape(transaction.gid)}"
+
+
+def created_unix_ms(position: str) -> int:
+    """Return the time at the beginning of a place."""
+    return NEWEST_MS - int(position.partition("/")[0])
+
+
+def gid_of(position: str) -> str:
+    """Return the transaction id at the end of an index key."""
+    return unescape(position.rpartition("/")[2])
+
+
+def timed_key(prefix: str, time_ms: int, gid: str) -> str:
+    """Return a key of an index that begins with the earliest time."""
+    return f"{prefix}{time_ms:0{_MS_DIGITS}}/{escape(gid)}"
+
+
+def tag_prefix(tag: str) -> str:
+    return f"{TAG}{escape(tag)}/"
+
+
+@cache
+def status_prefix(status: Status) -> str:
+    return f"{STATUS}{status}/"
+
+
+@lru_cache(maxsize=64)
+def model_prefix(model: str) -> str:
+    return f"{MODEL}{escape(model)}/"
+
+
+def model_entry(transaction: Transaction) -> str:
+    return model_prefix(transaction.model) + position(transaction)
+
+
+PENDING: Final = (*(status_prefix(status) for status in Status if not status.is_final), LATE)
+"""The indexes of all pending work. Their values say when it is due, by the coordinator's clock."""
+SEARCH_INDEXES: Final = (*(status_prefix(status) for status in Status if status.is_final), MODEL, TAG, FORGET)
+"""The indexes that only serve searches and removal. Nodes need not follow them."""
+
+
+def indexes(transaction: Transaction) -> dict[str, bytes]:
+    """Return the index entries of a transaction in its current state."""
+    at = position(transaction)
+    is_final = transaction.status.is_final
+    time = transaction.finished_unix_ms if is_final else transaction.due
+    found = {status_prefix(transaction.status) + at: b"%d" % time, model_prefix(transaction.model) + at: b""}
+    for tag in transaction.tags:
+        found[tag_prefix(tag) + at] = b""
+    if is_final and transaction.running():
+        found[LATE + at] = b"%d" % transaction.due
+    if transaction.attention():
+        found[ATTENTION + at] = b""
+    return found
