@@ -18,8 +18,9 @@ from quorumlog_cli.commands.exits import EXIT_STATUS_HELP, Exit, UsageError, com
 from quorumlog_cli.streams import occupy_standard_streams
 
 _DESCRIPTION = """\
-A replicated key-value store that speaks the etcd v3 API, a coordinator of distributed transactions, and the
-command line for both.
+quorumlog is a Raft-replicated log with optional semi-sync acknowledgements. On that log it runs a key-value
+store with the etcd v3 API, and a coordinator of distributed transactions that keeps its state in the store.
+This command is the server, the client and the tool for operators.
 """
 
 _EPILOG = f"""\
@@ -33,12 +34,18 @@ to try it:
 
 {EXIT_STATUS_HELP}"""
 
+_LIBRARY_MISSING: Final = (
+    "the Python package quorumlog is missing; uninstalling quorumlog-client removes it. Reinstall the "
+    "server: in its clone, run `pip install --force-reinstall --no-deps .`"
+)
+
 _HELP: Final = ("-h", "--help")
 _SERVE_SUMMARY = "run a member of a cluster"
 
 _COMMANDS: Final = {
     "cluster": ("cluster",),
     "demo": ("demo",),
+    "bench": ("bench",),
     "kv": ("put", "get", "del"),
     "txn": ("txn",),
     "watch": ("watch",),
@@ -101,6 +108,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return int(args.run(args))
     except UsageError as error:
         complain(name, f"{error} (try '{name} --help')")
+        return int(Exit.USAGE)
+    except ModuleNotFoundError as error:
+        if error.name != "quorumlog":
+            raise
+        complain(name, _LIBRARY_MISSING)
         return int(Exit.USAGE)
     except KeyboardInterrupt:
         complain(name, "interrupted")

@@ -1,119 +1,172 @@
-"""The package quorumlog-client, which has the same sources as packages/client/quorumlog."""
+"""`quorumlog` is an ordinary package. tests/process/test_installed.py installs it beside the server."""
 
 from __future__ import annotations
 
+import inspect
+import multiprocessing
 import os
 import shutil
 import subprocess
 import sys
 import tomllib
+from concurrent.futures import ProcessPoolExecutor
+from importlib import import_module
+from operator import itemgetter
 from pathlib import Path
-from typing import Any
 
+import h11
 import pytest
 
+import quorumlog
+from quorumlog import errors, outbox, reservations, testing
 from tests.style.rules import ROOT
 
-HERE = ROOT / "packages/client"
-TESTING = ROOT / "packages/testing"
+PROJECT = ROOT / "packages/client"
 
 USE = """
-import sys
-sources, *places = sys.argv[1:]
-sys.path[:] = [*places, *(path for path in sys.path if path != sources)]
+import sqlite3
 from quorumlog import *
-import quorumlog
-from quorumlog import Refused, Saga, aiohttp_participant, create_table
-create_table(lambda: __import__("sqlite3").connect("shop.db"))
-aiohttp_participant(lambda: None)(print)
-print(quorumlog.__file__, "coordinator" in sys.modules, Refused)
+from quorumlog.outbox import Relay
+from quorumlog.reservations import return_expired
+from quorumlog.testing import everywhere
+create_table(lambda: sqlite3.connect("shop.db"))
+print(Saga().step("http://a.example").to_wire()["trans_type"])
 """
 
+PUBLIC = {
+    f"{module.__name__}.{name}": getattr(module, name)
+    for module, names in [
+        (quorumlog, quorumlog.__all__),
+        (outbox, outbox.__all__),
+        (testing, testing.__all__),
+        (reservations, ["create_table", "return_expired"]),
+    ]
+    for name in names
+}
 
-def run(*command: str | Path, **options: Any) -> str:
-    finished = subprocess.run(command, capture_output=True, text=True, timeout=300, **options)
+
+def run(*command, cwd, **options):
+    return subprocess.run(command, capture_output=True, text=True, timeout=300, cwd=cwd, **options)
+
+
+def output_of(*command, cwd, **options):
+    finished = run(*command, cwd=cwd, **options)
     assert finished.returncode == 0, finished.stdout + finished.stderr
     return finished.stdout
 
 
-def project(path: Path) -> dict[str, Any]:
-    return dict(tomllib.loads((path / "pyproject.toml").read_text())["project"])
+@pytest.fixture
+def python_without_server(tmp_path):
+    """Run Python in a service's directory, with only the library and its dependency on the path."""
+    (tmp_path / "dependencies").mkdir()
+    (tmp_path / "dependencies/h11").symlink_to(Path(h11.__file__).parent)
+    environment = os.environ | {"PYTHONPATH": f"{PROJECT}:{tmp_path / 'dependencies'}"}
+    return lambda *arguments: run(sys.executable, "-S", *arguments, cwd=tmp_path, env=environment)
 
 
-def test_it_is_released_with_the_server() -> None:
-    server, client, testing = project(ROOT), project(HERE), project(TESTING)
-    assert testing["version"] == client["version"]
-    assert testing["dependencies"] == [f"quorumlog-client=={client['version']}"]
-    assert client["version"] == server["version"]
-    assert client["requires-python"] == server["requires-python"]
-    assert set(client["dependencies"]) <= set(server["dependencies"])
-    assert client["optional-dependencies"].items() <= server["optional-dependencies"].items()
+def test_it_is_released_with_the_server():
+    server, library = (tomllib.loads((path / "pyproject.toml").read_text()) for path in (ROOT, PROJECT))
+    server, library = server["project"], library["project"]
+    assert library["version"] == server["version"]
+    assert library["requires-python"] == server["requires-python"]
+    assert set(library["dependencies"]) <= set(server["dependencies"])
+    assert library["optional-dependencies"].items() <= server["optional-dependencies"].items()
+    assert (PROJECT / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
 
 
-def test_it_needs_nothing_of_the_server(tmp_path: Path) -> None:
-    used = run(sys.executable, "-c", USE, ROOT, HERE, cwd=tmp_path)
-    assert used == f"{HERE / 'quorumlog.py'} False <class 'quorumlog.Refused'>\n"
+def test_no_distribution_needs_symbolic_links():
+    """A checkout on Windows has text files in their place."""
+    sources = [
+        path for name in ("packages", "quorumlog_cli", "coordinator") for path in (ROOT / name).rglob("*")
+    ]
+    assert PROJECT / "quorumlog/__init__.py" in sources
+    assert not [path for path in sources if path.is_symlink()]
 
 
-def test_it_has_one_command() -> None:
-    start = "import runpy, sys; sys.path.remove(sys.argv.pop(1)); sys.path.insert(0, sys.argv.pop(1)); "
-    start += "runpy.run_module('quorumlog', run_name='__main__')"
-    command = [sys.executable, "-c", start, ROOT, HERE]
-    ran = subprocess.run(command, capture_output=True, text=True, cwd="/")
-    assert (ran.returncode, "pip install quorumlog" in ran.stderr) == (1, True)
-    assert "quorumlog outbox relay" in run(*command, "outbox", "--help", cwd="/")
+def test_it_needs_nothing_of_the_server(python_without_server):
+    assert "No module named 'coordinator'" in python_without_server("-c", "import coordinator").stderr
+    finished = python_without_server("-c", USE)
+    assert (finished.stdout, finished.stderr) == ("saga\n", "")
 
 
-def test_beside_the_server_its_names_come_from_there(tmp_path: Path) -> None:
-    for installed in (
-        HERE / "quorumlog.py",
-        HERE / "_quorumlog_client",
-        ROOT / "quorumlog",
-        ROOT / "coordinator",
-    ):
-        (tmp_path / installed.name).symlink_to(installed)
-    used = run(sys.executable, "-c", USE, ROOT, tmp_path, cwd=tmp_path)
-    assert used == f"{tmp_path / 'quorumlog/__init__.py'} True <class 'quorumlog.Refused'>\n"
+def test_modules_of_a_service_may_have_the_names_of_the_server(tmp_path):
+    for name in ("coordinator", "kvstore", "raft", "ngrpc"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit('the wrong module')")
+    assert output_of(sys.executable, "-c", USE, cwd=tmp_path) == "saga\n"
 
 
-def test_it_makes_way_for_a_server_that_is_found_later(tmp_path: Path) -> None:
-    """As with sources that were installed by `pip install -e`."""
-    used = run(sys.executable, "-c", USE, ROOT, HERE, ROOT, cwd=tmp_path)
-    assert used == f"{ROOT / 'quorumlog/__init__.py'} True <class 'quorumlog.Refused'>\n"
-    environment = os.environ | {"PYTHONPATH": f"{HERE}:{ROOT}"}
-    for command in (
-        ["-c", "from quorumlog_cli.main import main; main(['version'])"],
-        ["-m", "quorumlog", "version"],
-    ):
-        assert "quorumlog 0." in run(sys.executable, *command, cwd=tmp_path, env=environment)
+def test_without_the_server_it_has_one_command(python_without_server):
+    assert "quorumlog outbox relay" in python_without_server("-m", "quorumlog", "outbox", "--help").stdout
+    refused = python_without_server("-m", "quorumlog", "serve")
+    assert (refused.returncode, "in a clone" in refused.stderr) == (1, True)
 
 
-def build(package: Path, directory: Path) -> Path:
-    """Return a wheel of a package, in a new directory."""
-    sources = directory / "sources"
-    shutil.copytree(package, sources, ignore=shutil.ignore_patterns("build", "*.egg-info", "__pycache__"))
-    run(sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", directory, sources)
-    [wheel] = directory.glob("*.whl")
-    return wheel
+@pytest.mark.parametrize("name", PUBLIC)
+def test_tools_find_the_source_and_the_documentation(name):
+    public = PUBLIC[name]
+    assert Path(inspect.getsourcefile(public)).is_relative_to(PROJECT)
+    assert public.__doc__ and public.__doc__.splitlines()[0].strip() in inspect.getsource(public)
+
+
+def test_a_misspelled_name_is_an_import_error():
+    with pytest.raises(ImportError, match="cannot import name 'Sega' from 'quorumlog'"):
+        from quorumlog import Sega  # noqa: F401
+
+
+def test_exceptions_pass_through_a_process_pool():
+    kinds = [kind for kind in vars(errors).values() if inspect.isclass(kind) and issubclass(kind, Exception)]
+    sent = [kind("sold out") if kind is errors.Refused else kind("order-1", "sold out") for kind in kinds]
+    assert len(sent) >= 9
+    sent[-1].add_note("a note")
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        received = pool.submit(itemgetter(0), [sent]).result()
+    assert [(type(error), str(error), vars(error)) for error in received] == [
+        (type(error), str(error), vars(error)) for error in sent
+    ]
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        ("", quorumlog.__all__),
+        (".barrier", ["Barrier", "Refused", "create_table", "forget"]),
+        (".errors", ["OutcomeUnknown", "Rejected", "RolledBack", "TransactionError", "Unavailable"]),
+        (".initiator", ["Coordinator", "Found", "run_sync"]),
+        (".transactions", ["Message", "Saga", "Tcc"]),
+        (".outbox", outbox.__all__),
+        (".reservations", ["create_table", "return_expired"]),
+        (".testing", testing.__all__),
+    ],
+)
+def test_the_former_import_paths_give_the_same_objects(module, names):
+    former, present = import_module(f"coordinator.client{module}"), import_module(f"quorumlog{module}")
+    assert not [name for name in names if getattr(former, name) is not getattr(present, name)]
+
+
+def test_the_former_names_for_aiohttp():
+    from coordinator.client.participant import check_back, participant
+
+    assert (participant, check_back) == (quorumlog.aiohttp_participant, quorumlog.aiohttp_check_back)
 
 
 @pytest.mark.slow
-def test_pip_installs_it(tmp_path: Path) -> None:
-    environment, wheel = tmp_path / "environment", build(HERE, tmp_path / "client")
-    assert wheel.name.endswith("py3-none-any.whl")
-    run(sys.executable, "-m", "venv", environment)
-    run(environment / "bin/pip", "install", "--no-compile", "-c", ROOT / "constraints.txt", wheel)
-    [packages] = environment.glob("lib/python*/site-packages")
-    ours = [path for name in ("*quorumlog*", "h11*") for path in packages.glob(name)]
-    # Bytecode repeats the path of its source, and those of pytest are longer than a service's.
-    compiling = ["-m", "compileall", "-q", "-s", environment, "-p", "/opt/service", *ours]
-    run(environment / "bin/python", *compiling)
-    files = [file for path in ours for file in (path, *path.rglob("*")) if file.is_file()]
-    assert any(file.suffix == ".pyc" for file in files)
-    assert 100_000 < sum(file.stat().st_size for file in files) < 1_000_000
-    run(environment / "bin/python", "-c", "from quorumlog import Saga, run_sync", cwd=tmp_path)
-    use = [environment / "bin/python", "-c", "from quorumlog import testing; testing.everywhere"]
-    missing = subprocess.run(use, capture_output=True, text=True, cwd=tmp_path)
-    assert "pip install quorumlog-testing" in missing.stderr
-    run(environment / "bin/pip", "install", "--no-deps", build(TESTING, tmp_path / "testing"))
-    run(*use, cwd=tmp_path)
+def test_pip_installs_it_from_its_own_directory(tmp_path):
+    sources, environment = tmp_path / "sources", tmp_path / "environment"
+    shutil.copytree(PROJECT, sources, ignore=shutil.ignore_patterns("build", "*.egg-info", "__pycache__"))
+    output_of(sys.executable, "-m", "venv", environment, cwd=tmp_path)
+    output_of(environment / "bin/pip", "install", "-c", ROOT / "constraints.txt", sources, cwd=tmp_path)
+    shutil.rmtree(sources)
+    python = environment / "bin/python"
+    assert output_of(python, "-c", USE, cwd=tmp_path) == "saga\n"
+
+    (tmp_path / "service.py").write_text(
+        "import quorumlog\n"
+        "from quorumlog.outbox import Relay\n"
+        "from quorumlog.testing import everywhere\n"
+        "reveal_type(quorumlog.Saga())\n"
+        "quorumlog.Sega()\n"
+    )
+    checked = run(sys.executable, "-m", "mypy", "--python-executable", python, "service.py", cwd=tmp_path)
+    assert 'service.py:4: note: Revealed type is "quorumlog.transactions.Saga"' in checked.stdout
+    assert 'service.py:5: error: Module has no attribute "Sega"' in checked.stdout
+    assert "Found 1 error" in checked.stdout

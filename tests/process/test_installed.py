@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -23,20 +24,42 @@ def run(*command: str | Path, **options: Any) -> str:
     return finished.stdout
 
 
-@pytest.mark.slow
-def test_a_wheel_serves(tmp_path: Path) -> None:
-    sources, elsewhere, environment = (tmp_path / name for name in ("sources", "elsewhere", "environment"))
-    shutil.copytree(ROOT, sources, symlinks=True, ignore=NOT_SOURCES)
-    elsewhere.mkdir()
-    run(sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", elsewhere, sources)
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+    """The wheels of the server and of the library. Their sources are deleted."""
+    directory = tmp_path_factory.mktemp("wheels")
+    sources = directory / "sources"
+    shutil.copytree(ROOT, sources, ignore=NOT_SOURCES)
+    run(
+        sys.executable,
+        "-m",
+        "pip",
+        "wheel",
+        "--no-deps",
+        "-w",
+        directory,
+        sources,
+        sources / "packages/client",
+    )
     shutil.rmtree(sources)
-    [wheel] = elsewhere.glob("quorumlog-*.whl")
-    run(sys.executable, "-m", "venv", environment)
-    run(environment / "bin/pip", "install", "-c", ROOT / "constraints.txt", wheel)
+    [server], [library] = directory.glob("quorumlog-*.whl"), directory.glob("quorumlog_client-*-none-any.whl")
+    return server, library
 
+
+@pytest.fixture
+def environment(tmp_path: Path, wheels: tuple[Path, Path]) -> Path:
+    """A new virtual environment with the server's wheel."""
+    environment = tmp_path / "environment"
+    run(sys.executable, "-m", "venv", environment)
+    run(environment / "bin/pip", "install", "-c", ROOT / "constraints.txt", wheels[0])
+    return environment
+
+
+@pytest.mark.slow
+def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
     program = environment / "bin/quorumlog"
     cluster = {"QUORUMLOG_CLUSTER_DIR": "cluster", "QUORUMLOG_CLUSTER_PORT": str(port_block())}
-    there: dict[str, Any] = {"cwd": elsewhere, "env": os.environ | cluster}
+    there: dict[str, Any] = {"cwd": tmp_path, "env": os.environ | cluster}
     try:
         run(program, "cluster", "start", **there)
         assert run(program, "cluster", "ctl", "put", "greeting", "hello", **there) == "OK\n"
@@ -51,3 +74,33 @@ def test_a_wheel_serves(tmp_path: Path) -> None:
         run(program, "cluster", "wipe", **there)
     assert "revision 2" in run(program, "snapshot", "restore", "backup.snap", **there)
     assert run(program, "manual", "install", **there) == (ROOT / "docs/install.md").read_text()
+    for name, source in ("saga/order.py", "examples"), ("shop.py", "examples"), ("compose.yaml", "deploy"):
+        assert run(program, "manual", name, **there) == (ROOT / source / name).read_text()
+
+
+@pytest.mark.slow
+def test_both_wheels_have_the_same_library(wheels: tuple[Path, Path]) -> None:
+    def library_in(wheel: Path) -> dict[str, bytes]:
+        with zipfile.ZipFile(wheel) as archive:
+            return {name: archive.read(name) for name in archive.namelist() if name.startswith("quorumlog/")}
+
+    server, library = map(library_in, wheels)
+    assert {"quorumlog/py.typed", "quorumlog/testing/__init__.py"} <= library.keys()
+    assert server == library
+
+
+@pytest.mark.slow
+def test_both_wheels_in_one_environment(tmp_path: Path, environment: Path, wheels: tuple[Path, Path]) -> None:
+    python, pip, program = (environment / "bin" / name for name in ("python", "pip", "quorumlog"))
+    imports = "import coordinator.client, quorumlog.outbox, quorumlog.testing, quorumlog.flags; "
+    imports += "assert coordinator.client.Saga is quorumlog.Saga"
+    run(python, "-c", imports, cwd=tmp_path)
+    run(pip, "install", wheels[1])
+    run(python, "-c", imports, cwd=tmp_path)
+    assert "--initial-cluster" in run(python, "-m", "quorumlog", "serve", "--help", cwd=tmp_path)
+
+    run(pip, "uninstall", "--yes", "quorumlog-client")
+    broken = subprocess.run([program, "outbox", "--help"], capture_output=True, text=True, cwd=tmp_path)
+    assert "--force-reinstall" in broken.stderr and "Traceback" not in broken.stderr
+    run(pip, "install", "--force-reinstall", "--no-deps", wheels[0])
+    run(python, "-c", imports, cwd=tmp_path)
