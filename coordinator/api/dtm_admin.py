@@ -27,7 +27,7 @@ UNFINISHED_MAX: Final = 10**9
 TIME_MAX: Final = 10**15
 """In ms since 1970: some 30,000 years."""
 DISTANT_S: Final = 105
-"""DTM's `resetCronTime` leaves alone what is due earlier, three times its usual timeout."""
+"""DTM's `resetCronTime` skips what is due sooner than this: three times its default timeout."""
 
 TOPIC_CHARACTERS_MAX: Final = 128
 REMARK_CHARACTERS_MAX: Final = 1_024
@@ -73,7 +73,7 @@ class Admin:
             return dtm_answer({"transaction": None, "branches": []})
         view = self._view(transaction)
         if transaction.model == "workflow":
-            result, steps = await self._coordinator.workflows.progress(transaction)
+            result, steps = await self._coordinator.workflows.dtm.progress(transaction)
             view |= {"result": result} if result else {}
             branches = views.dtm_steps(transaction, steps)
         else:
@@ -98,7 +98,7 @@ class Admin:
     def _view(self, transaction: Transaction) -> views.Json:
         return views.dtm_transaction(transaction, self._coordinator.unix_ms(transaction.due))
 
-    # --- interfering ----------------------------------------------------------------------------------------
+    # --- intervening ----------------------------------------------------------------------------------------
 
     async def force_stop(self, request: Request) -> Response:
         await self._coordinator.stop(bodies.read_gid(bodies.read_body(request)), request.caller)
@@ -109,7 +109,7 @@ class Admin:
         return SUCCESS
 
     async def reset_cron_time(self, request: Request) -> Response:
-        """Retry now what would be due only after a while: for the time after a long outage."""
+        """Retry now the transactions that are in a long backoff. This is meant for the end of an outage."""
         params = Params(request)
         limit = params.limit(100, PAGE_MAX)
         latest = time.time_ns() // 1_000_000 + params.number("timeout", DISTANT_S, largest=TIME_MAX) * 1000
@@ -150,7 +150,7 @@ class Admin:
         return SUCCESS
 
     async def scan_kv(self, request: Request) -> Response:
-        """List what DTM keeps by category and key. Topics are the only category."""
+        """List DTM's key-value records of a category. Topics are the only category."""
         params = Params(request)
         limit = params.limit(100, PAGE_MAX)
         topics = [topic for topic in await self._topics(params) if topic.name > params.text("position")]

@@ -1,15 +1,15 @@
 """DTM's protocol for workflows, as its clients in Go and C# speak it.
 
-prepareWorkflow   begins a workflow, or returns what it has done. The service then runs the function
-registerBranch    stores how a step has ended
-submit            stores how the function has ended
+prepareWorkflow   starts a workflow, or returns its recorded steps. The service then runs the function
+registerBranch    records the outcome of a step
+submit            records the outcome of the function
 
-The client in Go has some habits:
+The Go client has some quirks:
 
-* It repeats prepareWorkflow when it continues. Empty data are then "" instead of null, and the URL is that of
-  another host if the service has moved.
+* It sends prepareWorkflow again when it resumes a workflow. Empty data is then "" instead of null, and the
+  URL names another host if the service has moved.
 * The first step has the branch "", unless the function asks for a new one.
-* It takes every answer to prepareWorkflow for a transaction, also an error (`answer_error`).
+* It parses every response to prepareWorkflow as a transaction, even an error (`answer_error`).
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ class DtmWorkflows:
 
     async def prepare(self, request: Request) -> Response:
         transaction = self._read(bodies.read_body(request))
-        with suppress(AlreadyDecided):  # the answer says how it has ended
+        with suppress(AlreadyDecided):  # the response carries its outcome
             await self._coordinator.prepare(transaction)
         known = await self._coordinator.get(transaction.gid)
         if known is None:
             raise NotFound(f"there is no transaction {transaction.gid}")
-        result, steps = await self._coordinator.workflows.progress(known)
+        result, steps = await self._coordinator.workflows.dtm.progress(known)
         return dtm_answer(
             {
                 "dtm_result": "SUCCESS",
@@ -106,7 +106,7 @@ class DtmWorkflows:
             raise BadRequest("op and status are needed; status is succeed or failed")
         now = time.time_ns() // 1_000_000
         outcome = Outcome("step", "", _STATUSES[body.text("status")], body.text("data"), now, now)
-        await self._coordinator.workflows.note(bodies.read_gid(body), key, outcome)
+        await self._coordinator.workflows.dtm.note(bodies.read_gid(body), key, outcome)
         return ()
 
     async def submit(self, body: Fields) -> Sequence[str]:
@@ -115,7 +115,7 @@ class DtmWorkflows:
             raise BadRequest("req_extra.status must be succeed or failed")
         status = Status(said.text("status"))
         text = said.text("result") if status is Status.SUCCEED else said.text("rollback_reason")
-        await self._coordinator.workflows.submit(bodies.read_gid(body), status, text)
+        await self._coordinator.workflows.dtm.submit(bodies.read_gid(body), status, text)
         return ()
 
 

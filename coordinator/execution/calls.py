@@ -193,7 +193,7 @@ class Calls:
         payload = branch.payload if branch else ""
         if transaction.options.passes_results:
             results, is_undone = transaction.results, key.op == "compensate"
-            payload = fill_in_results(payload, results, own=key.branch_id, is_undone=is_undone)
+            payload = fill_in_results(payload, results, own=key.branch_id, is_compensation=is_undone)
         return Request(  # with keywords, this would take twice as long
             transaction.url(key),
             transaction.gid,

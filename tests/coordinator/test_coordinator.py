@@ -293,7 +293,7 @@ async def test_an_operator_repairs_a_call_that_fails() -> None:
         world.participants.answers["02/action"] = [Result.TIMEOUT]
         await world.client.submit(saga(steps=3))
         await asyncio.sleep(30)
-        with pytest.raises(NotFound, match="does not wait for 02/action, but for 01/action"):
+        with pytest.raises(NotFound, match="is not waiting for 02/action: it is waiting for 01/action"):
             await world.client.repair("g", CallKey("02", "action"), "skip", "ada", "why not")
         await world.client.repair("g", CallKey("01", "action"), "done", "ada", "paid in cash")
         await asyncio.sleep(5)
@@ -353,7 +353,7 @@ async def test_a_step_that_was_done_cannot_be_skipped() -> None:
         world.participants.answers["02/action"] = [Result.TIMEOUT]
         await world.client.submit(saga())
         await asyncio.sleep(5)
-        with pytest.raises(NotFound, match="does not wait for 01/action, but for 02/action"):
+        with pytest.raises(NotFound, match="is not waiting for 01/action: it is waiting for 02/action"):
             await world.client.repair("g", CallKey("01", "action"), "skip", "ada", "not needed")
 
 

@@ -196,7 +196,7 @@ async def test_a_service_with_a_client_of_dtm_is_called_until_its_workflow_has_e
         await asyncio.sleep(40)
         assert world.participants.count("g")["00/transfer"] >= 3
         assert world.participants.payloads["00/transfer"] == '{"amount": 30}'
-        await world.client.workflows.submit("g", Status.SUCCEED, "")
+        await world.client.workflows.dtm.submit("g", Status.SUCCEED, "")
         made = len(world.participants.calls)
         await asyncio.sleep(100)
         assert len(world.participants.calls) == made
@@ -242,7 +242,7 @@ async def test_news_comes_at_once() -> None:
         assert loop.time() - began < 0.3
         assert not any(await second)
         assert await shop.event("g", "shop", "paid") == "3"
-        with pytest.raises(Conflict, match="was told something else as paid"):
+        with pytest.raises(Conflict, match="already has an event paid with different data"):
             await shop.send("g", "paid", "4")
         claim = await begin(world)
         await shop.store("g", "shop", claim.revision, FIRST, replace(DONE, kind="event", name="paid"))

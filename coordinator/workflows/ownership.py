@@ -1,23 +1,22 @@
-"""Keeps what the workflows of services have done, and knows which of their processes run them.
+"""Decides which worker owns each workflow, and stores what the owner reports.
 
-    begun      a process has a claim to it, and stores the outcome of each step before it begins the next
-    free       its process is silent or has ended, or an operator has intervened. Another one takes it over
+    running    a worker has a claim to it, and stores the outcome of each step before it begins the next
+    free       its worker has timed out or left, or an operator has intervened. Another worker takes it over
     ended      everybody who asks for it gets its result
 
-Each process renews its own key every second, and is told on that occasion which workflows of its service are
-free. A claim is the revision of a key (`coordinator.storage.workflows`). Every write of a process depends on
-that, so it is harmless if a process was taken for dead and goes on.
+Each worker sends a heartbeat every second, and the response lists the free workflows of its service. A claim
+is a fencing token: the revision of a key (`coordinator.storage.workflows`), on which every write of the
+worker is conditional. So a worker that was wrongly presumed dead can store nothing after a takeover.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import islice
-from math import inf
-from typing import Final, Literal, NamedTuple
+from typing import Final
 
 from coordinator.errors import Conflict, IdTaken, NotFound, Replaced, TooMany
 from coordinator.execution.calls import Tools
@@ -26,135 +25,20 @@ from coordinator.schedules import Schedules
 from coordinator.storage import digests, encoding, keys, records, workflows
 from coordinator.storage.kv import Change, Item, Write, prefix_end, together
 from coordinator.storage.records import Stored
-from coordinator.storage.workflows import Outcome, Queue, Run, Step, run_key
+from coordinator.storage.workflows import Outcome, Queue, Run, run_key
 from coordinator.transaction import Attempt, CallKey, Status, Transaction
+from coordinator.workflows.dtm import DtmRequests
+from coordinator.workflows.responses import Busy, Claim, Ended, News, Whereabouts
+from coordinator.workflows.services import MINUTE_MS, Process, Service, is_closed
 
 EVENTS_MAX: Final = 100
 """Events of one workflow that it has not received. More are refused: nobody waits for them."""
 TIDIED_MAX: Final = 100
-MINUTE_MS: Final = 60_000
 NOTHING: Final = Write()
 NEWS_PAUSE_S: Final = 0.02
 """While there are many changes, a process that waits for news looks only so often."""
 FREE_MAX: Final = 100
 """Free workflows in one answer. A process that takes them all asks again at once."""
-
-
-class Claim(NamedTuple):
-    """The right to run a workflow, and what it has done."""
-
-    revision: int
-    start: int
-    transaction: Transaction
-    steps: Sequence[Step]
-    due: int = 0
-    """As `Run.due`."""
-
-
-class Ended(NamedTuple):
-    transaction: Transaction
-    result: str
-    """As JSON; "" if it was rolled back."""
-
-
-class Busy(NamedTuple):
-    """Another process runs the workflow."""
-
-    trouble: str = ""
-    """Why none can go on, or only one with other code."""
-
-
-class News(NamedTuple):
-    """What a process wants to know."""
-
-    free: list[str]
-    """Workflows that it can take over."""
-    events: list[tuple[str, str]]
-    """Events for its own workflows: the id, and the name of the event."""
-    ended: list[str]
-    """Those that it waits for, and that have ended, or need a person; its own that another process has."""
-
-
-class Whereabouts(NamedTuple):
-    """Where a workflow runs."""
-
-    service: str
-    process: str
-    """"" if no process runs it."""
-    waits_for: Literal["", "operator", "turn"] = ""
-    """What it needs before a process can run it."""
-
-
-@dataclass(slots=True)
-class _Process:
-    revision: int
-    patience_ms: int
-    """How long it may be silent."""
-    seen: int
-    """When it was last heard of, by the coordinator's clock."""
-
-
-class _Service:
-    """The processes of one service, and their workflows."""
-
-    def __init__(self) -> None:
-        self.processes: dict[str, _Process] = {}
-        self.runs: dict[str, Run] = {}
-        """The unfinished workflows."""
-        self.by_process: dict[str, dict[str, Run]] = {}
-        """The same by the process that runs them."""
-        self.events: dict[str, dict[str, bool]] = {}
-        """The events of workflows by name, and whether each was received."""
-        self.queues: dict[str, Queue] = {}
-        """Of the functions that have limits."""
-        self.changed = asyncio.Event()
-
-    def running(self, queue: Queue) -> list[str]:
-        """Return the workflows that have a place in a queue. One that nobody runs, for instance because it
-        needs a person, has none."""
-        return [gid for gid in queue.running if gid in self.runs and self.runs[gid].process]
-
-    def room(self, run: Run, queue: Queue, now: int) -> float:
-        """Return how many workflows may begin now that have the same limits as this one."""
-        begun = sum(now - at < MINUTE_MS for at in queue.begun)
-        return min(
-            run.at_once - len(self.running(queue)) if run.at_once else inf,
-            run.per_minute - begun if run.per_minute else inf,
-        )
-
-    def note(self, gid: str, run: Run | None) -> None:
-        if known := self.runs.pop(gid, None):
-            of_process = self.by_process[known.process]
-            del of_process[gid]
-            if not of_process:
-                del self.by_process[known.process]
-        if run is not None:
-            self.runs[gid] = run
-            self.by_process.setdefault(run.process, {})[gid] = run
-
-    def is_alive(self, process: str, now: int) -> bool:
-        known = self.processes.get(process)
-        return known is not None and now - known.seen <= known.patience_ms
-
-    def free(self, process: str, now: int) -> Iterator[str]:
-        """Yield the workflows that this process can take over."""
-        room: dict[str, float] = {}
-        for other, runs in self.by_process.items():
-            for gid, run in () if self.is_alive(other, now) else runs.items():
-                if _is_closed(run, process):
-                    continue
-                if run.queue and not other:
-                    if run.queue not in room:
-                        room[run.queue] = self.room(run, self.queues.get(run.queue, Queue()), now)
-                    if room[run.queue] <= 0:
-                        continue
-                    room[run.queue] -= 1
-                yield gid
-
-
-def _is_closed(run: Run, process: str) -> bool:
-    """Return whether this process need not try to continue a workflow."""
-    return run.is_stopped or process in run.tried
 
 
 class Workflows:
@@ -174,8 +58,9 @@ class Workflows:
         self._write = write
         self._existing = existing
         self._why_full = why_full
-        self._services: dict[str, _Service] = {}
+        self._services: dict[str, Service] = {}
         self.schedules = Schedules(tools, write=write, create=self._create)
+        self.dtm = DtmRequests(tools, write=write, existing=existing)
 
     # --- what the store tells -------------------------------------------------------------------------------
 
@@ -190,7 +75,7 @@ class Workflows:
     def receive(self, item: Item | Change) -> None:
         """Learn what has changed."""
         name, kind, last, *event = map(keys.unescape, item.key.removeprefix(workflows.SERVICES).split("/"))
-        service = self._services.setdefault(name, _Service())
+        service = self._services.setdefault(name, Service())
         if kind == "event":
             if item.value is not None:
                 service.events.setdefault(last, {})[event[0]] = item.value == workflows.RECEIVED
@@ -206,7 +91,7 @@ class Workflows:
             service.processes.pop(last, None)
         else:
             patience_ms = encoding.decode(item.value)["patience_ms"]
-            service.processes[last] = _Process(item.revision, patience_ms, self._tools.clock.now())
+            service.processes[last] = Process(item.revision, patience_ms, self._tools.clock.now())
         if kind != "process":
             service.changed.set()
         if not (service.runs or service.processes or service.events or service.queues):
@@ -260,8 +145,8 @@ class Workflows:
                 raise NotFound(f"transaction {gid} is not a workflow of {service}")
             run, revision = workflows.run(item.value), item.revision
             if run.process != process:  # else this request is repeated
-                known = self._services.get(service, _Service())
-                if _is_closed(run, process):
+                known = self._services.get(service, Service())
+                if is_closed(run, process):
                     return Busy(stored.transaction.last_error)
                 if known.is_alive(run.process, self._tools.clock.now()):
                     return Busy()
@@ -279,7 +164,7 @@ class Workflows:
             return Claim(revision, run.starts, stored.transaction, await workflows.steps(kv, gid), run.due)
 
     async def _with_place(
-        self, known: _Service, service: str, gid: str, run: Run, write: Write
+        self, known: Service, service: str, gid: str, run: Run, write: Write
     ) -> Write | None:
         """Let a write that begins a workflow also take a place in its queue. Return None if that is full."""
         key, now = workflows.queue_key(service, run.queue), self._tools.clock.now()
@@ -305,7 +190,7 @@ class Workflows:
         await self._claimed(gid, service, claim)
         found = await self._tools.kv.get(place)
         if found is None or found.value != value:
-            raise Conflict(f"{key} of workflow {gid} has another outcome already")
+            raise Conflict(f"{key} of workflow {gid} already has a different outcome")
         return found.revision  # the answer to the first request got lost
 
     async def end(self, gid: str, service: str, claim: int, status: Status, text: str) -> None:
@@ -365,7 +250,7 @@ class Workflows:
 
     def _stopped(self, service: str, run: Run, stop: str) -> Run:
         """Return that nobody runs a workflow, and which living processes have tried that in vain."""
-        known, now = self._services.get(service, _Service()), self._tools.clock.now()
+        known, now = self._services.get(service, Service()), self._tools.clock.now()
         tried = [process for process in run.tried if known.is_alive(process, now)]
         return replace(run, process="", tried=(*tried, run.process), is_stopped=stop == "everywhere")
 
@@ -374,7 +259,7 @@ class Workflows:
         await self._tools.kv.catch_up()
         item = await self._tools.kv.get(run_key(service, gid))
         if item is None or item.revision != claim:
-            raise Replaced(f"another process runs workflow {gid} now, or it has ended")
+            raise Replaced(f"another worker has taken over workflow {gid}, or it has ended")
         return item
 
     async def send(self, gid: str, event: str, data: str) -> None:
@@ -388,11 +273,13 @@ class Workflows:
             run, key = run_key(place.service, gid), workflows.event_key(place.service, gid, event)
             events = self._services[place.service].events.get(gid, {})
             if event not in events and [*events.values()].count(False) >= EVENTS_MAX:
-                raise TooMany(f"workflow {gid} has {EVENTS_MAX} events that it has not received")
+                raise TooMany(f"workflow {gid} has reached the limit of {EVENTS_MAX} unreceived events")
             value = encoding.encode({"data": data})
             known, item = await self._tools.kv.get(key), await self._tools.kv.get(run)
             if known is not None and known.value not in (value, workflows.RECEIVED):
-                raise Conflict(f"workflow {gid} was told something else as {event}. Give this another name")
+                raise Conflict(
+                    f"workflow {gid} already has an event {event} with different data. Use another event name"
+                )
             if known is not None:
                 return
             if item and await self._write(Write({key: 0, run: item.revision}, {key: value})) is not None:
@@ -423,7 +310,7 @@ class Workflows:
         await self._tidy(service)
         await self.schedules.begin_due(service)
         while True:
-            known = self._services.get(service, _Service())
+            known = self._services.get(service, Service())
             news = self._news(known, process, waits, own)
             if any(news) or loop.time() >= until:
                 return news
@@ -433,7 +320,7 @@ class Workflows:
                     await known.changed.wait()
                     await asyncio.sleep(NEWS_PAUSE_S)
 
-    def _news(self, known: _Service, process: str, waits: Iterable[str], own: Collection[str]) -> News:
+    def _news(self, known: Service, process: str, waits: Iterable[str], own: Collection[str]) -> News:
         runs, running = known.runs, known.by_process.get(process, {})
         lost = {gid for gid in own if gid in runs and runs[gid].process not in ("", process)}
         return News(
@@ -445,12 +332,12 @@ class Workflows:
                 for event, is_received in events.items()
                 if not is_received
             ],
-            [gid for gid in waits if gid not in runs or _is_closed(runs[gid], process) or gid in lost],
+            [gid for gid in waits if gid not in runs or is_closed(runs[gid], process) or gid in lost],
         )
 
     async def _tidy(self, service: str) -> None:
         """Delete what silent processes and ended workflows have left."""
-        known, now = self._services.get(service, _Service()), self._tools.clock.now()
+        known, now = self._services.get(service, Service()), self._tools.clock.now()
         left = [
             workflows.event_key(service, gid, event)
             for gid, events in known.events.items()
@@ -490,54 +377,6 @@ class Workflows:
         attempts = workflows.show(transaction, await workflows.steps(self._tools.kv, transaction.gid))
         found = sorted([*attempts, *timeline], key=lambda attempt: attempt.started_unix_ms)
         return [replace(attempt, number=number) for number, attempt in enumerate(found, 1)]
-
-    # --- what clients of DTM ask for ------------------------------------------------------------------------
-
-    async def progress(self, transaction: Transaction) -> tuple[str, Sequence[Step]]:
-        """Return the result of a workflow, and its steps."""
-        kv, gid = self._tools.kv, transaction.gid
-        stored = await self._existing(gid)
-        return await workflows.result(kv, stored), await workflows.steps(kv, gid)
-
-    async def note(self, gid: str, key: CallKey, outcome: Outcome) -> None:
-        """Store how a step has ended, unless that is known. Raises Conflict."""
-        place = workflows.outcome_key(gid, key)
-        while True:
-            stored = await self._prepared(gid)
-            state = {keys.state_key(gid): stored.revision}
-            if await self._write(Write({**state, place: 0}, {place: outcome.encode()})) is not None:
-                return
-            for step in await workflows.steps(self._tools.kv, gid):
-                if step.key == key:
-                    if (step.outcome.status, step.outcome.data) == (outcome.status, outcome.data):
-                        return
-                    raise Conflict(f"{key} of workflow {gid} has another outcome already")
-
-    async def submit(self, gid: str, status: Status, text: str) -> None:
-        """Store how a workflow has ended: `text` is its result, or why it has failed. Raises Conflict."""
-        while True:
-            stored = await self._existing(gid)
-            transaction = stored.transaction
-            if transaction.model == "workflow" and transaction.status is status:
-                return
-            stored = await self._prepared(gid)
-            transaction = stored.transaction
-            transaction.status = status
-            transaction.finished_unix_ms = transaction.updated_unix_ms = self._tools.unix_ms()
-            if status is Status.SUCCEED:
-                transaction.results[encoding.WORKFLOW] = text
-            else:
-                transaction.rollback_reason = text
-            if await self._write(stored.update()) is not None:
-                self._tools.counts.end(transaction)
-                return
-
-    async def _prepared(self, gid: str) -> Stored:
-        stored = await self._existing(gid)
-        transaction = stored.transaction
-        if transaction.model != "workflow" or transaction.status is not Status.PREPARED:
-            raise Conflict(f"transaction {gid} is a {transaction.model} with the status {transaction.status}")
-        return stored
 
     # --- what operators do ----------------------------------------------------------------------------------
 

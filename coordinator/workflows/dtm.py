@@ -1,0 +1,79 @@
+"""Stores the steps and results of workflows that are run by DTM's clients.
+
+Those clients send no heartbeats and hold no claims. A write only requires that the workflow is still
+`prepared`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from coordinator.errors import Conflict
+from coordinator.execution.calls import Tools
+from coordinator.storage import encoding, keys, workflows
+from coordinator.storage.kv import Write
+from coordinator.storage.records import Stored
+from coordinator.storage.workflows import Outcome, Step
+from coordinator.transaction import CallKey, Status, Transaction
+
+
+class DtmRequests:
+    """Its methods raise CoordinatorError."""
+
+    def __init__(
+        self,
+        tools: Tools,
+        *,
+        write: Callable[[Write], Awaitable[int | None]],
+        existing: Callable[[str], Awaitable[Stored]],
+    ) -> None:
+        """`write` carries out a write, and `existing` returns the current state of a transaction."""
+        self._tools = tools
+        self._write = write
+        self._existing = existing
+
+    async def progress(self, transaction: Transaction) -> tuple[str, Sequence[Step]]:
+        """Return the result of a workflow, and its steps."""
+        kv, gid = self._tools.kv, transaction.gid
+        stored = await self._existing(gid)
+        return await workflows.result(kv, stored), await workflows.steps(kv, gid)
+
+    async def note(self, gid: str, key: CallKey, outcome: Outcome) -> None:
+        """Store how a step has ended, unless that is known. Raises Conflict."""
+        place = workflows.outcome_key(gid, key)
+        while True:
+            stored = await self._prepared(gid)
+            state = {keys.state_key(gid): stored.revision}
+            if await self._write(Write({**state, place: 0}, {place: outcome.encode()})) is not None:
+                return
+            for step in await workflows.steps(self._tools.kv, gid):
+                if step.key == key:
+                    if (step.outcome.status, step.outcome.data) == (outcome.status, outcome.data):
+                        return
+                    raise Conflict(f"{key} of workflow {gid} already has a different outcome")
+
+    async def submit(self, gid: str, status: Status, text: str) -> None:
+        """Store how a workflow has ended: `text` is its result, or why it has failed. Raises Conflict."""
+        while True:
+            stored = await self._existing(gid)
+            transaction = stored.transaction
+            if transaction.model == "workflow" and transaction.status is status:
+                return
+            stored = await self._prepared(gid)
+            transaction = stored.transaction
+            transaction.status = status
+            transaction.finished_unix_ms = transaction.updated_unix_ms = self._tools.unix_ms()
+            if status is Status.SUCCEED:
+                transaction.results[encoding.WORKFLOW] = text
+            else:
+                transaction.rollback_reason = text
+            if await self._write(stored.update()) is not None:
+                self._tools.counts.end(transaction)
+                return
+
+    async def _prepared(self, gid: str) -> Stored:
+        stored = await self._existing(gid)
+        transaction = stored.transaction
+        if transaction.model != "workflow" or transaction.status is not Status.PREPARED:
+            raise Conflict(f"transaction {gid} is a {transaction.model} with the status {transaction.status}")
+        return stored
