@@ -7,7 +7,7 @@ top=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd -P)
 export QUORUMLOG_CLUSTER_DIR=${QUORUMLOG_CLUSTER_DIR:-$top/.cluster}
 
 case ${1:-help} in
-    start | restore | restart | add | replace | demo) "$top/setup.sh" ;; # they start nodes, which need the current packages
+    start | restore | restart | add | replace | demo | bench) "$top/setup.sh" ;; # they start nodes, which need the current packages
     *) [[ -x $top/.venv/bin/python ]] || "$top/setup.sh" ;;
 esac
 # -P: a directory called quorumlog, where the user is, is not this program.

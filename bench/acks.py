@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure the cost of the ack policy: puts with 0, 1 and 2 acknowledging members besides the leader.
+"""Measure the cost of semi-sync: puts under ack policies that wait for N = 0, 1 and 2 followers.
 
     python bench/acks.py --rounds 5
     python bench/acks.py --rounds 3 --in-flight 1,32 --kills 5 --json acks.json
@@ -28,12 +28,13 @@ from typing import Any, Final, NamedTuple
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench.conditions import Conditions, sentence
 from bench.contenders import choose_driver
 from bench.failover import kill_leader
-from bench.figures import Options, columns, write_json
 from bench.load import add_load_arguments, in_flight_list, measure, options_from
+from bench.reports import columns, write_json
 from kvstore.client import AckSettings, Client
+from quorumlog_cli.bench.conditions import Conditions, sentence
+from quorumlog_cli.bench.figures import Options
 from tests.cluster.cluster import LocalCluster
 
 SCHEMA: Final = "quorumlog-bench-acks/1"
@@ -64,8 +65,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     add_load_arguments(parser)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--in-flight", default="1,32", metavar="N,N", help="default 1,32")
-    parser.add_argument("--kills", type=int, default=0, help="of the leader, for each policy")
-    parser.add_argument("--directory", type=Path, default=Path("build"), help="on the disk to be measured")
+    parser.add_argument("--kills", type=int, default=0, help="how often to kill the leader under each policy")
+    parser.add_argument(
+        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
+    )
     arguments = parser.parse_args(argv)
     try:
         points = in_flight_list(arguments.in_flight)

@@ -1,6 +1,6 @@
-"""A program that starts its own transactions, as users of durable functions do, and the process around it.
+"""A worker that starts its own workflows, as users of durable functions do, and the handle of its process.
 
-Loads come from standard input, one a line, and their figures go to standard output. The part that runs inside
+The worker reads loads from standard input, one per line, and writes their figures to standard output. It
 needs only the standard library, because it may run where the project is not installed.
 """
 
@@ -18,13 +18,13 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.conditions import ROOT
-from bench.http1 import Connection, post, status
-from bench.transactions import Failed, keep_in_flight
+from bench import ROOT
+from quorumlog_cli.bench.http1 import Connection, post, status
+from quorumlog_cli.bench.transactions import Failed, keep_in_flight
 
 
 class Load(NamedTuple):
-    """What a measurement asks for. It ends after so many transactions, or after so many seconds."""
+    """The load of one measurement. It ends after `transactions` or `seconds`, whichever comes first."""
 
     model: str
     in_flight: int
@@ -33,11 +33,11 @@ class Load(NamedTuple):
 
 
 class ApplicationDied(Exception):
-    """The application ended, and its output says why."""
+    """The worker exited. Its standard error says why."""
 
 
 class Application:
-    """The process, as the benchmark sees it. It ends with its standard input."""
+    """The benchmark's handle of a worker process, which exits when its standard input is closed."""
 
     def __init__(self, python: Path, module: str, *words: str, environment: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(
@@ -56,7 +56,7 @@ class Application:
     def run(self, load: Load) -> dict[str, Any]:
         """Return the figures of a load. Raises ApplicationDied."""
         assert self._process.stdin is not None and self._process.stdout is not None
-        with suppress(BrokenPipeError):  # the missing answer tells it
+        with suppress(BrokenPipeError):  # reported below, when no answer arrives
             print(json.dumps(load), file=self._process.stdin, flush=True)
         answer = self._process.stdout.readline()
         if not answer:
@@ -65,7 +65,7 @@ class Application:
         return figures
 
     def wait_ready(self) -> None:
-        """Return when it has started: until then it would take processor time from whatever is measured."""
+        """Return when it has started: until then it would take CPU time from whatever is measured."""
         self.run(Load("", in_flight=1, transactions=0, seconds=0.0))
 
     def pause(self) -> None:
@@ -80,7 +80,7 @@ class Application:
 
 
 async def run_loads(work: Callable[[int], Awaitable[None]]) -> None:
-    """Run the loads that standard input asks for, with a function that runs the transaction of a number."""
+    """Run the loads that standard input asks for, calling `work` with each transaction's number."""
     numbers = count()
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
@@ -97,7 +97,7 @@ class ParticipantClient:
         self._idle: deque[Connection] = deque()
 
     async def call(self, path: str) -> str:
-        """Return the text of the answer. Raises Failed, ConnectionError."""
+        """Return the body of the response. Raises Failed, ConnectionError."""
         connection = self._idle.pop() if self._idle else await Connection.to(self._port)
         answer = await connection.exchange(post(path, b"{}"))
         self._idle.append(connection)

@@ -5,22 +5,22 @@
     python bench/compare.py --peer pysyncobj --rounds 3     # the library with PySyncObj
 
 The order alternates between rounds (A B, B A, A B, ...), and ratios compare figures of the same round: the
-speed of a shared machine changes within minutes, but hardly within seconds. The report shows the median, the
-smallest and the largest ratio of all rounds, and warns if the last two differ by more than a factor of two.
+speed of a shared machine changes within minutes, but hardly within seconds. The report shows the median,
+minimum and maximum of these ratios, and warns if the last two differ by more than a factor of two.
 If the ratio of requests per second is above 1, quorumlog is faster.
 
 With --peer etcd, both clusters keep their data on the same disk and sync it before they acknowledge. SIGSTOP
-pauses the cluster that is not being measured: it keeps its data and memory, but uses no processor or disk.
-h2load generates the load where it can, since a client in Python would be the limit.
+pauses the cluster that is not being measured: it keeps its data and memory, but uses no CPU or disk.
+h2load generates the load where it can, since a client in Python would be the bottleneck.
 
---peak-shares 25,50,75 adds open loops: both systems get the same number of requests a second, namely these
-percentages of what the slower one can do. That shows how long requests take below the limit.
+--peak-shares 25,50,75 adds open loops: both systems get the same number of requests per second, namely these
+percentages of the slower one's peak throughput. That shows the latency below saturation.
 
 With --peer pysyncobj, the leader's process itself proposes the commands, since that is how PySyncObj is used.
 Our side uses only `import raft`, without the store and its API. Each measurement starts three new processes.
 The two are not equally durable: the report shows what each has synced.
 
-Exit status: 0 for success; 1 if the measurement was impossible; 2 for wrong arguments; 3 if requests failed
+Exit status: 0 for success; 1 if the measurement could not be run; 2 for bad arguments; 3 if requests failed
 or have an unknown outcome, or a member died. With status 3 the program still prints what it measured.
 """
 
@@ -40,14 +40,16 @@ if __name__ == "__main__":
 
 from bench import embedded, h2load_driver
 from bench.comparison_chart import as_svg
-from bench.conditions import Conditions, sentence
-from bench.contenders import Contender, EmbeddedLibrary, MemberDied, ServerCluster, choose_driver
+from bench.contenders import Contender, EmbeddedLibrary, ServerCluster, choose_driver
 from bench.embedded import PYSYNCOBJ_SETTINGS, Embedding
-from bench.figures import Options, columns, ratios, write_json
-from bench.grpc_driver import DriverError
 from bench.load import add_load_arguments, in_flight_list, options_from
+from bench.reports import columns, ratios, write_json
 from bench.syncs import CannotTrace
-from bench.workload import Mix
+from quorumlog_cli.bench.conditions import Conditions, sentence
+from quorumlog_cli.bench.cpu import MemberDied
+from quorumlog_cli.bench.driver import DriverError
+from quorumlog_cli.bench.figures import Options
+from quorumlog_cli.bench.workload import Mix
 
 COMPARE_SCHEMA = "quorumlog-bench-compare/1"
 SPREAD_MAX = 2.0
@@ -80,7 +82,10 @@ def _parser() -> argparse.ArgumentParser:
         help="count the syncs of each in an extra run under strace",
     )
     parser.add_argument(
-        "--directory", type=Path, default=Path("build"), help="on the disk to be measured (default build)"
+        "--directory",
+        type=Path,
+        default=Path("build"),
+        help="for the data, on the disk to measure (default build)",
     )
     parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the figures")
     add_load_arguments(parser)
@@ -103,13 +108,15 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=0,
         metavar="KEYS",
-        help="write so many keys first, and say what memory each member takes then",
+        help="write this many keys first, and report each member's memory",
     )
     servers.add_argument("--target", choices=("leader", "all"), default="leader", help="default leader")
     servers.add_argument(
-        "--quorumlog-arg", action="append", default=[], metavar="FLAG", help="for its servers"
+        "--quorumlog-arg", action="append", default=[], metavar="FLAG", help="an extra flag for its servers"
     )
-    servers.add_argument("--etcd-arg", action="append", default=[], metavar="FLAG", help="for its servers")
+    servers.add_argument(
+        "--etcd-arg", action="append", default=[], metavar="FLAG", help="an extra flag for its servers"
+    )
     library = parser.add_argument_group("with --peer pysyncobj")
     library.add_argument(
         "--modes", default="memory,journal", metavar="MODE,...", help="default memory,journal"
@@ -118,7 +125,7 @@ def _parser() -> argparse.ArgumentParser:
         "--settings",
         default=",".join(PYSYNCOBJ_SETTINGS),
         metavar="NAME,...",
-        help="of its timers and batches, see bench/embedded.py (default all)",
+        help="presets of its timers and batching; see bench/embedded.py (default all)",
     )
     return parser
 
@@ -153,7 +160,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except (ValueError, DriverError, OSError) as error:
         print(f"compare.py: {error}", file=sys.stderr)
         return 1
-    _judge(report)
+    _evaluate(report)
     files = ("json", "svg", "directory")
     settings = {name: value for name, value in vars(arguments).items() if name not in files}
     whole = {
@@ -185,7 +192,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _points(arguments: argparse.Namespace) -> list[Options]:
     """Return every point to measure, still without its endpoints. Raises ValueError."""
     if arguments.rounds < 1 or arguments.idle < 0 or arguments.fill < 0:
-        raise ValueError("--rounds from 1 up, --idle and --fill from 0 up")
+        raise ValueError("--rounds must be at least 1, --idle and --fill at least 0")
     is_library = arguments.peer == "pysyncobj"
     if _shares(arguments.peak_shares) and is_library:
         raise ValueError("--peak-shares: the embedded libraries have no open loop")
@@ -329,7 +336,7 @@ def _count_syncs(contenders: list[Contender], point: Options, report: Report) ->
 # Reporting
 
 
-def _judge(report: Report) -> None:
+def _evaluate(report: Report) -> None:
     """Add the ratios to the points, and the warnings and failures to the report."""
     ours, *peers = (contender["name"] for contender in report.contenders)
     for point in report.points:
@@ -341,7 +348,7 @@ def _judge(report: Report) -> None:
             if throughput and throughput["max"] > SPREAD_MAX * throughput["min"]:
                 report.warnings.append(
                     f"{at}, {peer}: the ratios of single rounds lie between {throughput['min']:g} and "
-                    f"{throughput['max']:g}: more rounds, longer rounds, or a quieter machine"
+                    f"{throughput['max']:g}: use more or longer rounds, or a quieter machine"
                 )
         for number, one in enumerate(point["rounds"]):
             for name, figures in one["figures"].items():
@@ -367,7 +374,7 @@ def _warnings(at: str, figures: dict[str, Any]) -> list[str]:
         f"{at}: it logged {count} times {what}" for what, count in figures.get("complaints", {}).items()
     ]
     if figures["driver_bound"]:
-        warnings.append(f"{at}: the driver was busy all the time, and may be the limit")
+        warnings.append(f"{at}: the driver was busy all the time, and may be the bottleneck")
     return warnings + [f"{at}: {note}" for note in figures["notes"] if note != h2load_driver.ONE_KEY]
 
 
@@ -389,9 +396,9 @@ def _text(whole: dict[str, Any]) -> str:
             rows.append(_row(point, ours, peer))
     lines = [
         columns(rows),
-        f"requests a second and latencies (ms): medians of {whole['settings']['rounds']} rounds; "
-        f"ratio: median of the rounds' ratios of requests a second, above 1 in favour of {ours}; "
-        "cpu: processor time a request, of all members together",
+        f"requests per second and latencies (ms): medians of {whole['settings']['rounds']} rounds; "
+        f"ratio: median of the rounds' ratios of requests per second, above 1 if {ours} is faster; "
+        "cpu: CPU time per request, of all members together",
     ]
     lines += [f"{contender['name']}: {contender['durability']}" for contender in whole["contenders"]]
     for name, seen in whole["syncs"].items():
@@ -399,7 +406,7 @@ def _text(whole: dict[str, Any]) -> str:
     for name, nodes in whole["idle"].items():
         cpu = ", ".join(f"{node['cpu_percent']:g} %" for node in nodes or [])
         rss = ", ".join(f"{node['rss_mib']:g}" for node in nodes or [])
-        lines.append(f"{name}, idle: CPU {cpu} of a core a node; RSS {rss} MiB")
+        lines.append(f"{name}, idle: CPU {cpu} of a core per node; RSS {rss} MiB")
     for name, rss_mib in whole["filled"].items():
         each = ", ".join(f"{mib:g}" for mib in rss_mib)
         lines.append(f"{name} with {whole['settings']['fill']:,} keys: RSS {each} MiB")

@@ -1,7 +1,7 @@
-"""Draws the report of compare.py as a picture (SVG): a row of charts for each workload.
+"""Draws the report of compare.py as an SVG image: a row of charts for each workload.
 
-The first chart has requests a second by requests in flight. If the report has open loops, the second has the
-latencies at the same rates for all: solid lines for the median, dashed ones for the 99th percentile.
+The first chart has requests per second by requests in flight. If the report has open loops, the second has
+the latencies at the same rates for all: solid lines for the median, dashed ones for the 99th percentile.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _charts(workload: str, points: Sequence[Mapping[str, Any]], names: Sequence[
 
     charts = [
         Chart(
-            f"{workload}: requests a second",
+            f"{workload}: requests per second",
             "requests in flight",
             lines(closed, "in_flight", lambda figures: figures["throughput_per_s"]),
             {},

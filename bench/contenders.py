@@ -13,11 +13,12 @@ from typing import Any, Literal, Protocol
 
 from bench import h2load_driver
 from bench.embedded import Embedding, fresh_cluster
-from bench.figures import Options
-from bench.grpc_driver import DriverError
 from bench.load import measure
 from bench.syncs import count_syncs
 from kvstore.client import Client, Put, Txn
+from quorumlog_cli.bench.cpu import MemberDied, cpu_s
+from quorumlog_cli.bench.driver import DriverError
+from quorumlog_cli.bench.figures import Options
 from tests.cluster.cluster import ClusterError, Kind, LocalCluster
 
 START_TIMEOUT_S = 60.0
@@ -28,10 +29,6 @@ FILL_IN_FLIGHT = 8
 FILL_TIMEOUT_S = 60.0
 
 DriverChoice = Literal["auto", "grpc", "ngrpc", "h2load"]
-
-
-class MemberDied(Exception):
-    """A member died, so further figures would be those of a smaller cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,13 +54,13 @@ class Contender(Protocol):
         """Count the syncs during a load. Raises CannotTrace, and what `measure` raises."""
 
     def idle(self, seconds: float) -> list[dict[str, float]] | None:
-        """Return the processor time and memory that each member uses without requests, or None if unknown."""
+        """Return the CPU time and memory that each member uses without requests, or None if unknown."""
 
     def close(self) -> None: ...
 
 
 def choose_driver(choice: DriverChoice, options: Options) -> str:
-    """Choose h2load if it can generate the load, since a client in Python would be the limit; else ngrpc."""
+    """Prefer h2load if it can generate the load, since a client in Python would be the bottleneck."""
     if choice == "auto":
         return "ngrpc" if h2load_driver.why_not(options) else "h2load"
     return choice
@@ -71,7 +68,7 @@ def choose_driver(choice: DriverChoice, options: Options) -> str:
 
 class ServerCluster:
     """Three server processes with the v3 API, on loopback. SIGSTOP pauses them while another contender is
-    measured: they keep their data and memory, but use no processor or disk."""
+    measured: they keep their data and memory, but use no CPU or disk."""
 
     def __init__(
         self,
@@ -160,7 +157,7 @@ class ServerCluster:
         self._cluster.close()
 
     def _resume(self) -> int:
-        """Let the members continue, wait until they are healthy, and return the leader."""
+        """Resume the members, wait until they are healthy, and return the leader."""
         self._check_members()
         for index in range(len(self._cluster.members)):
             self._cluster.resume(index)
@@ -214,7 +211,7 @@ class EmbeddedLibrary:
     def measure(self, options: Options) -> dict[str, Any]:
         os.sync()
         with fresh_cluster(self._embedding, self._directory) as cluster:
-            return cluster.load(_order(options))
+            return cluster.load(_load_message(options))
 
     def syncs(self, options: Options) -> Syncs:
         with fresh_cluster(self._embedding, self._directory) as cluster:
@@ -222,7 +219,7 @@ class EmbeddedLibrary:
             acknowledged = []
 
             def load() -> None:
-                figures = cluster.load(_order(replace(options, warmup_s=0.0)))
+                figures = cluster.load(_load_message(replace(options, warmup_s=0.0)))
                 acknowledged.append(figures["ok"])
 
             calls = count_syncs(cluster.pids, load)
@@ -243,7 +240,7 @@ class EmbeddedLibrary:
         pass
 
 
-def _order(options: Options) -> dict[str, Any]:
+def _load_message(options: Options) -> dict[str, Any]:
     return {
         "in_flight": options.in_flight,
         "warmup_s": options.warmup_s,
@@ -253,16 +250,6 @@ def _order(options: Options) -> dict[str, Any]:
         "keys": options.keys.count,
         "seed": options.seed,
     }
-
-
-def cpu_s(pid: int, *, with_ended_children: bool = False) -> float:
-    # Count the fields after the name in parentheses, which may contain spaces. utime and stime are 14 and 15,
-    # and 16 and 17 are those of its children that have ended.
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        raise MemberDied(f"process {pid} ended") from None
-    return sum(map(int, fields[11 : 15 if with_ended_children else 13])) / os.sysconf("SC_CLK_TCK")
 
 
 def rss_mib(pid: int) -> float:

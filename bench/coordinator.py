@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure distributed transactions: how many a second, how long they take, and what they cost.
+"""Measure distributed transactions: their throughput, latency and CPU time.
 
     python bench/coordinator.py                             # sagas; 1, 32 and 256 in flight
     python bench/coordinator.py --base ../old --rounds 3    # also the nodes of another checkout
@@ -7,16 +7,19 @@
     python bench/coordinator.py --model workflow --dbos ../dbos/bin/python    # durable functions of both
     python bench/coordinator.py --model tcc msg --in-flight 32 --json result.json
 
-Each transaction has two steps, whose participant does nothing and answers at once. It counts when its outcome
-is known. A measurement ends after --count transactions or --duration seconds, whichever comes first.
+Each transaction has two steps, whose participant does no work and responds immediately. It counts when its
+outcome is known. A measurement ends after --count transactions or --duration seconds, whichever comes first.
 
 The systems take turns, and their order alternates between rounds. Ratios compare figures of the same round.
 SIGSTOP pauses those that are not being measured.
 
-The report shows the processor time for one transaction: of the whole system, of its busiest node or process,
+The report shows the CPU time per transaction: of the whole system, of its busiest node or process,
 and of the load, which runs on the same machine: the generator and the participant.
 
-Exit status: 0 for success; 1 if a transaction failed or a system did not start.
+DBOS and the nodes of --base must run on the same Python binary as this program, because builds differ in
+speed. For DBOS: .venv/bin/python -m venv ../dbos && ../dbos/bin/pip install dbos
+
+Exit status: 0 for success; 1 if a transaction failed or a system did not start; 2 for a bad argument.
 """
 
 from __future__ import annotations
@@ -34,10 +37,10 @@ from typing import Any
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from bench import ROOT
 from bench.application import ApplicationDied, Load
-from bench.conditions import ROOT, Conditions, sentence
-from bench.contenders import MemberDied
-from bench.figures import columns, ratios, write_json
+from bench.interpreter import mismatch
+from bench.reports import columns, ratios, write_json
 from bench.transaction_systems import (
     WORKFLOW,
     Coordinators,
@@ -47,7 +50,9 @@ from bench.transaction_systems import (
     System,
     idle_participant,
 )
-from bench.transactions import MODELS
+from quorumlog_cli.bench.conditions import Conditions, sentence
+from quorumlog_cli.bench.cpu import MemberDied
+from quorumlog_cli.bench.transactions import MODELS
 from tests.cluster.cluster import ClusterError
 
 SCHEMA = "quorumlog-bench-coordinator/2"
@@ -119,16 +124,25 @@ def _from_1(text: str) -> int:
     return int(text)
 
 
-def _program(text: str) -> Path:
+def _dbos_python(text: str) -> Path:
     if not Path(text).is_file():
         raise argparse.ArgumentTypeError(f"there is no program {text}")
-    return Path(text)
+    _require_our_interpreter(Path(text), f"{sys.executable} -m venv ../dbos && ../dbos/bin/pip install dbos")
+    return Path(text).absolute()
 
 
 def _checkout(text: str) -> Path:
     if not (Path(text) / ".venv/bin/quorumlog").is_file():
         raise argparse.ArgumentTypeError(f"{text} has no .venv/bin/quorumlog: run ./setup.sh dev there")
+    environment = Path(text) / ".venv"
+    remedy = f"{sys.executable} -m venv --clear {environment} && {Path(text) / 'setup.sh'} dev"
+    _require_our_interpreter(environment / "bin/python", remedy)
     return Path(text).resolve()
+
+
+def _require_our_interpreter(python: Path, remedy: str) -> None:
+    if problem := mismatch(python):
+        raise argparse.ArgumentTypeError(f"{problem}. Create its environment with ours: {remedy}")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -141,15 +155,23 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--in-flight", nargs="+", type=_from_1, metavar="N", default=list(IN_FLIGHT))
     parser.add_argument("--count", type=_from_1, metavar="N", default=10_000, help="default 10,000")
     parser.add_argument("--duration", type=_from_1, metavar="SECONDS", default=10, help="default 10")
-    parser.add_argument("--rounds", type=_from_1, metavar="N", default=1, help="of which the median is shown")
     parser.add_argument(
-        "--base", type=_checkout, metavar="CHECKOUT", help="also measure the nodes of this one"
+        "--rounds", type=_from_1, metavar="N", default=1, help="the report shows their median (default 1)"
     )
     parser.add_argument(
-        "--dbos", type=_program, metavar="PYTHON", help="also measure DBOS, which this interpreter has"
+        "--base", type=_checkout, metavar="CHECKOUT", help="also measure the nodes of this checkout"
     )
     parser.add_argument(
-        "--target", choices=("all", "leader"), default="all", help="who gets the requests (default all nodes)"
+        "--dbos",
+        type=_dbos_python,
+        metavar="PYTHON",
+        help="also measure DBOS, from the environment of this interpreter",
+    )
+    parser.add_argument(
+        "--target",
+        choices=("all", "leader"),
+        default="all",
+        help="which nodes get the requests (default all nodes)",
     )
     parser.add_argument("--json", metavar="FILE", help="write the figures there too; - for standard output")
     return parser
@@ -188,13 +210,15 @@ def run(options: argparse.Namespace, directory: Path) -> list[dict[str, Any]]:
 
 
 def text(points: Sequence[dict[str, Any]]) -> str:
-    """Return the figures for people, and below them what is not equal."""
+    """Return the figures for people, and below them how the systems' guarantees differ."""
     remarks = {
         f"{point['model']}, {name}: {system['version']}; {system['remarks']}."
         for point in points
         for name, system in point["systems"].items()
     }
-    caption = "medians of all rounds; ratio: how many times the rate of this system quorumlog reaches"
+    caption = (
+        "medians of all rounds; ratio: median of quorumlog's rate divided by this system's in each round"
+    )
     return "\n".join([table(points), caption, "", *sorted(remarks)])
 
 
@@ -219,5 +243,5 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that it ends what it has started
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that it stops what it has started
     sys.exit(main())

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure what many leases and watches cost everybody else.
+"""Measure how large numbers of leases and watches affect the latency of other clients' writes.
 
     python bench/crowds.py                                  100,000 leases, 1,000 watches
     python bench/crowds.py --leases 10000 --kind quorumlog
@@ -9,10 +9,10 @@ Three members get a write every 20 ms, whose latency counts from when it was due
 alone       nothing else happens
 granting    the leases are granted, as fast as one client can
 held        the leases exist
-expiring    all leases end in the same second, until the last one is gone
+expiring    all leases expire in the same second, until the last one is gone
 watched     many watches, all at one member, see each of these writes
 
-It also shows how long it takes until all watches have a write.
+It also shows the fan-out time: from the first watch that sees a write to the last.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from typing import Any, Final
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench.conditions import Conditions, sentence
-from bench.figures import columns, write_json
-from bench.histogram import Histogram
+from bench.reports import columns, write_json
 from kvstore.client import Client
+from quorumlog_cli.bench.conditions import Conditions, sentence
+from quorumlog_cli.bench.histogram import Histogram
 from tests.cluster.cluster import Kind, LocalCluster
 
 SCHEMA: Final = "quorumlog-bench-crowds/1"
 KINDS: Final[tuple[Kind, ...]] = ("quorumlog", "etcd")
 WRITE_EVERY_S: Final = 0.02
 GRANTS_IN_FLIGHT: Final = 64
-GRANTS_A_SECOND_MIN: Final = 800
-"""By this, the leases get time enough to be granted before the first one may end."""
+GRANTS_PER_S_MIN: Final = 800
+"""The assumed minimum rate, which sets the TTLs so that all leases are granted before the first expires."""
 EXPIRY_TIMEOUT_S: Final = 300.0
 
 
@@ -52,11 +52,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--leases", type=int, default=100_000)
     parser.add_argument("--watches", type=int, default=1000)
     parser.add_argument(
-        "--seconds", type=float, default=5.0, help="of each phase that does not end by itself"
+        "--seconds", type=float, default=5.0, help="length of the phases alone, held and watched"
     )
     parser.add_argument("--kind", choices=(*KINDS, "both"), default="both")
-    parser.add_argument("--directory", type=Path, default=Path("build"), help="on the disk to be measured")
-    parser.add_argument("--json", nargs="?", const="-", metavar="FILE", help="as of load.py")
+    parser.add_argument(
+        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
+    )
+    parser.add_argument(
+        "--json",
+        nargs="?",
+        const="-",
+        metavar="FILE",
+        help="also write JSON; without FILE, instead of the table",
+    )
     arguments = parser.parse_args(argv)
     arguments.directory.mkdir(parents=True, exist_ok=True)
     conditions = Conditions(arguments.directory)
@@ -106,7 +114,7 @@ async def _measure(cluster: LocalCluster, arguments: Any) -> dict[str, Any]:
             await asyncio.sleep(arguments.seconds)
         await asyncio.sleep(max(end_s - time.monotonic() - 1, 0))
         async with phase("expiring"), asyncio.timeout(EXPIRY_TIMEOUT_S):
-            while await client.lease_list():  # noqa: ASYNC110  # nobody is told that a lease ends
+            while await client.lease_list():  # noqa: ASYNC110  # expiry has no notification
                 await asyncio.sleep(0.2)
         async with _watches(watcher, arguments.watches) as reached_s, phase("watched"):
             await asyncio.sleep(arguments.seconds)
@@ -114,28 +122,28 @@ async def _measure(cluster: LocalCluster, arguments: Any) -> dict[str, Any]:
 
 
 async def _write_regularly(client: Client, latencies_s: list[float]) -> None:
-    """Write at fixed times until cancelled, and wait for the writes under way."""
+    """Write at fixed times until cancelled, and wait for the writes in flight."""
 
     async def write(due_s: float) -> None:
         await client.put("crowd", "x" * 256)
         latencies_s.append(time.monotonic() - due_s)
 
-    under_way: set[asyncio.Task[None]] = set()
+    in_flight: set[asyncio.Task[None]] = set()
     due_s = time.monotonic()
     try:
         while True:
-            under_way.add(task := asyncio.create_task(write(due_s)))
-            task.add_done_callback(under_way.discard)
+            in_flight.add(task := asyncio.create_task(write(due_s)))
+            task.add_done_callback(in_flight.discard)
             due_s += WRITE_EVERY_S
             await asyncio.sleep(due_s - time.monotonic())
     finally:
-        if under_way:
-            await asyncio.wait(under_way)
+        if in_flight:
+            await asyncio.wait(in_flight)
 
 
 async def _grant(client: Client, count: int) -> float:
-    """Grant leases that all end in the same second. Return when, by time.monotonic."""
-    end_s = time.monotonic() + 5 + count / GRANTS_A_SECOND_MIN
+    """Grant leases that all expire in the same second. Return when, by time.monotonic."""
+    end_s = time.monotonic() + 5 + count / GRANTS_PER_S_MIN
     left = iter(range(count))
 
     async def grant() -> None:

@@ -1,6 +1,6 @@
-"""Draws the distribution of a few dozen times, as text for a terminal or as a picture (SVG).
+"""Draws the distribution of a few dozen times, as text for a terminal or as an SVG image.
 
-A median hides a second mode, and failovers have one: split votes, which cost a timeout. So the histogram
+Failover times are bimodal, because a split vote costs a timeout, and a median hides that. So the histogram
 includes all times, on one scale for all systems.
 """
 
@@ -10,7 +10,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from html import escape
 
-from bench.figures import columns
+from bench.reports import columns
 
 BINS_MAX = 24
 BAR_MAX = 40

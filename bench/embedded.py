@@ -1,7 +1,7 @@
 """Clusters of three processes that embed `import raft` or PySyncObj, and generate their own load.
 
 Each measurement starts a new cluster with empty directories, while no other one runs. Pausing clusters with
-SIGSTOP is not an option: PySyncObj takes a paused member for dead, and needs seconds to reconnect.
+SIGSTOP is not an option: PySyncObj considers a paused member dead, and needs seconds to reconnect.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from bench.grpc_driver import DriverError
+from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.cluster.child import start_child
 from tests.ports import free_port
 
@@ -35,8 +35,8 @@ PYSYNCOBJ_SETTINGS: Final[dict[str, dict[str, Any]]] = {
     "unbatched": {"appendEntriesUseBatch": False},
     "fast": {"appendEntriesPeriod": 0.001, "autoTickPeriod": 0.001},
 }
-"""By default PySyncObj gathers commands for up to 100 ms. Without batches it sends each command at once. With
-"fast", which a user who has read its source might choose, it gathers them for 1 ms."""
+"""By default PySyncObj batches commands for up to 100 ms. Without batching it sends each command at once.
+With "fast", which a user who has read its source might choose, it batches them for 1 ms."""
 
 HOW_TO_INSTALL = (
     "PySyncObj is not installed: .venv/bin/python -m pip install -c constraints.txt -e '.[bench]'"
@@ -60,7 +60,7 @@ class Embedding:
 
 
 class EmbeddedCluster:
-    """Starts at the beginning of a `with` block, and ends with it."""
+    """Starts at the beginning of a `with` block, and stops at its end."""
 
     def __init__(self, embedding: Embedding, directory: Path) -> None:
         self._embedding = embedding
@@ -105,12 +105,14 @@ class EmbeddedCluster:
         log = self._directory / f"n{number + 1}.log"
         return start_child(command, log, has_session=False, is_piped=True)
 
-    def ask(self, number: int, order: dict[str, Any], timeout_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
-        """Send an order to a member and return its answer. Raises DriverError if it died or is silent."""
+    def ask(
+        self, number: int, message: dict[str, Any], timeout_s: float = ANSWER_TIMEOUT_S
+    ) -> dict[str, Any]:
+        """Send a member a control message, and return its answer. Raises DriverError if there is none."""
         process = self._processes[number]
         assert process.stdin is not None and process.stdout is not None
         try:
-            process.stdin.write(json.dumps(order).encode() + b"\n")
+            process.stdin.write(json.dumps(message).encode() + b"\n")
             process.stdin.flush()
         except BrokenPipeError:
             raise self._died(number) from None
@@ -140,11 +142,11 @@ class EmbeddedCluster:
             time.sleep(POLL_S)
         raise DriverError(f"no leader within {START_TIMEOUT_S:g} s")
 
-    def load(self, order: dict[str, Any]) -> dict[str, Any]:
-        """Let the leader generate load. Return its figures, and the complaints of all members."""
+    def load(self, message: dict[str, Any]) -> dict[str, Any]:
+        """Let the leader generate load. Return its figures, and the errors that all members logged."""
         leader = self.wait_leader()
-        timeout_s = order["warmup_s"] + order["duration_s"] + order["timeout_s"] + ANSWER_TIMEOUT_S
-        figures = self.ask(leader, {"do": "load", **order}, timeout_s)
+        timeout_s = message["warmup_s"] + message["duration_s"] + message["timeout_s"] + ANSWER_TIMEOUT_S
+        figures = self.ask(leader, {"do": "load", **message}, timeout_s)
         complaints: Counter[str] = Counter()
         deadline_s = time.monotonic() + AGREE_TIMEOUT_S
         while True:

@@ -3,8 +3,8 @@
 
     python bench/embedded_node.py '{"kind": "raft", "number": 0, "ports": [...], "directory": "...", ...}'
 
-It reads orders from standard input, one JSON object per line, and answers each with a line of JSON on
-standard output:
+It reads control messages from standard input, one JSON object per line, and answers each with a line of JSON
+on standard output:
 
     {"do": "status"}              whether this member leads, and whether it is ready
     {"do": "load", ...}           propose commands here for a while, and return figures
@@ -39,9 +39,9 @@ from typing import Any
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench.figures import Figures, Options
-from bench.loops import NS_PER_S, RequestFailed, Tally
-from bench.workload import Keys, Mix, ValueSize
+from quorumlog_cli.bench.figures import Figures, Options
+from quorumlog_cli.bench.loops import NS_PER_S, RequestFailed, Tally
+from quorumlog_cli.bench.workload import Keys, Mix, ValueSize
 
 Ended = Callable[[RequestFailed | None], None]
 Propose = Callable[[int, bytes, Ended], None]
@@ -64,29 +64,29 @@ class State:
         return whole.hexdigest()
 
 
-class Drive:
+class CallbackLoop:
     """A closed loop of callbacks. It does not replace a failed command, since the run has failed anyway.
 
     It calls `on_idle` at the end of the load, when nothing is in flight any more.
     """
 
     def __init__(
-        self, order: dict[str, Any], propose: Propose, on_idle: Callable[[], None] = lambda: None
+        self, message: dict[str, Any], propose: Propose, on_idle: Callable[[], None] = lambda: None
     ) -> None:
         self._on_idle = on_idle
-        rng = random.Random(order["seed"])
+        rng = random.Random(message["seed"])
         self.tally = Tally()
         self.outstanding = 0
-        self._order = order
+        self._message = message
         self._propose = propose
-        self._values = [rng.randbytes(order["value_bytes"]) for _ in range(VALUES)]
-        self._keys = order["keys"]
+        self._values = [rng.randbytes(message["value_bytes"]) for _ in range(VALUES)]
+        self._keys = message["keys"]
         self._number = 0
 
     def begin(self) -> None:
-        self.tally.begin_ns = time.perf_counter_ns() + round(self._order["warmup_s"] * NS_PER_S)
-        self.tally.end_ns = self.tally.begin_ns + round(self._order["duration_s"] * NS_PER_S)
-        for _ in range(self._order["in_flight"]):
+        self.tally.begin_ns = time.perf_counter_ns() + round(self._message["warmup_s"] * NS_PER_S)
+        self.tally.end_ns = self.tally.begin_ns + round(self._message["duration_s"] * NS_PER_S)
+        for _ in range(self._message["in_flight"]):
             self._next()
 
     def _next(self) -> None:
@@ -110,32 +110,32 @@ class Drive:
 
     @property
     def give_up_ns(self) -> int:
-        return self.tally.end_ns + int(self._order["timeout_s"] * NS_PER_S)
+        return self.tally.end_ns + int(self._message["timeout_s"] * NS_PER_S)
 
     def summary(self, cpu_s: float, begun_s: float) -> dict[str, Any]:
-        """Return the figures in the format of bench/figures.py."""
-        order = self._order
+        """Return the figures in the format of quorumlog_cli/bench/figures.py."""
+        message = self._message
         if self.outstanding:
-            reason = f"no answer within {order['timeout_s']:g} s"
+            reason = f"no answer within {message['timeout_s']:g} s"
             self.tally.unknown[reason] += self.outstanding
         options = Options(
             endpoints=(),
             mix=Mix.parse("put"),
-            keys=Keys(order["keys"]),
-            value_size=ValueSize(order["value_bytes"], order["value_bytes"]),
-            in_flight=order["in_flight"],
+            keys=Keys(message["keys"]),
+            value_size=ValueSize(message["value_bytes"], message["value_bytes"]),
+            in_flight=message["in_flight"],
             connections=0,
-            duration_s=order["duration_s"],
-            warmup_s=order["warmup_s"],
-            timeout_s=order["timeout_s"],
+            duration_s=message["duration_s"],
+            warmup_s=message["warmup_s"],
+            timeout_s=message["timeout_s"],
         )
-        figures = Figures("in-process", options, order["duration_s"], self.tally)
+        figures = Figures("in-process", options, message["duration_s"], self.tally)
         figures.driver_cores = (time.process_time() - cpu_s) / (time.monotonic() - begun_s)
         figures.driver_cores_max = float("inf")  # the driver is the member itself, and may be busy
         return figures.summary()
 
 
-class Complaints(logging.Handler):
+class LoggedErrors(logging.Handler):
     """Counts the errors that the library logs, by message without its numbers."""
 
     def __init__(self) -> None:
@@ -174,7 +174,7 @@ class Machine:
 
 
 async def serve_raft(
-    spec: dict[str, Any], orders: queue.Queue[dict[str, Any]], complaints: Complaints
+    spec: dict[str, Any], messages: queue.Queue[dict[str, Any]], complaints: LoggedErrors
 ) -> None:
     import raft
 
@@ -196,22 +196,22 @@ async def serve_raft(
         else:
             future.add_done_callback(lambda done: ended(_raft_failure(done.exception())))
 
-    async def load(order: dict[str, Any]) -> dict[str, Any]:
+    async def load(message: dict[str, Any]) -> dict[str, Any]:
         cpu_s, begun_s = time.process_time(), time.monotonic()
         idle = asyncio.Event()
-        drive = Drive(order, partial(propose, order["timeout_s"]), idle.set)
-        drive.begin()
+        loop = CallbackLoop(message, partial(propose, message["timeout_s"]), idle.set)
+        loop.begin()
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(idle.wait(), (drive.give_up_ns - time.perf_counter_ns()) / NS_PER_S)
-        return drive.summary(cpu_s, begun_s)
+            await asyncio.wait_for(idle.wait(), (loop.give_up_ns - time.perf_counter_ns()) / NS_PER_S)
+        return loop.summary(cpu_s, begun_s)
 
     while True:
-        order = await asyncio.to_thread(orders.get)
-        if order["do"] == "status":
+        message = await asyncio.to_thread(messages.get)
+        if message["do"] == "status":
             status = node.status()
             answer({"leads": status.leader == status.node_id, "ready": status.leader != raft.NO_NODE})
-        elif order["do"] == "load":
-            answer(await load(order))
+        elif message["do"] == "load":
+            answer(await load(message))
         else:
             answer({"digest": state.digest(), "complaints": complaints.counted})
 
@@ -227,7 +227,7 @@ def _raft_failure(error: BaseException | None) -> RequestFailed | None:
 
 
 def serve_pysyncobj(
-    spec: dict[str, Any], orders: queue.Queue[dict[str, Any]], complaints: Complaints
+    spec: dict[str, Any], messages: queue.Queue[dict[str, Any]], complaints: LoggedErrors
 ) -> None:
     from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
@@ -262,24 +262,24 @@ def serve_pysyncobj(
 
         node.put(key, value, callback=called_back)
 
-    def load(order: dict[str, Any]) -> dict[str, Any]:
+    def load(message: dict[str, Any]) -> dict[str, Any]:
         cpu_s, begun_s = time.process_time(), time.monotonic()
-        drive = Drive(order, propose)
-        drive.begin()
-        while drive.outstanding and time.perf_counter_ns() < drive.give_up_ns:
+        loop = CallbackLoop(message, propose)
+        loop.begin()
+        while loop.outstanding and time.perf_counter_ns() < loop.give_up_ns:
             node.doTick(conf.autoTickPeriod)
-        return drive.summary(cpu_s, begun_s)
+        return loop.summary(cpu_s, begun_s)
 
     while True:
         node.doTick(conf.autoTickPeriod)
         try:
-            order = orders.get_nowait()
+            message = messages.get_nowait()
         except queue.Empty:
             continue
-        if order["do"] == "status":
+        if message["do"] == "status":
             answer({"leads": node._isLeader(), "ready": node._getLeader() is not None and node.isReady()})
-        elif order["do"] == "load":
-            answer(load(order))
+        elif message["do"] == "load":
+            answer(load(message))
         else:
             answer({"digest": node.state.digest(), "complaints": complaints.counted})
 
@@ -293,23 +293,23 @@ def answer(reply: dict[str, Any]) -> None:
 
 def main() -> None:
     spec = json.loads(sys.argv[1])
-    complaints = Complaints()
+    complaints = LoggedErrors()
     logging.basicConfig(level=logging.WARNING)
     logging.getLogger().addHandler(complaints)
-    orders: queue.Queue[dict[str, Any]] = queue.Queue()
+    messages: queue.Queue[dict[str, Any]] = queue.Queue()
 
     def read() -> None:
         for line in sys.stdin:
-            orders.put(json.loads(line))
+            messages.put(json.loads(line))
 
     threading.Thread(target=read, daemon=True).start()
     if spec["kind"] == "pysyncobj":
-        serve_pysyncobj(spec, orders, complaints)
+        serve_pysyncobj(spec, messages, complaints)
     else:
         import uvloop
 
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(serve_raft(spec, orders, complaints))
+            runner.run(serve_raft(spec, messages, complaints))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure how long writes pause when the leader is killed, stops cleanly, or hands leadership over.
+"""Measure how long writes stall when the leader is killed, shuts down gracefully, or transfers leadership.
 
     python bench/failover.py --rounds 20 --svg failover.svg
     python bench/failover.py --rounds 10 --how stop
@@ -38,10 +38,10 @@ if __name__ == "__main__":
 
 import grpc.aio
 
-from bench.conditions import Conditions, sentence
 from bench.distribution import as_svg, as_text
-from bench.figures import columns, write_json
+from bench.reports import columns, write_json
 from kvstore.pb.rpc_pb2 import MoveLeaderRequest, PutRequest
+from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.history.rpc import Rpc, raw
 from tests.cluster.cluster import Kind, LocalCluster, wait_until
 
@@ -71,9 +71,17 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--size", type=int, default=3)
     parser.add_argument("--heartbeat-interval", type=int, default=100, metavar="MS")
     parser.add_argument("--election-timeout", type=int, default=1000, metavar="MS")
-    parser.add_argument("--directory", type=Path, default=Path("build"), help="on the disk to be measured")
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="write a picture of the distributions")
-    parser.add_argument("--json", nargs="?", const="-", metavar="FILE", help="as of load.py")
+    parser.add_argument(
+        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
+    )
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the distributions")
+    parser.add_argument(
+        "--json",
+        nargs="?",
+        const="-",
+        metavar="FILE",
+        help="also write JSON; without FILE, instead of the table",
+    )
     arguments = parser.parse_args(argv)
     arguments.directory.mkdir(parents=True, exist_ok=True)
     conditions = Conditions(arguments.directory)
@@ -176,7 +184,7 @@ async def kill_leader(cluster: LocalCluster) -> float:
 
 
 async def _planned(cluster: LocalCluster, how: How) -> tuple[float, float]:
-    """Stop or move the leader. Return the longest pauses after and before that, in milliseconds."""
+    """Stop or move the leader. Return the longest stalls after and before that, in milliseconds."""
     leader = await cluster.leader()
     others = [i for i in range(len(cluster.members)) if i != leader]
     async with _loaded(cluster) as (rpcs, ends_s):

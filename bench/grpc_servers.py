@@ -1,15 +1,14 @@
 """Compare ngrpc's server with those of grpcio and grpclib, by a unary call whose handler returns a constant.
 
 Each round restarts the servers one after the other, and loads each with h2load. Every server has one process
-and runs on uvloop. h2load counts the replies, and the kernel the processor time of the server's threads.
+and runs on uvloop. h2load counts the replies, and the kernel the CPU time of the server's threads.
 The project does not depend on grpclib. To include it, give `--grpclib` the interpreter of an environment that
-has grpclib and uvloop.
+has grpclib and uvloop. It must be the same Python binary as ours.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import shutil
 import socket
@@ -22,8 +21,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from bench.interpreter import mismatch
+
 SERVICE, METHOD = "bench.Bench", "Call"
-REQUEST, ANSWER = bytes(256), bytes(16)
+REQUEST, RESPONSE = bytes(256), bytes(16)
 CONNECTIONS = 4
 
 _RATE = re.compile(r"finished in .*, ([\d.]+) req/s")
@@ -35,7 +39,7 @@ _DONE = re.compile(r"requests: .* (\d+) succeeded, (\d+) failed, (\d+) errored")
 
 async def serve_like_grpcio(grpc: Any, aio: Any, port: int) -> None:
     async def call(request: bytes, context: Any) -> bytes:
-        return ANSWER
+        return RESPONSE
 
     server = aio.server(options=[("grpc.max_concurrent_streams", 1024)])
     methods = {METHOD: grpc.unary_unary_rpc_method_handler(call)}
@@ -62,7 +66,7 @@ async def serve_grpclib(port: int) -> None:
     class Service:
         async def call(self, stream: Any) -> None:
             await stream.recv_message()
-            await stream.send_message(ANSWER)
+            await stream.send_message(RESPONSE)
 
         def __mapping__(self) -> dict[str, Any]:
             return {f"/{SERVICE}/{METHOD}": Handler(self.call, Cardinality.UNARY_UNARY, bytes, bytes)}
@@ -92,7 +96,7 @@ def serve(name: str, port: int) -> None:
 
 
 def cpu_s(pid: int) -> float:
-    """Return the processor time that the threads of a process have used."""
+    """Return the CPU time that the threads of a process have used."""
     threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
     return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
 
@@ -115,7 +119,7 @@ def load(port: int, in_flight: int, calls: int, body: Path) -> float:
     printed = subprocess.run([*command, url], capture_output=True, text=True, check=True).stdout
     done, rate = _DONE.search(printed), _RATE.search(printed)
     if done is None or rate is None or done.groups() != (str(calls), "0", "0"):
-        sys.exit(f"h2load did not get all its answers:\n{printed}")
+        sys.exit(f"h2load did not get all its responses:\n{printed}")
     return float(rate[1])
 
 
@@ -126,8 +130,7 @@ def measure(
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
-    with subprocess.Popen([python, __file__, "--serve", name, str(port)], env=environment) as server:
+    with subprocess.Popen([python, __file__, "--serve", name, str(port)]) as server:
         try:
             while True:
                 try:
@@ -153,12 +156,12 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--calls", type=int, default=20_000, help="in each measurement")
+    parser.add_argument("--calls", type=int, default=20_000, help="calls per measurement")
     parser.add_argument(
         "--in-flight", default="4,32,256", help=f"each a multiple of {CONNECTIONS}, the connections"
     )
     parser.add_argument(
-        "--grpclib", metavar="PYTHON", help="measure grpclib, too, which this interpreter has"
+        "--grpclib", metavar="PYTHON", help="also measure grpclib, from the environment of this interpreter"
     )
     parser.add_argument("--serve", nargs=2, metavar=("NAME", "PORT"), help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -169,6 +172,8 @@ def main() -> None:
         sys.exit("h2load is not installed (Debian: apt-get install nghttp2-client)")
     pythons = {"ngrpc": sys.executable, "grpcio": sys.executable}
     if arguments.grpclib:
+        if problem := mismatch(Path(arguments.grpclib)):
+            parser.error(f"{problem}. Create its environment with ours: {sys.executable} -m venv DIRECTORY")
         pythons["grpclib"] = arguments.grpclib
     widths = [int(width) for width in arguments.in_flight.split(",")]
     found: dict[tuple[str, int], list[tuple[float, float]]] = {}
@@ -180,7 +185,7 @@ def main() -> None:
             for name in names:
                 for width, figures in measure(name, pythons[name], widths, arguments.calls, body).items():
                     found.setdefault((name, width), []).append(figures)
-    print("| in flight | server | calls a second | processor time of a call |\n|---|---|---|---|")
+    print("| in flight | server | calls per second | CPU time per call |\n|---|---|---|---|")
     for width in widths:
         for name in pythons:
             rates, costs = zip(*found[name, width], strict=True)

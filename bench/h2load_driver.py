@@ -1,19 +1,19 @@
-"""Generates load with h2load (Debian's nghttp2-client), which needs some 10 us of processor time per request.
+"""Generates load with h2load (Debian's nghttp2-client), which needs some 10 us of CPU time per request.
 
 h2load knows HTTP/2 but not gRPC, which limits it:
 
-* It repeats a single request body. So a run puts or gets only one key, and a mixed load takes two processes:
-  one puts, the other gets, and each has half of the requests in flight. This fixes the shares of the requests
-  in flight, while the server determines the shares of the replies.
+* It sends the same request body every time. So a run puts or gets only one key, and a mixed load takes two
+  processes: one puts, the other gets, and each has half of the requests in flight. This fixes the shares of
+  the requests in flight, while the server determines the shares of the replies.
 * It counts every HTTP status 200 as a success, but gRPC errors have that status, too. They have no body. So
   the driver asks for one reply beforehand, and compares the total size of all replies with their number times
   the size of that one. After puts, the store's revision must also have grown by their number. The driver
   reports what is missing as errors.
 * It cannot distinguish failed writes from those with an unknown outcome. Both count as unknown.
-* At the end of the time it drops the requests in flight without counting them. So each place in flight loses
-  at most one latency.
+* At the end of a run it drops the requests in flight without counting them. So it loses at most as many
+  latencies as there are requests in flight.
 * It supports only the closed loop. It has an option for a rate, but measures latencies from the time when a
-  request was sent, not when it was due. bench/loops.py explains what that hides.
+  request was sent, not when it was due. quorumlog_cli/bench/loops.py explains what that hides.
 """
 
 from __future__ import annotations
@@ -33,12 +33,13 @@ from pathlib import Path
 
 import grpc.aio
 
-from bench.figures import Figures, Options
-from bench.grpc_driver import DriverError, progress, share, unary
-from bench.histogram import Histogram
-from bench.loops import Tally
-from bench.workload import PUT, RANGE, VALUE_BYTES_MAX, key
+from bench.grpc_driver import progress
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest
+from quorumlog_cli.bench.driver import DriverError, share, unary
+from quorumlog_cli.bench.figures import Figures, Options
+from quorumlog_cli.bench.histogram import Histogram
+from quorumlog_cli.bench.loops import Tally
+from quorumlog_cli.bench.workload import PUT, RANGE, VALUE_BYTES_MAX, key
 
 HOW_TO_INSTALL = "h2load is not installed (Debian: apt-get install nghttp2-client); or use --driver grpc"
 OPS = frozenset({"put", "get"})
@@ -46,7 +47,7 @@ OPS = frozenset({"put", "get"})
 _TOTALS = re.compile(r"requests: .* (\d+) done, (\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout")
 _DATA = re.compile(r"traffic: .*\((\d+)\) data")
 _FRAME_BYTES = 5
-ONE_KEY = "one key, since h2load sends one request body a run"
+ONE_KEY = "one key, since h2load sends one request body per run"
 SILENCE_S_MAX = 0.5
 """If no reply arrived for longer than this before the end of a timed run, a note says so."""
 OUTPUT_LINES = 3
@@ -58,17 +59,17 @@ def is_installed() -> bool:
 
 
 def why_not(options: Options) -> str | None:
-    """Return why h2load cannot make this measurement, or None if it can."""
+    """Return why h2load cannot run this measurement, or None if it can."""
     if options.is_open:
-        return "h2load's latencies count from when a request was sent: no open loop with it"
+        return "h2load cannot run an open loop: its latencies count from when a request was sent, not due"
     if not set(options.mix.ops) <= OPS:
-        return f"h2load puts and gets, and does not {', '.join(set(options.mix.ops) - OPS)}"
+        return f"h2load supports only put and get, not {', '.join(set(options.mix.ops) - OPS)}"
     if len({weight for _, weight in options.mix.shares}) > 1:
         return "h2load mixes puts and gets half and half only"
     if options.in_flight < len(options.mix.ops):
-        return "h2load mixes by two processes: at least 2 in flight"
+        return "h2load needs two processes for a mix, and so at least 2 in flight"
     if options.value_size.low != options.value_size.high:
-        return "h2load sends one request body: values of one size only"
+        return "h2load sends one request body, so all values must have one size"
     return None
 
 
@@ -106,21 +107,21 @@ def measure(options: Options) -> Figures:
     streams = _streams(options)
     with tempfile.TemporaryDirectory(prefix="bench-load-") as name:
         directory = Path(name)
-        asyncio.run(_ask(options))  # reports a failing server before h2load runs
+        asyncio.run(_probe(options))  # reports a failing server before h2load runs
         for op in options.mix.ops:
             body = _bodies(options)[op]
             (directory / op).write_bytes(b"\0" + struct.pack(">I", len(body)) + body)
         # The warm-up is a separate run. From here on the revision must grow by the number of counted puts.
         if options.warmup_s:
             _run(options, directory, streams, options.warmup_s, 0)
-        before = asyncio.run(_ask(options))
+        before = asyncio.run(_probe(options))
         cpu_s, begun_s = _children_cpu_s(), time.monotonic()
         with progress(options, None):
             outputs = _run(options, directory, streams, options.duration_s, options.count)
         cores = (_children_cpu_s() - cpu_s) / (time.monotonic() - begun_s)
-        after = asyncio.run(_ask(options))
+        after = asyncio.run(_probe(options))
         tally, seconds, silence_s = _read_logs(directory, streams, options)
-    _judge(tally, streams, outputs, before, after)
+    _count_errors(tally, streams, outputs, before, after)
     figures = Figures("h2load", options, seconds, tally)
     figures.driver_cores = cores
     figures.driver_cores_max = float(min(len(streams), os.cpu_count() or 1))
@@ -158,7 +159,7 @@ def _bodies(options: Options) -> dict[str, bytes]:
     return {"put": put.SerializeToString(), "get": get.SerializeToString()}
 
 
-async def _ask(options: Options) -> _Replies:
+async def _probe(options: Options) -> _Replies:
     """Put the key once, and get it from each endpoint, to learn the sizes of the replies."""
     bodies = _bodies(options)
     async with grpc.aio.insecure_channel(options.endpoints[0]) as channel:
@@ -189,7 +190,7 @@ def _run(
     for stream in streams:
         amount = ["-D", f"{round(duration_s * 1000)}ms"]
         if count:
-            # With -N, h2load gives up a silent connection. Otherwise a stalled server would block it forever.
+            # With -N, h2load closes an idle connection. Otherwise a stalled server would block it forever.
             # Runs with -D end by themselves, and there -N makes h2load 1.52 abort at the end.
             amount = ["-n", str(stream.count), "-N", f"{max(1, round(options.timeout_s * 1000))}ms"]
         log = directory / stream.name
@@ -211,8 +212,8 @@ def _run(
     outputs = [process.communicate()[0] for process in processes]
     for process, output in zip(processes, outputs, strict=True):
         if process.returncode or not _TOTALS.search(output):
-            last_words = " / ".join(output.strip().splitlines()[-OUTPUT_LINES:])
-            raise DriverError(f"h2load failed, status {process.returncode}: {last_words}")
+            last_lines = " / ".join(output.strip().splitlines()[-OUTPUT_LINES:])
+            raise DriverError(f"h2load failed, status {process.returncode}: {last_lines}")
     return outputs
 
 
@@ -239,7 +240,7 @@ def _read_logs(directory: Path, streams: Sequence[_Stream], options: Options) ->
     return tally, options.duration_s, options.duration_s - used_s
 
 
-def _judge(
+def _count_errors(
     tally: Tally, streams: Sequence[_Stream], outputs: Sequence[str], before: _Replies, after: _Replies
 ) -> None:
     """Add the errors to the tally, including those that h2load counted as successes."""

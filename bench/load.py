@@ -8,14 +8,14 @@
 --in-flight N is a closed loop: N requests are always outstanding, and each reply triggers the next request.
 When the server stalls, so does the load, and the percentiles hide how long other clients would have waited.
 --rate R is an open loop: requests are due at fixed times, and latencies count from these. The closed loop
-shows what the server can do, and the open loop how long requests take below that limit.
+shows the peak throughput, and the open loop the latency below saturation.
 
 The drivers `grpc` and `ngrpc` support every workload and both loops. grpcio's client is expensive, and the
-project's own needs about half of its processor time. `h2load` is cheapest, but supports only the closed loop,
+project's own needs about half of its CPU time. `h2load` is cheapest, but supports only the closed loop,
 one key, and puts, gets or half of each. The report shows how many cores the driver used. If it was busy all
 the time, the figures show its limit and not the server's.
 
-Exit status: 0 for success; 1 if the measurement was impossible; 2 for wrong arguments; 3 if requests failed
+Exit status: 0 for success; 1 if the measurement could not be run; 2 for bad arguments; 3 if requests failed
 or have an unknown outcome. With status 3 the program still prints the figures.
 """
 
@@ -37,35 +37,44 @@ import grpc
 import grpc.aio
 
 from bench import grpc_driver, h2load_driver
-from bench.conditions import Conditions, sentence
-from bench.figures import LOAD_SCHEMA, Figures, Options, table, write_json
-from bench.grpc_driver import DriverError
-from bench.workload import Keys, Mix, ValueSize
+from bench.reports import table, write_json
 from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
+from quorumlog_cli.bench.conditions import Conditions, sentence
+from quorumlog_cli.bench.driver import DriverError
+from quorumlog_cli.bench.figures import Figures, Options
+from quorumlog_cli.bench.workload import Keys, Mix, ValueSize
 
+SCHEMA = "quorumlog-bench-load/1"
 STATUS_TIMEOUT_S = 2.0
 
 
 def add_load_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that load.py and compare.py share."""
     parser.add_argument("--value-bytes", default="256", metavar="N|LOW-HIGH", help="default 256")
-    parser.add_argument("--keys", type=int, default=1000, help="how many there are (default 1000)")
+    parser.add_argument("--keys", type=int, default=1000, help="number of distinct keys (default 1000)")
     parser.add_argument(
         "--key-distribution",
         default="uniform",
         metavar="uniform|zipf[:EXPONENT]",
-        help="how one is chosen (default uniform)",
+        help="how each request's key is chosen (default uniform)",
     )
     parser.add_argument(
         "--duration", type=float, default=5.0, metavar="S", help="measured seconds (default %(default)g)"
     )
     parser.add_argument(
-        "--warmup", type=float, default=1.0, metavar="S", help="seconds before that (default 1)"
+        "--warmup", type=float, default=1.0, metavar="S", help="seconds of warm-up (default 1)"
     )
-    parser.add_argument("--timeout", type=float, default=10.0, metavar="S", help="of a request (default 10)")
-    parser.add_argument("--connections", type=int, default=4, help="in all (default 4)")
-    parser.add_argument("--processes", type=int, default=1, help="of the drivers grpc and ngrpc (default 1)")
-    parser.add_argument("--seed", type=int, default=0, help="of the choice of requests")
+    parser.add_argument(
+        "--timeout", type=float, default=10.0, metavar="S", help="request timeout (default 10)"
+    )
+    parser.add_argument("--connections", type=int, default=4, help="total over all endpoints (default 4)")
+    parser.add_argument(
+        "--processes",
+        type=int,
+        default=1,
+        help="load generator processes, for the drivers grpc and ngrpc (default 1)",
+    )
+    parser.add_argument("--seed", type=int, default=0, help="seed of the random requests")
     parser.add_argument(
         "--json",
         nargs="?",
@@ -93,9 +102,13 @@ def _parser() -> argparse.ArgumentParser:
         metavar="N,...",
         help="closed loop; several are measured in turn (default 32)",
     )
-    loop.add_argument("--rate", metavar="N,...", help="open loop: requests a second; several in turn")
+    loop.add_argument("--rate", metavar="N,...", help="open loop: requests per second; several in turn")
     parser.add_argument(
-        "--outstanding-max", type=int, default=10_000, metavar="N", help="of the open loop (default 10000)"
+        "--outstanding-max",
+        type=int,
+        default=10_000,
+        metavar="N",
+        help="open loop: the most requests in flight (default 10000)",
     )
     parser.add_argument(
         "--op",
@@ -103,18 +116,24 @@ def _parser() -> argparse.ArgumentParser:
         metavar="OP[=SHARE],...",
         help="put, get, txn, delete, range; mixed is put=50,get=50 (default put)",
     )
-    parser.add_argument("--range-keys", type=int, default=10, metavar="N", help="keys a range (default 10)")
-    parser.add_argument("--serializable", action="store_true", help="gets and ranges that need no quorum")
-    parser.add_argument("--count", type=int, default=0, help="requests in all, in place of --duration")
+    parser.add_argument("--range-keys", type=int, default=10, metavar="N", help="keys per range (default 10)")
+    parser.add_argument(
+        "--serializable", action="store_true", help="serializable instead of linearizable reads"
+    )
+    parser.add_argument(
+        "--count", type=int, default=0, help="total number of requests, instead of --duration"
+    )
     parser.add_argument(
         "--progress",
         type=float,
         default=5.0,
         metavar="S",
-        help="a line on stderr so often (default 5; 0: none)",
+        help="interval of progress lines on stderr (default 5; 0: none)",
     )
     parser.add_argument(
-        "--directory", type=Path, help="where the servers' data lies, if here: its disk is described, too"
+        "--directory",
+        type=Path,
+        help="the servers' data directory, if they run here: the report describes its disk",
     )
     add_load_arguments(parser)
     return parser
@@ -135,11 +154,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     if arguments.json != "-":
         print(table(measured))
         print(sentence(report))
-        print("; ".join(f"{endpoint} says it is {version}" for endpoint, version in servers.items()))
+        print("; ".join(f"{endpoint} reports version {version}" for endpoint, version in servers.items()))
     if arguments.json:
         write_json(
             {
-                "schema": LOAD_SCHEMA,
+                "schema": SCHEMA,
                 "conditions": {**report, "servers": servers},
                 "runs": [figures.summary() for figures in measured],
             },
@@ -175,12 +194,14 @@ def _options(arguments: argparse.Namespace) -> Options:
     words = [word.strip() for word in arguments.endpoints.split(",")]
     endpoints = tuple(word.removeprefix("http://").rstrip("/") for word in words if word)
     if not endpoints:
-        raise ValueError("--endpoints names none")
+        raise ValueError("--endpoints is empty")
     if (
         min(arguments.count, arguments.progress) < 0
         or min(arguments.outstanding_max, arguments.range_keys) < 1
     ):
-        raise ValueError("--count and --progress from 0 up, --outstanding-max and --range-keys from 1 up")
+        raise ValueError(
+            "--count and --progress must be at least 0, --outstanding-max and --range-keys at least 1"
+        )
     return replace(
         options_from(arguments, endpoints),
         mix=Mix.parse(arguments.op),
@@ -200,7 +221,7 @@ def _points(arguments: argparse.Namespace, options: Options) -> list[Options]:
     except ValueError:
         rates = [0.0]
     if not 0 < min(rates) <= max(rates) <= 1e6:
-        raise ValueError(f"--rate {arguments.rate}: requests a second, above 0, separated by commas")
+        raise ValueError(f"--rate {arguments.rate}: requests per second, above 0, separated by commas")
     return [replace(options, rate_per_s=rate) for rate in rates]
 
 

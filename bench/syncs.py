@@ -51,20 +51,20 @@ def count_syncs(pids: Sequence[int], run: Callable[[], None]) -> Counter[str]:
 
 def _wait_attached(tracer: subprocess.Popen[str], pids: set[int]) -> None:
     assert tracer.stderr is not None
-    patience = threading.Timer(ATTACH_TIMEOUT_S, tracer.kill)
-    patience.start()
-    said = []
+    timeout = threading.Timer(ATTACH_TIMEOUT_S, tracer.kill)
+    timeout.start()
+    messages = []
     try:
         for line in tracer.stderr:
-            said.append(line.strip())
+            messages.append(line.strip())
             found = re.search(r"Process (\d+) attached", line)
             if found:
                 pids.discard(int(found[1]))
             if not pids:
                 break
     finally:
-        patience.cancel()
+        timeout.cancel()
     if pids:
-        raise CannotTrace(f"strace did not attach: {' / '.join(said[-3:])}")
+        raise CannotTrace(f"strace did not attach: {' / '.join(messages[-3:])}")
     # strace reports each new thread. If nobody read that, the pipe would fill up and block strace.
     threading.Thread(target=tracer.stderr.read, daemon=True).start()

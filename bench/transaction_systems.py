@@ -16,10 +16,11 @@ from typing import Any, NamedTuple, TypeAlias
 
 import uvloop
 
+from bench import ROOT
 from bench.application import Application, Load
-from bench.conditions import ROOT, commit
-from bench.contenders import cpu_s
-from bench.transactions import MODELS, Client, keep_in_flight
+from quorumlog_cli.bench.conditions import commit
+from quorumlog_cli.bench.cpu import cpu_s
+from quorumlog_cli.bench.transactions import MODELS, Client, keep_in_flight
 from tests.cluster import coordinators
 from tests.cluster.cluster import ClusterError
 from tests.coordinator.databases.servers import Postgres
@@ -31,7 +32,7 @@ WORKFLOW = "workflow"
 """The model that has no coordinator: a durable function."""
 
 Times: TypeAlias = Mapping[str, float]
-"""Seconds of processor time by the name of their user."""
+"""Seconds of CPU time by the name of the process that used them."""
 
 
 class Participant(NamedTuple):
@@ -42,7 +43,7 @@ class Participant(NamedTuple):
 @contextmanager
 def idle_participant() -> Iterator[Participant]:
     """Run a service that does nothing."""
-    command = [sys.executable, "-m", "bench.idle_participant"]
+    command = [sys.executable, "-m", "quorumlog_cli.bench.idle_participant"]
     with subprocess.Popen(
         command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -59,14 +60,14 @@ class System(ABC):
     name: str
     version: str
     remarks: str
-    """What a reader must know to compare it with the others."""
+    """Its guarantees, which a reader must know to compare it with the others."""
 
     def __init__(self, participant: Participant) -> None:
         self._participant = participant
         self._opened = ExitStack()
 
     def close(self) -> None:
-        """End what `open` has started, even if it failed."""
+        """Stop what `open` has started, even if it failed."""
         self._opened.close()
 
     def measure(self, load: Load) -> dict[str, Any]:
@@ -82,8 +83,8 @@ class System(ABC):
             self.pause()
 
     def _warm_up(self, load: Load) -> None:
-        """Run the load for a moment, and again if any transaction fails: the system may still find out who
-        leads."""
+        """Run the load for a moment, and again if any transaction fails: the system may still be electing a
+        leader."""
         deadline = time.monotonic() + READY_S_MAX
         while errors := self._run(load._replace(transactions=sys.maxsize, seconds=WARMUP_S))["errors"]:
             problem = f"{self.name} is not ready: {', '.join(errors)}"
@@ -101,15 +102,15 @@ class System(ABC):
     def _run(self, load: Load) -> dict[str, Any]: ...
 
     def pause(self) -> None:  # noqa: B027 # not every system needs it
-        """Use no processor time until `_resume`. Without this, the system uses hardly any while idle."""
+        """Use no CPU time until `_resume`. Without this, the system uses hardly any while idle."""
 
     def _resume(self) -> None:  # noqa: B027
-        """Continue, and return when all parts answer."""
+        """Resume, and return when all processes respond."""
 
 
 def costs(before: Times, after: Times, transactions: int) -> dict[str, int]:
-    """Return the microseconds of processor time for one transaction: of each user, of all parts of the system
-    together, and of the busiest part."""
+    """Return the microseconds of CPU time per transaction: of each process, of all processes of the
+    system together, and of the busiest one."""
     each = {who: (after[who] - before[who]) / max(1, transactions) * 1e6 for who in before}
     parts = [us for who, us in each.items() if who not in ("generator", "participant")]
     return {who: round(us) for who, us in {"system": sum(parts), "busiest": max(parts), **each}.items()}
@@ -159,7 +160,7 @@ class Coordinators(Nodes):
 
     remarks = (
         "three nodes; a majority has synced a transaction when it is accepted, and when it has ended. After "
-        "a crash, both steps may be repeated. Each transaction comes over HTTP"
+        "a crash, both steps may run again. Each transaction is submitted over HTTP"
     )
 
     def __init__(self, *args: Any, target: str) -> None:
@@ -187,11 +188,11 @@ class Coordinators(Nodes):
 
 
 class DurableFunctions(Nodes):
-    """A service with `quorumlog.Workflows`, and the nodes that keep its results."""
+    """A worker with `quorumlog.Workflows`, and the nodes that store the results of its steps."""
 
     remarks = (
-        "one process of a service, and three nodes; a majority has synced the result of each step before the "
-        "next begins. After a crash, one step may be repeated"
+        "one worker process, and three nodes; a majority has synced the result of each step before the "
+        "next begins. After a crash, one step may run again"
     )
 
     def open(self) -> None:
@@ -225,7 +226,7 @@ class DurablePostgres(Postgres):
         return [*super()._command(), "-c", "fsync=on"]
 
     def cpu_s(self) -> float:
-        """Return the processor time of all its processes, including those that have ended."""
+        """Return the CPU time of all its processes, including those that have ended."""
         assert self._process is not None
         pid = self._process.pid
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
@@ -242,13 +243,13 @@ def installed(python: Path) -> str:
 
 
 class Dbos(System):
-    """A service with DBOS, and PostgreSQL. It cannot pause, since PostgreSQL ends silent connections."""
+    """A worker with DBOS, and PostgreSQL. It is never paused, since PostgreSQL closes idle connections."""
 
     name = "dbos"
     remarks = (
-        "one process of a service, and one PostgreSQL without a replica, which has synced the result of each "
-        "step before the next begins. After a crash, one step may be repeated. Nothing undoes a step. More "
-        "processes could use more cores; the processor time shows how much that can bring"
+        "one worker process, and one PostgreSQL without a replica, which has synced the result of each "
+        "step before the next begins. After a crash, one step may run again. No step has a compensation. "
+        "More workers could use more cores; the CPU time shows how much that could gain"
     )
 
     def __init__(self, python: Path, participant: Participant) -> None:

@@ -24,7 +24,7 @@ This command is the server, the client and the tool for operators.
 """
 
 _EPILOG = f"""\
-to try it:
+getting started:
   quorumlog cluster start          three nodes on this machine
   quorumlog put greeting hello
   quorumlog manual tour            five minutes with these nodes

@@ -15,10 +15,10 @@ import pytest
 
 from bench import coordinator
 from bench.application import Application, ApplicationDied, Load, ParticipantClient, run_loads
-from bench.histogram import Histogram
-from bench.http1 import message_bytes
 from bench.transaction_systems import WORKFLOW, System, costs
-from bench.transactions import GID, MODELS, Client, Failed, Outcome, keep_in_flight
+from quorumlog_cli.bench.histogram import Histogram
+from quorumlog_cli.bench.http1 import message_bytes
+from quorumlog_cli.bench.transactions import GID, MODELS, Client, Failed, Outcome, keep_in_flight
 
 from .virtual_loop import run_virtually
 
@@ -169,7 +169,7 @@ def test_a_transaction_that_never_ends_is_an_error() -> None:
 
     outcome = run_virtually(load(2, work, count(), 1.0))
     assert outcome.latencies.count == 4
-    assert dict(outcome.errors) == {"still under way 60 s after the end": 1}
+    assert dict(outcome.errors) == {"still in flight 60 s after the end": 1}
 
 
 def test_an_error_of_the_program_ends_the_load() -> None:

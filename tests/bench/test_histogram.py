@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bench.histogram import COUNTERS, RELATIVE_ERROR_MAX, VALUE_MAX_US, Histogram
+from quorumlog_cli.bench.histogram import COUNTERS, RELATIVE_ERROR_MAX, VALUE_MAX_US, Histogram
 
 # Sizes of all magnitudes, and the neighbours of powers of two, where a bucket ends.
 values = st.one_of(

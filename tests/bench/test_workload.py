@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
-from bench.workload import OPS, Keys, Mix, Requests, ValueSize, Zipf
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, TxnRequest
+from quorumlog_cli.bench.workload import OPS, Keys, Mix, Requests, ValueSize, Zipf
 
 
 def test_mixes() -> None:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import os
 import shutil
+import signal
 import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +17,7 @@ import pytest
 
 from bench import embedded, failover, h2load_driver
 from bench.embedded import Embedding, fresh_cluster
+from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import LocalCluster, run
 from tests.ports import free_port
@@ -29,6 +35,79 @@ async def load(*arguments: str, status: int = 0) -> list[dict[str, Any]]:
     report = json.loads(out)
     assert report["schema"] == "quorumlog-bench-load/1"
     return report["runs"]
+
+
+# quorumlog bench
+
+
+@asynccontextmanager
+async def bench(
+    directory: Path, *arguments: str, **environment: str
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run the command in `directory`, which also gets its data."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "quorumlog", "bench", "--directory", ".", *arguments),
+        cwd=directory,
+        env=os.environ | environment,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.communicate()
+
+
+async def nodes_once_measuring(process: asyncio.subprocess.Process, directory: Path) -> list[int]:
+    """Wait for the header of the table, and return the process ids of the nodes."""
+    await process.stdout.readuntil(b"WORKLOAD")
+    return [int(file.read_text().split()[0]) for file in sorted(directory.glob("*/n*/pid"))]
+
+
+@pytest.mark.ours
+async def test_the_command_measures_every_workload_and_leaves_the_users_cluster_alone(
+    shared: LocalCluster, tmp_path: Path
+) -> None:
+    words = ("--duration", "1.5", "--in-flight", "4", "--timeout", "60", "-o", "json")
+    async with Rpc(shared.members[0].endpoint) as rpc:
+        before = (await rpc.read_all()).header.revision
+        async with bench(tmp_path, *words, QUORUMLOG_ENDPOINTS=",".join(shared.endpoints)) as process:
+            out, err = await process.communicate()
+        assert (await rpc.read_all()).header.revision == before
+    assert (process.returncode, err) == (0, b""), out
+    runs = json.loads(out)["runs"]
+    assert [one["workload"] for one in runs] == ["put", "get", "semi-sync put", "saga"]
+    for one in runs:
+        assert one["ok"] > 0
+        assert (one["in_flight"], one["errors"], len(one["server_cores"])) == (4, {}, 3)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.ours
+@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
+async def test_an_interrupted_command_leaves_nothing_behind(number: int, tmp_path: Path) -> None:
+    async with bench(tmp_path, "--duration", "600", "--nodes", "1") as process:
+        (node,) = await nodes_once_measuring(process, tmp_path)
+        process.send_signal(number)
+        _, err = await process.communicate()
+    assert process.returncode == 130
+    assert err == b"quorumlog bench: interrupted; the temporary cluster and its data are removed\n"
+    assert process_state(node)[0] == "X"
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.ours
+@pytest.mark.slow
+async def test_the_command_fails_if_a_node_dies(tmp_path: Path) -> None:
+    async with bench(tmp_path) as process:
+        os.kill((await nodes_once_measuring(process, tmp_path))[2], signal.SIGKILL)
+        _, err = await process.communicate()
+    assert process.returncode == 1
+    (line,) = err.splitlines()
+    assert b"could not finish" in line
+    assert not list(tmp_path.iterdir())
 
 
 # load.py

@@ -27,7 +27,7 @@ from typing import Any, TypeAlias, cast
 import aiohttp
 from aiohttp import web
 
-from bench.histogram import Histogram
+from quorumlog_cli.bench.histogram import Histogram
 from tests.cluster import netns
 from tests.cluster.coordinators import Coordinators
 from tests.ports import free_port

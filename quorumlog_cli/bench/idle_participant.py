@@ -1,8 +1,8 @@
-"""A participant in transactions that does nothing, and answers each request with 200 at once.
+"""A transaction participant that does no work: it responds to every request with 200 immediately.
 
-    python -m bench.idle_participant
+    python -m quorumlog_cli.bench.idle_participant
 
-It prints its port, and serves until its standard input ends.
+As a program, it prints its port and serves until its standard input is closed.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from typing import cast
 
 import uvloop
 
-from bench.http1 import message_bytes
+from quorumlog_cli.bench.http1 import message_bytes
 
-ANSWER = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
+RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
 
 
-class _Service(asyncio.Protocol):
+class IdleParticipant(asyncio.Protocol):
+    """Serves one connection."""
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's class does not inherit from it
         self._received = b""
@@ -27,12 +29,12 @@ class _Service(asyncio.Protocol):
         self._received += data
         while (length := message_bytes(self._received)) is not None:
             self._received = self._received[length:]
-            self._transport.write(ANSWER)
+            self._transport.write(RESPONSE)
 
 
 async def main() -> None:
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(_Service, "127.0.0.1", 0)
+    server = await loop.create_server(IdleParticipant, "127.0.0.1", 0)
     print(server.sockets[0].getsockname()[1], flush=True)
     await loop.run_in_executor(None, sys.stdin.read)
 

@@ -14,20 +14,21 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from bench.histogram import Histogram
-from bench.http1 import Connection, post, status
+from quorumlog_cli.bench.histogram import Histogram
+from quorumlog_cli.bench.http1 import Connection, post, status
 
 GID = b"0" * 16
-"""Stands in the prebuilt requests for the id, which is as long."""
+"""Stands for the transaction id in the prebuilt requests. Real ids have the same length."""
 
 TOO_EARLY = 425
-"""The coordinator has waited for the transaction for some seconds. A client repeats the request."""
+"""The transaction is still running after the coordinator has waited some seconds. The client retries."""
 
-FAILURE_PAUSE_S = 0.01
-"""The pause after a failure. Without it, refused connections would cause a busy loop."""
+FAILURE_BACKOFF_S = 0.01
+"""The backoff after a failure. Without it, refused connections would cause a busy loop."""
 
-LATE_S_MAX = 60
-"""A coordinator whose node died is replaced, and its calls must have timed out before they are repeated."""
+DRAIN_TIMEOUT_S = 60
+"""How long transactions may still run after the end of a load. If a node died, another one takes over its
+transactions, but retries their calls only after they have timed out."""
 
 
 class Request(NamedTuple):
@@ -35,7 +36,7 @@ class Request(NamedTuple):
     message: bytes
 
 
-def _ask(operation: str, body: dict[str, Any]) -> Request:
+def _dtm_request(operation: str, body: dict[str, Any]) -> Request:
     body = {"gid": GID.decode(), **body}
     return Request(False, post(f"/api/dtmsvr/{operation}", json.dumps(body).encode()))
 
@@ -43,22 +44,22 @@ def _ask(operation: str, body: dict[str, Any]) -> Request:
 def saga(participant: str) -> list[Request]:
     step = {"action": f"{participant}/do", "compensate": f"{participant}/undo"}
     body = {"trans_type": "saga", "steps": [step] * 2, "payloads": ["{}"] * 2, "wait_result": True}
-    return [_ask("submit", body)]
+    return [_dtm_request("submit", body)]
 
 
 def tcc(participant: str) -> list[Request]:
-    requests = [_ask("prepare", {"trans_type": "tcc", "wait_result": True})]
+    requests = [_dtm_request("prepare", {"trans_type": "tcc", "wait_result": True})]
     for branch_id in ("01", "02"):
         urls = {op: f"{participant}/{op}" for op in ("confirm", "cancel")}
         branch = {"trans_type": "tcc", "branch_id": branch_id, "data": "{}", **urls}
-        requests += [_ask("registerBranch", branch), Request(True, post("/try", b"{}"))]
-    return [*requests, _ask("submit", {"trans_type": "tcc", "wait_result": True})]
+        requests += [_dtm_request("registerBranch", branch), Request(True, post("/try", b"{}"))]
+    return [*requests, _dtm_request("submit", {"trans_type": "tcc", "wait_result": True})]
 
 
 def message(participant: str) -> list[Request]:
     steps = [{"action": f"{participant}/do"}] * 2
     body = {"trans_type": "msg", "steps": steps, "payloads": ["{}"] * 2, "wait_result": True}
-    return [_ask("submit", body)]
+    return [_dtm_request("submit", body)]
 
 
 MODELS: dict[str, Callable[[str], list[Request]]] = {"saga": saga, "tcc": tcc, "msg": message}
@@ -79,7 +80,7 @@ class Client:
         """Connections to a coordinator and to the participant."""
 
     async def connect(self, coordinators: Sequence[int], participant: int, in_flight: int) -> None:
-        """Connect to servers at these ports of this machine, for so many transactions at the same time."""
+        """Connect to servers at these ports of this machine, for `in_flight` concurrent transactions."""
         for number in range(max(in_flight, len(coordinators))):
             ports = coordinators[number % len(coordinators)], participant
             self._idle.append((await Connection.to(ports[0]), await Connection.to(ports[1])))
@@ -91,10 +92,10 @@ class Client:
         try:
             for request in self._requests:
                 whole = request.message.replace(GID, gid)
-                while status(answer := await pair[request.is_for_participant].exchange(whole)) != 200:
-                    if status(answer) != TOO_EARLY:
-                        _, _, text = answer.decode(errors="replace").partition("\r\n\r\n")
-                        raise Failed(f"HTTP {status(answer)}: {text[:100]}")
+                while status(response := await pair[request.is_for_participant].exchange(whole)) != 200:
+                    if status(response) != TOO_EARLY:
+                        _, _, text = response.decode(errors="replace").partition("\r\n\r\n")
+                        raise Failed(f"HTTP {status(response)}: {text[:100]}")
         finally:
             self._idle.append(pair)
 
@@ -106,10 +107,10 @@ class Client:
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of a load."""
+    """The results of a load of transactions."""
 
     seconds: float = 0.0
-    """The time from the first begin to the last end."""
+    """The time from the start of the first transaction to the end of the last."""
     latencies: Histogram = field(default_factory=Histogram)
     """The durations of successful transactions."""
     errors: Counter[str] = field(default_factory=Counter)
@@ -132,28 +133,28 @@ async def keep_in_flight(
     seconds: float,
     now_s: Callable[[], float] = time.perf_counter,
 ) -> Outcome:
-    """Call `work` with each of the numbers, with so many calls at the same time. Begin none after
+    """Call `work` with each of the numbers, keeping `in_flight` calls running. Start no new call after
     `seconds`."""
     outcome = Outcome()
     begun = now_s()
 
-    async def one_place() -> None:
+    async def keep_one_in_flight() -> None:
         while (at := now_s()) < begun + seconds and (number := next(numbers, None)) is not None:
             try:
                 await work(number)
             except (Failed, OSError) as error:
                 outcome.errors[str(error)] += 1
-                await asyncio.sleep(FAILURE_PAUSE_S)
+                await asyncio.sleep(FAILURE_BACKOFF_S)
             else:
                 outcome.latencies.record(round((now_s() - at) * 1e6))
 
-    places = [asyncio.create_task(one_place()) for _ in range(in_flight)]
-    done, late = await asyncio.wait(places, timeout=seconds + LATE_S_MAX, return_when=FIRST_EXCEPTION)
-    for place in late:
-        place.cancel()
-    for place in done:
-        place.result()
+    tasks = [asyncio.create_task(keep_one_in_flight()) for _ in range(in_flight)]
+    done, late = await asyncio.wait(tasks, timeout=seconds + DRAIN_TIMEOUT_S, return_when=FIRST_EXCEPTION)
+    for task in late:
+        task.cancel()
+    for task in done:
+        task.result()
     if late:
-        outcome.errors[f"still under way {LATE_S_MAX} s after the end"] = len(late)
+        outcome.errors[f"still in flight {DRAIN_TIMEOUT_S} s after the end"] = len(late)
     outcome.seconds = now_s() - begun
     return outcome

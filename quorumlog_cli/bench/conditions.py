@@ -10,6 +10,7 @@ import platform
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from datetime import UTC, datetime
@@ -17,11 +18,13 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from bench.histogram import Histogram
+from quorumlog_cli.bench.histogram import Histogram
+from quorumlog_cli.cluster.settings import SOURCE_TREE
 
 PROBE_SYNCS = 100
 PROBE_BYTES = 4096
-ROOT = Path(__file__).resolve().parents[1]
+MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs"})
+"""On these, a sync costs nothing and makes nothing durable."""
 
 
 class Conditions:
@@ -45,6 +48,7 @@ class Conditions:
             "load_before": [round(value, 2) for value in self._load_before],
             "load_after": [round(value, 2) for value in os.getloadavg()],
             "disk": self._disk,
+            "interpreter": f"{platform.python_implementation()} {sys.version}",
             "versions": versions(),
         }
 
@@ -64,6 +68,7 @@ def sentence(report: dict[str, Any]) -> str:
             f"fdatasync of {disk['sync_bytes']} bytes: {', '.join(sync_ms)}"
         )
     lines.append(", ".join(f"{name} {version}" for name, version in known.items() if version))
+    lines.append(f"interpreter: {report['interpreter']}")
     return "\n".join(lines)
 
 
@@ -79,7 +84,7 @@ def versions() -> dict[str, str | None]:
             found[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
             found[name] = None
-    found["commit"] = commit(ROOT)
+    found["commit"] = commit(SOURCE_TREE) if SOURCE_TREE else None
     found["h2load"] = None
     if shutil.which("h2load"):
         # "h2load nghttp2/1.52.0"
@@ -114,7 +119,7 @@ def _cpu_model() -> str:
 
 
 def _disk(directory: Path) -> dict[str, Any]:
-    file_system, options = _mount(directory)
+    file_system, options = mount_of(directory)
     return {
         "file_system": file_system,
         "mount_options": options,
@@ -123,8 +128,8 @@ def _disk(directory: Path) -> dict[str, Any]:
     }
 
 
-def _mount(directory: Path) -> tuple[str, str]:
-    """Return type and options of the file system. If one mount covers another, the later one counts."""
+def mount_of(directory: Path) -> tuple[str, str]:
+    """Return the type and options of a directory's file system. Of stacked mounts, the last one counts."""
     best, found = -1, ("unknown", "")
     path = directory.resolve()
     try:

@@ -8,7 +8,7 @@ Values are whole microseconds. Each value below 2**SUB_BITS has its own counter,
 2**(SUB_BITS - 1) counters of equal width share every power of two. So a value differs from the bounds of its
 counter by less than one part in 2**(SUB_BITS - 1), which is 0.2 %. A quantile is the *upper* bound of its
 counter, or the largest value seen if that is less. So it is never too small, and at most 0.2 % too large.
-Smallest, largest, count and sum are exact.
+Minimum, maximum, count and sum are exact.
 """
 
 from __future__ import annotations

@@ -26,18 +26,18 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from bench.histogram import Histogram
-from bench.workload import Request
+from quorumlog_cli.bench.histogram import Histogram
+from quorumlog_cli.bench.workload import Request
 
 Now = Callable[[], int]
 Send = Callable[[Request], Awaitable[None]]
 """Sends a request and returns when it has succeeded. Raises RequestFailed."""
 
-FAILURE_PAUSE_S = 0.01
-"""The pause after a failure. Without it, refused connections would cause a busy loop."""
+FAILURE_BACKOFF_S = 0.01
+"""The backoff after a failure. Without it, refused connections would cause a busy loop."""
 
-SENT_AT_ONCE_MAX = 64
-"""The requests that an open loop may begin in one turn of the event loop."""
+BURST_MAX = 64
+"""The most requests that an open loop sends in one iteration of the event loop."""
 
 NS_PER_S = 1_000_000_000
 FOREVER_NS = 1 << 62
@@ -142,7 +142,7 @@ async def run_closed(
                 await send(request)
             except RequestFailed as failure:
                 tally.failed(failure, now_ns())
-                await asyncio.sleep(FAILURE_PAUSE_S)
+                await asyncio.sleep(FAILURE_BACKOFF_S)
             else:
                 tally.succeeded(request.op, begun_ns, now_ns())
 
@@ -179,7 +179,7 @@ async def run_open(
     tally.end_ns = FOREVER_NS if count else window_end_ns
     give_up_ns = window_end_ns + round(timeout_s * NS_PER_S)
     slot_free = asyncio.Event()
-    outstanding = number = sent_at_once = 0
+    outstanding = number = burst = 0
 
     async def one(send: Send, request: Request, due_ns: int) -> None:
         nonlocal outstanding
@@ -196,8 +196,8 @@ async def run_open(
         while number < total:
             due_ns = first_ns + round(number * interval_ns)
             at_ns = now_ns()
-            if at_ns < due_ns or sent_at_once >= SENT_AT_ONCE_MAX:
-                sent_at_once = 0
+            if at_ns < due_ns or burst >= BURST_MAX:
+                burst = 0
                 await asyncio.sleep(max(0, due_ns - at_ns) / NS_PER_S)
             elif outstanding >= outstanding_max:
                 slot_free.clear()
@@ -211,7 +211,7 @@ async def run_open(
                 outstanding += 1
                 group.create_task(one(sends[number % len(sends)], next_request(), due_ns))
                 number += 1
-                sent_at_once += 1
+                burst += 1
         if number < total:
             reason = f"not sent within {timeout_s:g} s of the end, with {outstanding_max} outstanding"
             tally.errors[reason] += total - max(number, warmups)

@@ -1,6 +1,6 @@
-"""HTTP/1.1 for load generators: prebuilt requests, and no more parsing than finds the end of a message.
+"""HTTP/1.1 for load generators: prebuilt requests, and just enough parsing to find the end of a message.
 
-A general client takes more processor time for a transaction than the coordinator does, and so would be
+A general-purpose client takes more CPU time for a transaction than the coordinator does, and so would be
 measured instead of it. Each message must have a Content-Length, unless it has no body.
 """
 
@@ -27,12 +27,12 @@ def post(path: str, body: bytes) -> bytes:
 
 
 class Connection(asyncio.Protocol):
-    """A connection with one request under way at a time."""
+    """A connection with one request in flight at a time."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._received = b""
-        self._answer: asyncio.Future[bytes] | None = None
+        self._response: asyncio.Future[bytes] | None = None
 
     @classmethod
     async def to(cls, port: int) -> Connection:
@@ -43,28 +43,28 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's class does not inherit from it
 
     def exchange(self, request: bytes) -> asyncio.Future[bytes]:
-        """Send a request. The result is the whole answer, or a ConnectionError."""
-        self._answer = self._loop.create_future()
+        """Send a request. The result is the whole response, or a ConnectionError."""
+        self._response = self._loop.create_future()
         if self._transport.is_closing():
-            self._answer.set_exception(ConnectionError("the server has closed the connection"))
+            self._response.set_exception(ConnectionError("the server has closed the connection"))
         else:
             self._transport.write(request)
-        return self._answer
+        return self._response
 
     def data_received(self, data: bytes) -> None:
         self._received += data
         if message_bytes(self._received) is not None:
-            answer, self._received = self._received, b""
-            if self._answer is not None and not self._answer.done():  # it is, if nobody waits any more
-                self._answer.set_result(answer)
+            response, self._received = self._received, b""
+            if self._response is not None and not self._response.done():  # done: the caller was cancelled
+                self._response.set_result(response)
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(ConnectionError("the connection broke before the answer"))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(ConnectionError("the connection broke before the response"))
 
     def close(self) -> None:
         self._transport.close()
 
 
-def status(answer: bytes) -> int:
-    return int(answer[9:12])
+def status(response: bytes) -> int:
+    return int(response[9:12])

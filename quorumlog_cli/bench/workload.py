@@ -55,7 +55,7 @@ class Mix:
                 share = -1.0
             if name not in OPS or name in shares or not 0 < share < math.inf:
                 raise ValueError(
-                    f"workload {text}: OP=SHARE, separated by commas, each of {', '.join(OPS)} once at most, "
+                    f"workload {text}: OP=SHARE, separated by commas, each of {', '.join(OPS)} at most once, "
                     f"with a share above 0"
                 )
             shares[name] = share
@@ -183,7 +183,7 @@ class Request(NamedTuple):
 
 
 class Requests:
-    """Makes requests. The same seed gives the same requests."""
+    """Generates requests. The same seed gives the same requests."""
 
     def __init__(
         self,

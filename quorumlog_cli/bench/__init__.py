@@ -1,0 +1,18 @@
+"""`quorumlog bench`, and the load generator that it shares with the programs in bench/ of the source tree.
+
+    run               sets up the temporary cluster of `quorumlog bench`, and cleans up
+    suite             its measurements
+    report            their results as text and as JSON
+    conditions        the machine, disk and versions of a measurement
+    cpu               the CPU time of the measured processes
+    driver            sends key-value requests over gRPC
+    workload          which requests: operations, keys and values
+    loops             when they are sent: closed and open loop
+    figures           the options and results of one key-value measurement
+    transactions      sends distributed transactions over HTTP, using `http1`
+    idle_participant  the service that those transactions call
+    histogram         latency percentiles in bounded memory
+
+`transactions`, `http1` and `histogram` import only the standard library: the benchmark of DBOS uses them in
+an environment that does not have our dependencies.
+"""

@@ -1,0 +1,110 @@
+"""Runs `quorumlog bench`: starts the temporary cluster, shows progress and results, and cleans up."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import tempfile
+from collections.abc import Awaitable, Sequence
+from pathlib import Path
+from typing import Final, TypeVar
+
+import uvloop
+
+import ngrpc
+from kvstore.client import ClientError
+from quorumlog_cli.bench import report
+from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS, Conditions, mount_of
+from quorumlog_cli.bench.cpu import MemberDied
+from quorumlog_cli.bench.driver import DriverError
+from quorumlog_cli.bench.suite import Result, Settings, Suite
+from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.commands.exits import Exit, complain
+from quorumlog_cli.commands.output import Output, OutputError
+from quorumlog_cli.commands.progress import Progress
+from quorumlog_cli.commands.runner import report_output_failure
+from quorumlog_cli.demo.nodes import Nodes
+from quorumlog_cli.demo.scratch import scratch_directory
+from quorumlog_cli.server.descriptors import raise_limit
+
+T = TypeVar("T")
+
+_COMMAND: Final = "quorumlog bench"
+_ON_DISK: Final = Path("/var/tmp")  # noqa: S108 (only the parent of a private directory)
+"""For temporary files that survive a reboot, so it is on a disk even where the default directory is not."""
+_PROGRESS_DELAY_S: Final = 0.25
+"""`Progress` shows nothing during its first 0.2 s."""
+
+
+def run(settings: Settings, directory: Path | None, output: Output) -> Exit:
+    """Run the benchmark with its data below `directory`, and return the exit status."""
+    raise_limit()  # each saga in flight takes up to four file descriptors
+    try:
+        # scratch_directory() uses the temporary directory of the process.
+        tempfile.tempdir = str(directory or first_on_disk([Path(tempfile.gettempdir()), _ON_DISK]))
+        results = uvloop.run(_run(settings, output))
+    except asyncio.CancelledError:
+        complain(_COMMAND, "interrupted; the temporary cluster and its data are removed")
+        return Exit.INTERRUPTED
+    except OutputError as error:
+        return report_output_failure(_COMMAND, error)
+    except (ClusterError, ClientError, DriverError, MemberDied, OSError) as error:
+        complain(_COMMAND, f"the benchmark could not finish: {error}")
+        return Exit.REFUSED
+    return Exit.OK if all(result.ok and not result.errors for result in results) else Exit.REFUSED
+
+
+def first_on_disk(directories: Sequence[Path]) -> Path:
+    """Return the first directory that is writable and not in memory. If there is none, return the first."""
+    for directory in directories:
+        if os.access(directory, os.W_OK | os.X_OK) and mount_of(directory)[0] not in MEMORY_FILE_SYSTEMS:
+            return directory
+    return directories[0]
+
+
+async def _run(settings: Settings, output: Output) -> list[Result]:
+    def show(*lines: str) -> None:
+        if not output.is_json:
+            for line in lines:
+                output.line(line)
+            output.flush()
+
+    _cancel_on_signals()
+    results = []
+    with scratch_directory() as directory, Nodes(directory, settings.nodes) as nodes:
+        conditions = Conditions(directory)
+        show(*report.introduction(settings, conditions.report()), "")
+        suite = Suite(settings, nodes)
+        await _with_progress("starting the nodes", suite.start())
+        show(report.HEADER)
+        for number, step in enumerate(settings.steps, 1):
+            text = f"measuring {number} of {len(settings.steps)}: {step.workload}, {step.in_flight} in flight"
+            results.append(await _with_progress(text, suite.measure(step)))
+            show(report.row(results[-1]))
+    final = conditions.report()
+    warnings = list(report.warnings(final, results, ngrpc.WHY_GRPCIO))
+    show("", *report.notes(settings, results), *(f"WARNING: {warning}" for warning in warnings))
+    if output.is_json:
+        output.json(report.as_json(settings, final, results, warnings))
+        output.flush()
+    return results
+
+
+def _cancel_on_signals() -> None:
+    """Turn Ctrl-C, SIGTERM and a closed terminal into a cancellation of the current task, so that it cleans
+    up."""
+    task = asyncio.current_task()
+    assert task is not None
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+
+
+async def _with_progress(text: str, work: Awaitable[T]) -> T:
+    """Await `work`, and show `text` meanwhile if standard error is a terminal."""
+    with Progress() as progress:
+        timer = asyncio.get_running_loop().call_later(_PROGRESS_DELAY_S, progress.tell, f"{text} ...")
+        try:
+            return await work
+        finally:
+            timer.cancel()
