@@ -87,9 +87,11 @@ ensure_ngrpc_builds() {
 
 # The tests of power cuts record the store's disk operations with strace. Those of partitions cut networks of
 # their own with nft. `python -m tests.lab` changes the clocks of members with libfaketime. The tests of the
-# coordinator's page run it in chromium, and those of participants start databases of their own.
+# coordinator's page run it in chromium, and those of participants start databases of their own. The manual's
+# commands, which tests run, include curl.
 ensure_tools() {
     local missing=()
+    command -v curl >/dev/null || missing+=(curl)
     command -v strace >/dev/null || missing+=(strace)
     command -v nft >/dev/null || missing+=(nftables)
     command -v ip >/dev/null || missing+=(iproute2)

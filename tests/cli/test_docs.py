@@ -1,4 +1,4 @@
-"""Runs the commands of docs/cli.md and compares their output with the page."""
+"""The commands of docs/cli.md work with a real etcd too. tests/docs runs them with a cluster."""
 
 from __future__ import annotations
 
@@ -12,31 +12,20 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.commands.exits import Exit
+from tests.docs.pages import Page
 
 from .helpers import quorumlog
 
-PAGE = (Path(__file__).parents[2] / "docs" / "cli.md").read_text()
-CONSOLE = re.compile(r"^```console\n(.*?)^```", re.MULTILINE | re.DOTALL)
-
-
-def steps() -> list[tuple[str, str]]:
-    """Return each command of the page with the output that the page shows."""
-    found = []
-    for block in CONSOLE.findall(PAGE):
-        for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
-            command, _, shown = step.partition("\n")
-            found.append((command, shown))
-    return found
+PAGE = Page.read("docs/cli.md")
 
 
 @pytest.fixture
 def workplace(tmp_path: Path) -> Path:
-    """The environment that the page assumes: `quorumlog` on the path, and its file."""
+    """The environment that the page assumes: `quorumlog` on the path."""
     script = tmp_path / "bin" / "quorumlog"
     script.parent.mkdir()
     script.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m quorumlog "$@"\n')
     script.chmod(0o755)
-    (tmp_path / "photo.jpg").write_bytes(bytes(range(256)))
     return tmp_path
 
 
@@ -60,10 +49,10 @@ def in_a_shell(command: str, endpoint: str, workplace: Path) -> tuple[int, bytes
 
 def test_every_console_block(etcd: str, workplace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(workplace)
-    commands = steps()
+    commands = PAGE.commands()
     assert len(commands) > 10
     for command, shown in commands:
-        if "|" in command:
+        if "|" in command or not command.startswith("quorumlog "):
             status, output = in_a_shell(command, etcd, workplace)
         else:
             outcome = quorumlog(*shlex.split(command)[1:], endpoints=etcd)
@@ -76,5 +65,5 @@ def test_every_console_block(etcd: str, workplace: Path, monkeypatch: pytest.Mon
 
 
 def test_every_exit_status_is_listed() -> None:
-    listed = {int(status) for status in re.findall(r"^\| (\d+) \|", PAGE, flags=re.MULTILINE)}
+    listed = {int(status) for status in re.findall(r"^\| (\d+) \|", PAGE.text, flags=re.MULTILINE)}
     assert listed == set(Exit)

@@ -1,4 +1,4 @@
-"""The services in examples/, called as the coordinator does. tests/coordinator/docs runs their servers."""
+"""The services in examples/, called as the coordinator does. tests/docs runs their servers."""
 
 from __future__ import annotations
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import os
 import re
+import tomllib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import lru_cache
@@ -289,6 +290,39 @@ def no_machine_paths(source: Source) -> Iterator[str]:
 
 def no_registry_hosts(source: Source) -> Iterator[str]:
     yield from _matches(source, _REGISTRY, "package registry")
+
+
+_OUR_NAME = r"quorumlog(?:[-_](?:client|testing))?(?![\w/:-]|\.\w)"
+_INSTALLER = r"\b(?:(?:pip[3x]?|uv tool)\s+(?:install|download)|(?:uv|poetry|pdm) add)"
+_INSTALL_BY_NAME = re.compile(
+    rf"""{_INSTALLER}\s+(?:[^\n`#;&]*?[ \t])??["']?{_OUR_NAME}"""
+    r"""|\binstall\s+`["']?quorumlog(?:-client|-testing|\[)""",
+    re.IGNORECASE,
+)
+
+
+def no_install_by_our_names(source: Source) -> Iterator[str]:
+    """Our names are not published, so in a registry they could belong to anybody. Install from a path, a
+    wheel or a git URL."""
+    if not source.path.startswith("tests/"):  # tests may assert that a message does not say so
+        yield from _matches(source, _INSTALL_BY_NAME, "asks a registry for one of our names")
+    for requirement in _requirements(source):
+        if re.match(_OUR_NAME, requirement, re.IGNORECASE):
+            yield f"{source.path}: depends on {requirement}, which is not published"
+
+
+def _requirements(source: Source) -> list[str]:
+    name = source.path.rpartition("/")[2]
+    if name == "pyproject.toml":
+        settings = tomllib.loads(source.text)
+        project = settings.get("project", {})
+        groups = [
+            settings.get("build-system", {}).get("requires", []),
+            project.get("dependencies", []),
+            *project.get("optional-dependencies", {}).values(),
+        ]
+        return [requirement for group in groups for requirement in group]
+    return source.text.splitlines() if re.fullmatch(r"(constraints|requirements).*\.txt", name) else []
 
 
 # --- pins ---------------------------------------------------------------------------------------------------

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
-from importlib import metadata
 
 import pytest
-from packaging.requirements import Requirement
 
+from tests.distributions import needed_distributions
 from tests.style import rules
 from tests.style.rules import ROOT, Source
 
@@ -31,6 +30,7 @@ RULES = [
     rules.no_unfinished_work,
     rules.no_machine_paths,
     rules.no_registry_hosts,
+    rules.no_install_by_our_names,
 ]
 
 
@@ -75,23 +75,6 @@ def test_everything_needed_is_pinned() -> None:
     """What pyproject.toml leads to and constraints.txt does not name would float from day to day."""
     lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
     pinned = {rules.canonical_name(line.split("==")[0]) for line in lines if "==" in line}
-    needed = needed_distributions("quorumlog[dev]")
+    needed = needed_distributions(["quorumlog[dev]"])
     assert {"grpcio", "pytest", "typing-extensions"} <= needed
     assert sorted(needed - pinned - {"quorumlog", "setuptools"}) == []
-
-
-def needed_distributions(requirement: str) -> set[str]:
-    """Return the names of all that is installed because of `requirement`, itself included."""
-    pending, seen = [Requirement(requirement)], set()
-    while pending:
-        wanted = pending.pop()
-        key = (rules.canonical_name(wanted.name), frozenset(wanted.extras))
-        if key in seen:
-            continue
-        seen.add(key)
-        for line in metadata.requires(wanted.name) or []:
-            found = Requirement(line)
-            extras = wanted.extras or {""}
-            if found.marker is None or any(found.marker.evaluate({"extra": extra}) for extra in extras):
-                pending.append(found)
-    return {name for name, _ in seen}

@@ -41,8 +41,7 @@ def test_every_command_exists(page: str) -> None:
 
 def test_both_languages_compare_the_same_patterns() -> None:
     def examples(page: str) -> list[str]:
-        table = re.findall(r"(?:^\|.*\n)+", page, re.M)[0]
-        return re.findall(r"\]\((?:patterns\.md)?(.+?)\) \|$", table, re.M)
+        return re.findall(r"^\|.*\]\((?:patterns\.md)?(.+?)\) \|$", page, re.M)
 
     assert len(examples(ENGLISH)) >= 7
     assert examples(ENGLISH) == examples(CHINESE)

@@ -1,61 +1,14 @@
-"""The program on the first page runs as it stands. Its figures and those for sizing are in docs/bench.md."""
+"""The figures of the README and of docs/sizing.md are those of docs/bench.md."""
 
 from __future__ import annotations
 
-import asyncio
-import os
 import re
-import sys
-from pathlib import Path
 
-import aiohttp
-
-from kvstore import Store
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
-from tests.coordinator.api.test_dtmcli import coordinator_on
-from tests.ports import free_port
 from tests.style.rules import ROOT
 
 README = (ROOT / "README.md").read_text()
 BENCH = (ROOT / "docs" / "bench.md").read_text()
 SIZING = (ROOT / "docs" / "sizing.md").read_text()
-
-
-async def test_the_first_program(tmp_path: Path) -> None:
-    [(path, program)] = re.findall(r"`(examples/\S+)`:\n\n```python\n(.*?)```", README, re.S)
-    assert program == (ROOT / path).read_text()
-    port = str(free_port())
-    (tmp_path / "shop.py").write_text(program.replace("8090", port))
-    orders = re.findall(r"^\$ curl -d (\d+) http://127.0.0.1:8090(\S+)\n(.*)", README, re.M)
-    assert len(orders) == 2
-    store = Store(str(tmp_path / "store"))
-    async with (
-        coordinator_on(store) as coordinator,
-        ApiServer(coordinator, SETTINGS, port=free_port()) as api,
-        aiohttp.ClientSession() as session,
-    ):
-        environment = {"QUORUMLOG_COORDINATOR": str(api.make_url("")).rstrip("/"), "PYTHONPATH": str(ROOT)}
-        shop = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-u", "shop.py"),
-            cwd=tmp_path,
-            env=os.environ | environment,
-            stdout=asyncio.subprocess.PIPE,
-        )
-        try:
-            assert shop.stdout is not None
-            assert b"Running on" in await shop.stdout.readline()
-            for count, route, shown in orders:
-                async with session.post(f"http://127.0.0.1:{port}{route}", data=count) as answer:
-                    assert without_id(await answer.text()) == without_id(f"{shown}\n")
-        finally:
-            shop.terminate()
-            await shop.wait()
-    store.close()
-
-
-def without_id(text: str) -> str:
-    return re.sub(r"[0-9a-f]{32}", "ID", text)
 
 
 def cells(row: str, columns: str) -> list[str]:

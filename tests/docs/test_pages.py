@@ -1,0 +1,59 @@
+"""Every documented command works in the environment that its page has set up."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.coordinator.databases.servers import Postgres, Server
+from tests.docs.pages import Command, Page, runnable_pages
+from tests.docs.reader import reading
+from tests.style.rules import ROOT
+
+ACTIVATE = Command("source .venv/bin/activate")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", runnable_pages(), ids=lambda page: page.path)
+def test_page(page: Page, tmp_path: Path, servers: Callable[[Any], Server]) -> None:
+    # PostgreSQL refuses to run as root, which tests may be. So pages start it in an `sh` block.
+    variables = new_database(servers(Postgres), page) if "PGHOST" in page.text else {}
+    with reading(tmp_path, variables) as reader:
+        if not page.is_readme:
+            reader.follow([Command("./cluster.sh start"), ACTIVATE])
+        before = untracked_files(reader.clone)
+        reader.follow(page.steps())
+        left = untracked_files(reader.clone) - before
+    assert not [path for path in left if path.endswith(".db") or path.startswith("examples/")]
+
+
+def test_the_shop_of_the_readme(tmp_path: Path) -> None:
+    """The part of the README that is fast enough for every run. One node is enough for it."""
+    commands = Page.read("README.md").commands()
+    shop = [each for each in commands if each.installs or "shop.py" in each.line or "/buy" in each.line]
+    assert len(shop) >= 3
+    with reading(tmp_path) as reader:
+        reader.follow([Command("./cluster.sh start 1"), ACTIVATE, *shop])
+
+
+def new_database(postgres: Server, page: Page) -> dict[str, str]:
+    """Create an empty database for a page, and return the variables that lead to it."""
+    name = Path(page.path).stem.replace(".", "_").replace("-", "_")
+    with closing(postgres.connect()) as connection:
+        connection.autocommit = True
+        connection.execute(f"CREATE DATABASE page_{name}")
+    return {"PGHOST": str(postgres.directory), "PGUSER": "test", "PGDATABASE": f"page_{name}".lower()}
+
+
+def untracked_files(clone: Path) -> set[str]:
+    """Return the files that no .gitignore covers."""
+    for name in (".gitignore", "examples/.gitignore"):
+        (clone / name).write_bytes((ROOT / name).read_bytes())
+    subprocess.run(["git", "init", "--quiet"], cwd=clone, check=True)
+    listed = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=clone)
+    return set(listed.decode().splitlines())
