@@ -1,14 +1,20 @@
-"""Sells apples at 2 euros each. At first there are 10 apples in the stock, and 10 euros in the wallet."""
+"""A shop that sells apples at 2 euros each. Every order is a saga across two databases.
+
+The stock starts with 10 apples, and the wallet with 10 euros. To reset them, delete stock.db and wallet.db
+beside this file. For brevity, one process is both the initiator (/buy) and the participants.
+"""
 
 import sqlite3
 from functools import partial
+from pathlib import Path
 
 from aiohttp import web
 
 from quorumlog import Coordinator, Refused, RolledBack, Saga, aiohttp_participant, create_table
 
 HERE = "http://127.0.0.1:8090"
-stock, wallet = partial(sqlite3.connect, "stock.db"), partial(sqlite3.connect, "wallet.db")
+stock = partial(sqlite3.connect, Path(__file__).with_name("stock.db"))
+wallet = partial(sqlite3.connect, Path(__file__).with_name("wallet.db"))
 coordinator = Coordinator()
 routes = web.RouteTableDef()
 
@@ -47,7 +53,7 @@ async def buy(request: web.Request) -> web.Response:
 
 
 for connect, table in (stock, "apples"), (wallet, "euros"):
-    create_table(connect)  # for the decorators
+    create_table(connect)  # the barrier table, with which the decorators make calls idempotent
     connect().execute(f"CREATE TABLE IF NOT EXISTS {table} AS SELECT 10 AS count")
 app = web.Application()
 app.add_routes(routes)

@@ -1,4 +1,4 @@
-"""A customer's points, one for each euro."""
+"""The consumer of a transactional message: a customer's loyalty points, one for each euro."""
 
 import sqlite3
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""A shop. Customers get points if, and only if, their order is in the shop's database. With Flask."""
+"""A Flask shop with a transactional message: customers get points if and only if their order commits."""
 
 import sqlite3
 from contextlib import closing
@@ -29,6 +29,7 @@ def buy() -> str:
     return "thank you\n"
 
 
+# The check-back: if this process crashes in `send`, the coordinator asks here whether the order committed.
 app.get("/was_saved")(flask_check_back(connect))
 
 create_table(connect)

@@ -1,4 +1,4 @@
-"""A shop. An order and its message to the stock are saved together, or neither. With Flask."""
+"""A Flask shop with an outbox: an order and its message to the stock commit in one local transaction."""
 
 import sqlite3
 from contextlib import closing
@@ -27,7 +27,7 @@ def buy() -> str:
             f"{STOCK}/ship",
             {"order": cursor.lastrowid, "apples": apples},
             key="apples",
-            reverse="http://127.0.0.1:8087/cancel",
+            reverse="http://127.0.0.1:8087/cancel",  # the compensation, if the stock refuses
             check_back=f"{STOCK}/was_shipped",
         )
     return "thank you\n"

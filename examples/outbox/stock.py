@@ -1,4 +1,4 @@
-"""The stock of the shop, with ten apples at first."""
+"""The consumer of the shop's outbox: a stock that starts with ten apples."""
 
 import sqlite3
 from contextlib import closing

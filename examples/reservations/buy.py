@@ -1,4 +1,4 @@
-"""Buy apples at 2 euros each. Those that the customer has reserved are still there.
+"""Buy apples at 2 euros each with TCC. The purchase uses the customer's reservation, if there is one.
 
 python buy.py CUSTOMER COUNT
 """

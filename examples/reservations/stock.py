@@ -1,4 +1,4 @@
-"""A shop's stock, with ten apples at first. Customers can reserve some before they pay."""
+"""A stock that starts with ten apples. Customers can reserve some before they pay."""
 
 import sqlite3
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""Buy apples at 2 euros each: take them from the stock and the money from the wallet, or neither.
+"""Buy apples at 2 euros each with a saga: take them from the stock, then pay. If that fails, put them back.
 
 python order.py ID COUNT
 """
@@ -17,4 +17,4 @@ try:
 except RolledBack as error:
     print(error)
 except OutcomeUnknown:
-    print("not done yet: the coordinator goes on with it")
+    print("not done yet: the coordinator keeps retrying")

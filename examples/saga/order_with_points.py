@@ -1,4 +1,4 @@
-"""Buy apples. Only when they are paid for, the customer gets points.
+"""Buy apples with a saga. The customer gets points only after all its steps have succeeded.
 
 python order_with_points.py ID COUNT
 """

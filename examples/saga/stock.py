@@ -1,4 +1,4 @@
-"""A shop's stock, with ten apples at first."""
+"""A saga participant: a stock that starts with ten apples. /put_back is the compensation of /take."""
 
 import sqlite3
 from contextlib import closing

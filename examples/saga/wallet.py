@@ -1,4 +1,4 @@
-"""A customer's wallet, with ten euros at first."""
+"""A saga participant: a wallet that starts with ten euros. /pay_back is the compensation of /pay."""
 
 import sqlite3
 from contextlib import closing

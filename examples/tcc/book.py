@@ -1,4 +1,6 @@
-"""Book a seat: hold it and block the money, then sell it and charge the card. Or release both.
+"""Book a seat with TCC.
+
+Try holds the seat and blocks the money. Confirm sells the seat and charges the card. Cancel releases both.
 
 python book.py SEAT EUROS
 """

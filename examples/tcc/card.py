@@ -1,6 +1,6 @@
-"""A card with a limit of 100 euros. Blocked money is not spent yet, but cannot be spent elsewhere.
+"""A TCC participant with Django and its models: a card with a limit of 100 euros.
 
-With Django and its models.
+Try is /block, confirm is /charge, and cancel is /unblock. Blocked money cannot be spent elsewhere.
 """
 
 from pathlib import Path

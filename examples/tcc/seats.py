@@ -1,4 +1,7 @@
-"""The seats of a theatre. A seat is free, held or sold. With FastAPI and SQLAlchemy."""
+"""A TCC participant with FastAPI and SQLAlchemy: the seats of a theatre, each free, held or sold.
+
+Try is /hold, confirm is /sell, and cancel is /release.
+"""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
-"""Count the apples every night. Start this program in as many processes as you like: each night counts once.
+"""Count the apples every night. However many workers run this program, each night starts one workflow.
 
-python nightly.py [WHEN], such as "@every 1s"
+python nightly.py [SCHEDULE], such as "@every 1s"
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Buy apples at 2 euros a kilo. End this program at any time: when it starts again, it goes on where it was.
+"""Buy apples at 2 euros a kilo. Kill this program at any time: the next start resumes the order.
 
 python order.py ID KILOS
 """
@@ -42,7 +42,7 @@ async def order(run: Run, kilos: int) -> str:
 
 
 async def main() -> None:
-    async with flows:
+    async with flows:  # inside this block, the process is a worker
         try:
             print(await order.run(sys.argv[1], int(sys.argv[2])))
         except RolledBack as error:

@@ -1,4 +1,4 @@
-"""Sell apples that are in PostgreSQL, each order exactly once.
+"""A workflow whose step is a PostgreSQL transaction, through asyncpg. Each order takes effect exactly once.
 
 python postgres.py postgresql://user@host/database ID KILOS
 """
@@ -16,7 +16,7 @@ flows = Workflows("apples")
 
 
 def connect() -> Awaitable[asyncpg.Connection]:
-    return asyncpg.connect(DATABASE)  # or a pool, or an engine of SQLAlchemy
+    return asyncpg.connect(DATABASE)  # a pool or an SQLAlchemy engine works too
 
 
 async def sell(connection: asyncpg.Connection, kilos: int) -> int:

@@ -1,4 +1,4 @@
-"""Whatever fails, apples that were taken are paid: `pytest test_order.py`."""
+"""Whatever fails, the apples that were taken are paid for: `pytest test_order.py`."""
 
 import sqlite3
 from functools import partial
@@ -6,7 +6,8 @@ from pathlib import Path
 
 import order
 
-from quorumlog import Refused, answer_call, create_table, testing
+from quorumlog import Refused, answer_call, create_table
+from quorumlog.testing import Outcome, everywhere
 
 
 def new_data() -> None:
@@ -32,7 +33,7 @@ SERVICES = {
 }
 
 
-def check(outcome: testing.Outcome) -> None:
+def check(outcome: Outcome) -> None:
     tables = {name for (name,) in order.connect().execute("SELECT name FROM sqlite_master")}
     left = order.connect().execute("SELECT kilos FROM apples").fetchone()[0] if "apples" in tables else 10
     (euros,) = order.connect().execute("SELECT euros FROM wallet").fetchone()
@@ -40,4 +41,4 @@ def check(outcome: testing.Outcome) -> None:
 
 
 def test_apples_are_paid() -> None:
-    testing.everywhere(order.order, 3, fresh=new_data, check=check, services=SERVICES)
+    everywhere(order.order, 3, fresh=new_data, check=check, services=SERVICES)

@@ -1,6 +1,6 @@
-"""A shop with Flask, whose orders are durable functions: `python web.py`, then
+"""A Flask shop whose orders are workflows, without asyncio: `python web.py`, then
 
-curl -X POST http://127.0.0.1:8095/orders/buy-1/3
+curl -X POST http://127.0.0.1:8095/orders/web-1/3
 """
 
 import sqlite3
@@ -38,11 +38,11 @@ def buy(gid: str, kilos: int) -> tuple[str, int]:
     try:
         return order.submit(gid, kilos).result(timeout=10), 200
     except TimeoutError:
-        return "on its way: ask again", 202
+        return "still running: retry the request for the result", 202
     except RolledBack as error:
         return error.reason, 409
 
 
 if __name__ == "__main__":
-    flows.open()  # continues at once what the last process has left
+    flows.open()  # become a worker now, and resume unfinished workflows before the first request
     app.run(port=8095)

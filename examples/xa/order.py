@@ -1,4 +1,4 @@
-"""Buy apples at 2 euros each. Both databases prepare their part, and then both commit it, or neither.
+"""Buy apples at 2 euros each with XA: both services prepare their branch, then both commit or roll back.
 
 python order.py COUNT
 """

@@ -1,11 +1,11 @@
-"""A shop's stock, with ten apples at first, in PostgreSQL."""
+"""An XA participant: a stock in PostgreSQL that starts with ten apples."""
 
 import psycopg
 from aiohttp import web
 
 from quorumlog import Refused, aiohttp_participant, create_table
 
-connect = psycopg.connect  # PGHOST, PGUSER and PGDATABASE say where
+connect = psycopg.connect  # configured by PGHOST, PGUSER and PGDATABASE
 
 
 @aiohttp_participant(connect)

@@ -1,11 +1,11 @@
-"""A customer's wallet, with ten euros at first, in PostgreSQL."""
+"""An XA participant: a wallet in PostgreSQL that starts with ten euros."""
 
 import psycopg
 from aiohttp import web
 
 from quorumlog import Refused, aiohttp_participant, create_table
 
-connect = psycopg.connect  # PGHOST, PGUSER and PGDATABASE say where
+connect = psycopg.connect  # configured by PGHOST, PGUSER and PGDATABASE
 
 
 @aiohttp_participant(connect)
