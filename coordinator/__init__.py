@@ -1,5 +1,6 @@
-"""Distributed transactions: one place that knows where each of them is, and what must happen next.
+"""The coordinator of distributed transactions: it stores the state of each, and drives it to its end.
 
-Every node takes requests (`coordinator.coordinator`). One node, the executor, calls the participants
-(`coordinator.execution`). Services use `quorumlog`, which imports nothing of the rest.
+Every node accepts requests (`coordinator.coordinator`), and calls the participants of the transactions that
+it has accepted (`coordinator.execution`). Services use the library `quorumlog`, which imports nothing from
+here. docs/internals/coordinator.md has the design and defines its terms.
 """

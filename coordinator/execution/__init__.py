@@ -1,1 +1,12 @@
-"""Executes transactions. Each node calls the participants of those that it has accepted."""
+"""Executes transactions. Each node calls the participants of those that it has accepted.
+
+executor_registry   which nodes execute transactions, and who owns each transaction
+membership          joins the registry, sends heartbeats, and fences executors that send none
+timer_queue         when each unfinished transaction is due
+executor            starts a runner for each transaction that is due
+runner              drives one transaction: decides, writes, calls
+calls               a runner's calls in flight
+outcomes            what a call changes in its transaction, and the backoff before a retry
+retention           removes finished transactions
+model_index         repairs an index after an upgrade from release c5f6273
+"""

@@ -1,7 +1,7 @@
-"""Carries out many small writes that have nothing to do with each other.
+"""Batches many small, independent writes, such as the removals of old transactions.
 
-A busy coordinator has a thousand of them a second, beside all other work. So they travel in groups, and
-several groups are under way at a time.
+A busy coordinator has a thousand of them a second, on top of its other work. So they are combined into
+groups, and several groups are in flight at a time.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ operations."""
 
 
 async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch) -> None:
-    """Carry out those whose conditions hold, as long as the epoch is not lost."""
+    """Apply each write whose conditions hold. None is applied if this executor has been fenced."""
     await asyncio.gather(*(_write(group, kv, epoch) for group in _groups(writes)))
 
 
 async def _write(group: Sequence[Write], kv: KV, epoch: Epoch) -> None:
     condition = Write({REGISTRY: epoch.revision})
     if await kv.write(together([condition, *group])) is None and len(group) > 1:
-        for write in group:  # a condition does not hold, which concerns only one of them
+        for write in group:  # one failed condition must not block the other writes
             await _write([write], kv, epoch)
 
 

@@ -1,6 +1,6 @@
-"""Makes the calls of one transaction to its participants, and collects how they end.
+"""Makes the calls of one transaction to its participants, and collects their results.
 
-Each call owns its slot, its connection and its time-out, and all of them end with it.
+Each call owns its concurrency slot, its connection and its timeout, and releases them when it ends.
 """
 
 from __future__ import annotations
@@ -24,35 +24,35 @@ from quorumlog.answers import NEVER_CAME
 REQUEST_TIMEOUT_S: Final = 3
 """DTM's default."""
 ENDED_MAX: Final = 36
-"""Calls whose ends are stored in one write. Each of them changes up to three keys, and etcd allows 128."""
+"""The most results stored in one write. Each changes up to three keys, and etcd allows 128 changes."""
 BODIES_CHARACTERS_MAX: Final = 400_000
-"""Limit for the answers in one write. The store accepts 1.5 MiB, and a character may take three bytes."""
+"""The most response text in one write. The store accepts 1.5 MiB, and a character may take three bytes."""
 
 
 class EpochLost(Exception):
-    """This node is no longer on the roll of the executors."""
+    """This executor has been fenced: it is no longer in the executor registry."""
 
 
 class Epoch(Protocol):
-    """The right to call participants. It ends when this node is struck off the roll."""
+    """An executor's lease on the right to call participants. It is lost when the executor is fenced."""
 
     @property
     def owner(self) -> int:
-        """The number of this executor, which its transactions have."""
+        """The number of this executor, which is stored as the `owner` of its transactions."""
         ...
 
     @property
     def number(self) -> int:
-        """Larger after each change of the roll."""
+        """The current epoch number, which grows with each change of the executor registry."""
         ...
 
     @property
     def revision(self) -> int:
-        """The revision of the roll. Each write depends on it."""
+        """The fencing token: the revision of the registry, on which every write is conditional."""
         ...
 
     def is_registered(self, owner: int) -> bool:
-        """Return whether this executor is on the roll."""
+        """Return whether the executor with this number is in the registry."""
         ...
 
     @property
@@ -60,7 +60,7 @@ class Epoch(Protocol):
 
     @property
     def is_ending(self) -> bool:
-        """Whether this member is stopping: calls under way are finished, and no new ones begin."""
+        """Whether this member is shutting down: calls in flight may finish, but no new ones begin."""
         ...
 
 
@@ -70,7 +70,7 @@ class Participants(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Tools:
-    """What all transactions of a node share."""
+    """The dependencies that all transactions of a node share. Tests and simulations substitute their own."""
 
     kv: KV
     clock: Clock
@@ -93,7 +93,7 @@ class EndedAttempt(NamedTuple):
 
 
 class _Call(NamedTuple):
-    """A call under way."""
+    """A call in flight."""
 
     number: int
     started_unix_ms: int
@@ -101,10 +101,10 @@ class _Call(NamedTuple):
 
 
 class Calls:
-    """The calls under way."""
+    """The calls in flight of one transaction."""
 
     def __init__(self, tools: Tools, epoch: Epoch, notify: Callable[[], None]) -> None:
-        """`tell` is called whenever a call has ended."""
+        """`notify` is called whenever a call has ended."""
         self._tools = tools
         self._epoch = epoch
         self._notify = notify
@@ -117,7 +117,7 @@ class Calls:
         return len(self._calls)
 
     def begin(self, transaction: Transaction, slots: Mapping[CallKey, Slot]) -> None:
-        """Make these calls, and give their slots back when they have ended."""
+        """Start these calls in the background. Each releases its slot when it ends."""
         for key, slot in slots.items():
             answer = asyncio.create_task(self._call(transaction, key, slot))
             answer.add_done_callback(partial(self._ended, slot))
@@ -133,15 +133,16 @@ class Calls:
             raise
 
     def collect(self, unsaved: Sequence[EndedAttempt]) -> list[EndedAttempt]:
-        """Return the calls that have ended since the last time, as far as one write can store them together
-        with those that are still `unsaved`.
+        """Return the calls that have ended since the last collection, but only as many as fit into one write
+        together with the `unsaved` ones.
 
-        Raises what a call has raised. That call stays among those under way: nobody knows how it ended.
+        If a call raised an exception, so does this method. That call still counts as in flight, since its
+        result is unknown.
         """
         ended: list[EndedAttempt] = []
         for key, call in [(key, call) for key, call in self._calls.items() if call.answer.done()]:
             if is_full([*unsaved, *ended]):
-                self._notify()  # there is more
+                self._notify()  # the rest is collected after the write
                 break
             answer = self._lost(call) if call.answer.cancelled() else call.answer.result()
             ended.append(EndedAttempt(key, call.number, call.started_unix_ms, answer))
@@ -149,7 +150,7 @@ class Calls:
         return ended
 
     def cancel(self) -> None:
-        """End all calls. Their participants may have done them, or may still do so."""
+        """Cancel all calls. Their participants may have executed them, or may still do so."""
         for call in self._calls.values():
             call.answer.cancel()
 
@@ -158,7 +159,7 @@ class Calls:
         return Answer(Result.LOST, None, "this node was stopped during the call", took_ms, "")
 
     def _ended(self, slot: Slot, _: asyncio.Task[Answer]) -> None:
-        slot.release()  # if the call has not done so with its result
+        slot.release()  # no-op if the call released it with its result
         self._notify()
 
     async def _call(self, transaction: Transaction, key: CallKey, slot: Slot) -> Answer:
@@ -183,7 +184,7 @@ class Calls:
         return answer
 
     async def _check_back(self, request: Request, check_back: str) -> Answer:
-        """Ask what became of earlier attempts of a call. At least half of its time is left for the call."""
+        """Ask the participant for the result of earlier attempts, within half of the call's timeout."""
         timeout_s = request.timeout_s / 2
         question = replace(request, url=check_back, payload="", protocol="", timeout_s=timeout_s)
         return await self._tools.participants.call(question)
@@ -194,7 +195,7 @@ class Calls:
         if transaction.options.passes_results:
             results, is_undone = transaction.results, key.op == "compensate"
             payload = fill_in_results(payload, results, own=key.branch_id, is_compensation=is_undone)
-        return Request(  # with keywords, this would take twice as long
+        return Request(  # keyword arguments would take twice as long
             transaction.url(key),
             transaction.gid,
             transaction.model,
@@ -210,12 +211,12 @@ class Calls:
 
 
 def _check_back_url(transaction: Transaction, key: CallKey) -> str | None:
-    """Return where to ask what became of the earlier attempts of a call; None if the last one was refused, or
-    if nobody can be asked."""
+    """Return the URL at which to ask for the result of a call's earlier attempts. Return None if the branch
+    has no check-back, or the last attempt was refused."""
     branch = transaction.branch(key.branch_id)
     if branch is None or not branch.check_back or transaction.call(key).last_result is Result.REFUSED:
         return None
-    if key in transaction.redirects:  # the service has moved, and its check-back with it
+    if key in transaction.redirects:  # the check-back follows the redirect
         asked, old = parse_url(branch.check_back).url, address_of(branch.urls[key.op])
         if address_of(asked) == old:
             return address_of(transaction.redirects[key]) + asked.removeprefix(old)
@@ -223,7 +224,7 @@ def _check_back_url(transaction: Transaction, key: CallKey) -> str | None:
 
 
 def is_full(ended: Sequence[EndedAttempt]) -> bool:
-    """Return whether a write cannot store the ends of more calls than these."""
+    """Return whether these results fill a write."""
     return len(ended) >= ENDED_MAX or sum(len(each.answer.body) for each in ended) > BODIES_CHARACTERS_MAX
 
 

@@ -1,6 +1,6 @@
-"""Executes this node's own transactions, while it is on the roll (`coordinator.execution.executor_registry`).
+"""Executes this node's transactions while it is in the registry (`coordinator.execution.executor_registry`).
 
-A transaction has a runner while there is something to do for it. All others wait in the timer queue.
+A transaction has a runner only while there is something to do for it. Otherwise it waits in the timer queue.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from coordinator.transaction import Transaction, TransactionOutcome
 logger = logging.getLogger(__name__)
 
 POLL_S_MAX: Final = 1.0
-"""The longest pause between two looks at the timer queue. The coordinator's clock may stand still, or jump."""
+"""The longest sleep while a transaction is scheduled, since the coordinator's clock may stop or jump."""
 RUNNERS_MAX: Final = 2_000
-"""Transactions in memory. Those that call somebody are fewer, and none stays only to wait for a participant.
-So there is always room for others."""
+"""The most transactions in memory. Fewer than this can have calls in flight, and a transaction that has to
+wait long for a participant gives up its runner. So a backlog cannot crowd out the others."""
 DRAIN_S_MAX: Final = 3.0
-"""Time for calls under way when this member stops."""
+"""How long a shutdown waits for the calls in flight."""
 LAST_WRITE_S_MAX: Final = 1.0
-"""Time to record the calls that have not ended by then, and again to tell the other executors."""
+"""How long a shutdown then waits to record the remaining calls as lost, and again to leave the registry."""
 IDLE_DELAY_MS: Final = 100
-"""Pause before the next look at a transaction for which nothing could be done."""
+"""The shortest delay before a transaction runs again after its runner found nothing more to do."""
 UNREADABLE_BACKOFF_MS: Final = 1_000
 BUG_BACKOFF_MS: Final = 30_000
-"""Pause before the next try after a fault of this program."""
+"""The backoff after an unexpected exception, or for a transaction that a newer release wrote."""
 
 
 class Executor:
@@ -51,16 +51,16 @@ class Executor:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         """The tasks of the runners."""
         self._interrupted: set[str] = set()
-        """Unfinished transactions whose runner ended here without recording the end of all its calls."""
+        """Unfinished transactions whose runner on this node ended before it had recorded all its calls."""
         timers.on_change = lambda gid, revision: self._runners[gid].on_change(revision)
         timers.on_drop = self._leave_wait_queues
         tools.admission.on_dequeue = self._on_dequeued
 
     async def run(self) -> None:
-        """Execute transactions whenever this node should do so, until cancelled."""
+        """Join the registry and execute transactions, and rejoin after being fenced, until cancelled."""
         while True:
             epoch = await self._membership.join()
-            logger.info("this member executes transactions, epoch %d", epoch.number)
+            logger.info("this member is now an executor of transactions, in epoch %d", epoch.number)
             self._interrupted = {gid for gid in self._interrupted if gid in self._timers}
             try:
                 await self._work(epoch)
@@ -68,12 +68,12 @@ class Executor:
                 epoch.is_lost = True
                 await self._end_runners()
                 for gid in self._tools.admission.clear_queues():
-                    self._timers.make_due(gid)  # when this node executes it again
-            logger.info("this member was replaced as an executor of transactions")
+                    self._timers.make_due(gid)  # it lost its wait queue, so nothing else wakes it
+            logger.info("this member is no longer an executor of transactions; it rejoins when there is work")
 
     async def end(self) -> None:
-        """Wait briefly for calls under way, and record how they ended. Those that take longer are recorded as
-        lost. Then let others continue."""
+        """Shut down gracefully: wait briefly for the calls in flight, record their results, and leave the
+        registry so that the others take over at once. Calls that take longer are recorded as lost."""
         epoch = self._membership.held
         if epoch is None:
             return
@@ -125,7 +125,7 @@ class Executor:
                         gid, self._tools, epoch, self._loop, is_first=gid not in self._interrupted
                     )
                     self._start(runner, epoch)
-                    await asyncio.sleep(0)  # thousands may be due, and the log must go on meanwhile
+                    await asyncio.sleep(0)  # thousands may be due, and must not starve Raft
                 next_at = timers.next_at() if self._has_capacity(epoch) else None
                 sleep_s = None if next_at is None else min(max(next_at - clock.now(), 1) / 1000, POLL_S_MAX)
                 with suppress(TimeoutError):
@@ -137,7 +137,7 @@ class Executor:
             await asyncio.wait(background)
 
     async def _run_primary_tasks(self, epoch: HeldEpoch) -> None:
-        """Do what one executor does for all."""
+        """Once this node is the primary executor, run the housekeeping for the whole cluster."""
         await epoch.is_primary.wait()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(remove_old(self._tools, epoch, self._retention_s))
@@ -148,7 +148,7 @@ class Executor:
 
     def _background_ended(self, task: asyncio.Task[None], epoch: HeldEpoch) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.error("this member begins anew as an executor after a fault", exc_info=error)
+            logger.error("the executor of transactions restarts after an internal error", exc_info=error)
             epoch.is_lost = True
             self._timers.changed.set()
 
@@ -167,20 +167,22 @@ class Executor:
             epoch.is_lost = True
         except KVUnavailable as error:
             runner.resolve_creation(error)
-            logger.info("transaction %s cannot be read: %s", gid, error)
+            logger.info("the store is unavailable for transaction %s: %s", gid, error)
             again_at = clock.now() + UNREADABLE_BACKOFF_MS
         except encoding.UnknownVersion as error:
             logger.warning("%s", error)
             again_at = clock.now() + BUG_BACKOFF_MS
         except Exception:
             # This is a bug. It must not stop other transactions, and this one must not be forgotten.
-            logger.exception("transaction %s stopped; it is tried again in %d s", gid, BUG_BACKOFF_MS // 1000)
+            logger.exception(
+                "internal error in transaction %s; retrying in %d s", gid, BUG_BACKOFF_MS // 1000
+            )
             again_at = clock.now() + BUG_BACKOFF_MS
         finally:
             self._release(runner, again_at)
 
     def _on_dequeued(self, gid: str) -> None:
-        """Let a transaction go on that has waited for a participant."""
+        """Wake a transaction that has been dequeued from a participant's wait queue."""
         if gid in self._runners:
             self._runners[gid].on_dequeued()
         elif gid in self._timers:
@@ -207,5 +209,5 @@ class Executor:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for runner in list(self._runners.values()):  # whose task was cancelled before it began
+        for runner in list(self._runners.values()):  # their tasks were cancelled before they started
             self._release(runner, 0)

@@ -1,18 +1,21 @@
-"""The roll: which nodes execute transactions.
+"""The executor registry: the list of the nodes that execute transactions.
 
-Each node executes the transactions that it has accepted. For that it must be on the roll, which is the value
-of one key. Every write of an executor depends on the revision of this key. So whoever was struck off can
-write nothing more.
+Each node executes the transactions that it has accepted, and must be registered to do so. The registry is the
+value of one key. Every write of an executor is conditional on the revision of that key, which is therefore a
+fencing token: an executor that was removed can write nothing more.
 
-    joins        with a number of its own, as soon as there is work
-    is at work   shows a sign of life twice a second while anybody has work
-    is silent    for a second: another executor strikes it off
-    is gone      its transactions pass to those who are left. Each of them knows its share without a word
+A registration is a lease, which heartbeats renew (`coordinator.execution.membership`):
 
-A node that only stood still finds itself struck off, and joins again with a new number. The executor that has
-been there for longest is the *keeper*: it also keeps the clock, and removes old transactions.
+    join        as soon as there is work, a node registers under a new number
+    heartbeat   every 0.4 s, while any node has work
+    fence       after a second without a heartbeat, another executor removes it from the registry
+    take over   its transactions are divided among the rest by a hash of their ids, with no handover
 
-Earlier versions know a single executor. It takes the key for itself, and then nobody is on the roll.
+A node that was only stalled finds that it has been fenced, and rejoins under a new number. The executor that
+has been registered longest is the *primary*: it also advances the clock and removes old transactions.
+
+Release c5f6273 has a single executor, which overwrites the same key with its own name. That empties the
+registry, and so fences all others.
 """
 
 from __future__ import annotations
@@ -26,25 +29,26 @@ from coordinator.storage import encoding
 from coordinator.storage.kv import Change, Item
 
 HEARTBEAT_TIMEOUT_S: Final = 1.0
-"""After this long without a sign of life, an executor is struck off."""
+"""An executor is fenced after this long without a heartbeat."""
 HEARTBEATS_MISSED: Final = 2
-"""An executor strikes off another one only if the store has accepted this many of its own signs in that time.
-During an outage, everybody is silent."""
+"""An executor fences another only if the store has accepted this many of its own heartbeats in that time.
+Otherwise an outage of the store, during which no heartbeat gets through, would fence everybody."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExecutorRegistry:
-    """Who executes transactions."""
+    """One value of the registry."""
 
     revision: int = 0
     """The revision of the key; 0 if there is none."""
     epoch: int = 0
-    """Larger after each change. Participants can recognize by it which of two calls is the later one."""
+    """Grows with each change. Participants can tell by it which of two calls is the later one."""
     node: str = ""
-    """The name of the keeper, or of the only executor of an earlier version."""
+    """The name of the primary, or of the single executor of release c5f6273."""
     executors: Mapping[int, str] = field(default_factory=dict)
-    """The names of the executors by their numbers, the keeper first. Empty with an earlier version."""
+    """The executors' names by their numbers, the primary first. Empty if release c5f6273 wrote the key."""
     supports_xa: bool = False
+    """False if release c5f6273 wrote the key."""
 
     @classmethod
     def read(cls, item: Item | Change) -> ExecutorRegistry:
@@ -56,17 +60,20 @@ class ExecutorRegistry:
 
     @property
     def is_open(self) -> bool:
-        """Whether any node may join: there is no executor of an earlier version."""
+        """Whether any node may join, because no executor of release c5f6273 holds the key."""
         return bool(self.executors) or not self.node
 
     @property
     def primary(self) -> int:
-        """The number of the keeper; 0 if there is none."""
+        """The number of the primary executor; 0 if the registry is empty."""
         return next(iter(self.executors), 0)
 
     def owner(self, gid: str, owner: int) -> int:
-        """Return who executes a transaction that has this owner: if it is gone, one of those who are left; if
-        there was none yet, the keeper. 0 if nobody may."""
+        """Return the executor of a transaction whose stored owner is `owner`; 0 if the registry is empty.
+
+        That is the owner while it is registered, and afterwards the executor that a hash of the id selects. A
+        transaction that never had an owner belongs to the primary.
+        """
         if owner in self.executors:
             return owner
         if not (owner and self.executors):
@@ -75,11 +82,15 @@ class ExecutorRegistry:
         return numbers[crc32(gid.encode(errors="surrogatepass")) % len(numbers)]
 
     def next_epoch(self, unix_ms: int) -> int:
-        """Return the epoch after the next change. It is larger than all before, even after a restore."""
+        """Return the epoch for the next change. Using the wall clock keeps it growing even after a restore
+        from a backup."""
         return max(self.epoch + 1, unix_ms)
 
     def value(self, epoch: int, executors: Mapping[int, str]) -> bytes:
-        """Return the value of the key after a change. Executors of earlier versions read the first four
-        fields."""
+        """Encode the registry after a change.
+
+        Nodes of release c5f6273 read `node`, `epoch` and `ahead`, which says that the executor understands
+        write-ahead intents. `xa` says that it can execute XA transactions.
+        """
         fields: dict[str, Any] = {"node": next(iter(executors.values()), ""), "epoch": epoch}
         return encoding.encode({**fields, "ahead": True, "xa": True, "executors": [*executors.items()]})

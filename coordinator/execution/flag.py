@@ -1,6 +1,6 @@
-"""An `asyncio.Event` for things of which there are thousands a second.
+"""A cheaper `asyncio.Event`, for objects that are created thousands of times a second.
 
-Each of asyncio's allocates a deque of 600 bytes, and makes a system call to find its loop.
+Each `asyncio.Event` allocates a deque of 600 bytes, and makes a system call to find its loop.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Keeps this node on the roll while there is work, and strikes off executors that are silent.
+"""Joins the executor registry, sends heartbeats, and fences executors whose heartbeats have stopped.
 
-`coordinator.execution.executor_registry` has the theory.
+`coordinator.execution.executor_registry` explains the protocol.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from coordinator.storage.kv import Change, Item, KVUnavailable, Write
 logger = logging.getLogger(__name__)
 
 HEARTBEAT_INTERVAL_S: Final = 0.4
-"""Pause between two signs of life."""
 IDLE_AFTER_S: Final = 3.0
-"""Executors still show themselves for this long after the last work. Otherwise, if transactions come one by
-one, nobody would notice that an executor is gone."""
+"""Heartbeats go on for this long after the last work. Otherwise, if short transactions arrive one at a time,
+the failure of an executor would never be detected."""
 TAKEOVER_MS: Final = 5_000
-"""After this long without a renewal of the clock, an executor of an earlier version is replaced."""
+"""An executor of release c5f6273 is replaced if it has not advanced the clock for this long."""
 JOIN_POLL_S: Final = 0.1
 """How often a waiting node checks whether it may join, while there is work."""
 CLOCK_STOP_MS: Final = 1_000
-"""After a longer halt of the coordinator's clock, all transactions get a look. Delays go on meanwhile."""
+"""If the coordinator's clock has stopped for longer than this, all timers are brought forward by that time,
+because the delay of a message keeps running during an outage."""
 
 
 class Leadership(Protocol):
-    """Tells whether this member leads the log."""
+    """Tells whether this member is the Raft leader."""
 
     def is_held(self) -> bool: ...
 
@@ -48,7 +48,7 @@ class HeldEpoch:
     is_lost: bool = False
     is_ending: bool = False
     is_primary: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when this node is the keeper, which it stays until the epoch is lost."""
+    """Set when this node becomes the primary executor, which it remains until the epoch is lost."""
 
     @property
     def number(self) -> int:
@@ -72,21 +72,21 @@ class HeldEpoch:
 
 @dataclass(slots=True)
 class _Heartbeat:
-    """The latest sign of life of another executor."""
+    """The latest heartbeat of another executor."""
 
     revision: int
     seen_s: float
     missed: int = 0
-    """How many signs the store has taken from this node since then."""
+    """How many of this node's own heartbeats the store has accepted since then."""
 
 
 class Membership:
     def __init__(self, timers: TimerQueue, tools: Tools, leadership: Leadership) -> None:
         self.registry = ExecutorRegistry()
         self.is_paused = False
-        """True while nothing may be done without the consent of an operator."""
+        """True after a restore from a backup, until an operator resumes the transactions."""
         self.report: Callable[[], bytes] = lambda: b"{}"
-        """Returns what this node tells others with its signs of life."""
+        """Returns the payload of this node's heartbeats."""
         self._timers = timers
         self._tools = tools
         self._leadership = leadership
@@ -105,7 +105,7 @@ class Membership:
         return self.epoch is not None and self.registry.owner(gid, owner) == self.epoch.owner
 
     def receive(self, item: Item | Change) -> None:
-        """Learn who is on the roll."""
+        """Apply a new value of the registry."""
         self.registry = ExecutorRegistry.read(item)
         self._heartbeats = {
             number: heartbeat
@@ -117,7 +117,7 @@ class Membership:
         self._timers.reassign()
 
     def receive_heartbeat(self, change: Item | Change) -> None:
-        """Learn that an executor lives."""
+        """Record the heartbeat of an executor."""
         if change.value is not None:
             number = int(change.key.removeprefix(keys.HEARTBEAT))
             self._heartbeats[number] = _Heartbeat(change.revision, _now_s())
@@ -125,7 +125,7 @@ class Membership:
     # --- joining and leaving --------------------------------------------------------------------------------
 
     async def join(self) -> HeldEpoch:
-        """Wait until this node should execute transactions. Return its epoch."""
+        """Wait until there is work and this node may join, then register it. Return its epoch."""
         while True:
             await self._wait_until_needed()
             number = self.registry.next_epoch(self._tools.unix_ms())
@@ -134,7 +134,7 @@ class Membership:
             try:
                 await self._change({**others, number: self._tools.node}, number, [left] if left else [])
             except KVUnavailable as error:
-                logger.info("this member cannot execute transactions yet: %s", error)
+                logger.info("cannot register as an executor of transactions, will retry: %s", error)
                 await asyncio.sleep(JOIN_POLL_S)
             if number in self.registry.executors and self.registry.executors[number] == self._tools.node:
                 self.epoch = HeldEpoch(number, self.registry)
@@ -159,12 +159,12 @@ class Membership:
                 waited_ms += int(JOIN_POLL_S * 1000)
 
     async def leave(self, epoch: HeldEpoch) -> None:
-        """Let others continue at once."""
+        """Leave the registry, so that the others take over without waiting for the heartbeat timeout."""
         try:
             while not epoch.is_lost:
                 await self._fence([epoch.owner])
         except KVUnavailable as error:
-            logger.info("the other executors have to find out that this one ends: %s", error)
+            logger.info("cannot leave the executor registry; the others take over after a timeout: %s", error)
 
     async def _fence(self, numbers: Iterable[int], conditions: Mapping[str, int] | None = None) -> None:
         gone = {*numbers}
@@ -178,7 +178,7 @@ class Membership:
         gone: Iterable[int],
         conditions: Mapping[str, int] | None = None,
     ) -> None:
-        """Write another roll, unless somebody else was faster."""
+        """Write a new registry, unless another node has changed it first."""
         registry, kv = self.registry, self._tools.kv
         puts = {keys.REGISTRY: registry.value(epoch, executors)}
         if epoch in executors:
@@ -187,11 +187,11 @@ class Membership:
         deletes = [keys.heartbeat_key(number) for number in gone]
         await kv.write(Write({keys.REGISTRY: registry.revision, **(conditions or {})}, puts, deletes))
 
-    # --- signs of life --------------------------------------------------------------------------------------
+    # --- heartbeats -----------------------------------------------------------------------------------------
 
     async def send_heartbeats(self, epoch: HeldEpoch) -> None:
-        """Show while there is work that this node lives, and strike off those that do not, until the epoch is
-        lost. The keeper also writes the time."""
+        """Send heartbeats while there is work, and fence executors that send none, until the epoch is lost.
+        The heartbeats of the primary also advance the coordinator's clock."""
         ahead_ms = await self._wall_clock_ahead_ms()
         reported, updates, idle_at = b"", 0, 0.0
         while not epoch.is_lost:
@@ -201,7 +201,7 @@ class Membership:
             stopped_ms = unix_ms - now - ahead_ms
             if stopped_ms > CLOCK_STOP_MS:
                 self._timers.bring_forward(stopped_ms)
-            if abs(stopped_ms) > CLOCK_STOP_MS:  # if it is negative, the wall clock was corrected
+            if abs(stopped_ms) > CLOCK_STOP_MS:  # negative if the wall clock was set back
                 ahead_ms += stopped_ms
             if _now_s() < idle_at or report != reported:
                 try:
@@ -209,8 +209,8 @@ class Membership:
                         reported = report
                         await self._fence_silent(epoch)
                 except KVUnavailable as error:
-                    logger.info("the store takes no signs of life: %s", error)
-            else:  # then nobody shows anything
+                    logger.info("cannot write the executor's heartbeat, will retry: %s", error)
+            else:  # no heartbeats are expected from idle executors
                 for heartbeat in self._heartbeats.values():
                     heartbeat.seen_s, heartbeat.missed = _now_s(), 0
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
@@ -226,7 +226,7 @@ class Membership:
         return False
 
     async def _fence_silent(self, epoch: HeldEpoch) -> None:
-        """Strike off executors that have been silent while the store took signs of this one."""
+        """Fence executors that sent no heartbeat while the store was accepting those of this one."""
         silent = {}
         for number in self.registry.executors.keys() - {epoch.owner}:
             heartbeat = self._heartbeats.setdefault(number, _Heartbeat(0, _now_s()))
@@ -237,11 +237,11 @@ class Membership:
             names = ", ".join(self.registry.executors[number] for number in silent)
             unchanged = {keys.heartbeat_key(number): revision for number, revision in silent.items()}
             await self._fence(silent, unchanged)
-            if self.registry.executors.keys().isdisjoint(silent):  # else a late sign has come first
-                logger.warning("%s executes no transactions any more; others continue them", names)
+            if self.registry.executors.keys().isdisjoint(silent):  # otherwise a late heartbeat won
+                logger.warning("fenced %s after missed heartbeats; other executors take over", names)
 
     async def _wall_clock_ahead_ms(self) -> int:
-        """Return how far the wall clock was ahead of the coordinator's at the last renewal."""
+        """Return how far the wall clock was ahead of the coordinator's clock when that was last written."""
         tools = self._tools
         clock, unix = await tools.kv.get(keys.CLOCK), await tools.kv.get(keys.CLOCK_UNIX)
         if clock is None or unix is None or clock.revision != unix.revision:

@@ -1,14 +1,14 @@
-"""Keeps the index of models complete while nodes with an earlier version take part, which does not know it.
+"""Repairs the index of transactions by model. This module exists only for upgrades from release c5f6273.
 
-Such a node stores transactions without an entry. If it is the executor, it also removes transactions and
-leaves their entries. Therefore:
+That release does not know the index. Its nodes create transactions without an entry, and its executor removes
+transactions without deleting their entries. Therefore:
 
-* Whoever changes a transaction that has no entry adds one (`coordinator.storage.records`).
-* The key `models` has the epoch in which the index is complete. Whoever changes the roll passes this on.
-  After an executor with an earlier version, the epochs differ. Then the keeper compares the index with that
-  of statuses, and corrects it.
+* Any write to a transaction that has no entry adds one (`coordinator.storage.records`).
+* The key `models` holds the epoch in which the index is known to be complete. Each change of the executor
+  registry carries this forward to the new epoch. An executor of c5f6273 does not, so after it the two epochs
+  differ. The primary executor then compares the index with the status index, and corrects it.
 
-Until that is done, searches by model do without this index.
+Until that is done, searches by model do not use this index.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ logger = logging.getLogger(__name__)
 
 RETRY_S: Final = 5.0
 BATCH: Final = 64
-"""Transactions to correct before others get a turn."""
+"""How many corrections are written together."""
 
 _PREFIXES: Final = [keys.model_prefix(model) for model in MODELS]
 
 
 async def complete(tools: Tools, epoch: Epoch) -> None:
-    """Make the index of models complete, unless it is."""
+    """Repair the model index, unless it is known to be complete."""
     kv = tools.kv
     while not epoch.is_lost:
         try:
@@ -44,14 +44,14 @@ async def complete(tools: Tools, epoch: Epoch) -> None:
             await _compare(kv, epoch)
             if await kv.write(Write({keys.REGISTRY: epoch.revision}, listed_in(epoch.number))) is not None:
                 return
-            continue  # the roll has changed meanwhile
+            continue  # the registry has changed in the meantime
         except KVUnavailable as error:
-            logger.info("the index of models is completed later: %s", error)
+            logger.info("cannot repair the index of transactions by model, will retry: %s", error)
         await asyncio.sleep(RETRY_S)
 
 
 async def inherit(kv: KV, last: int, number: int) -> dict[str, bytes]:
-    """Return what is stored with the roll when epoch `number` follows epoch `last`."""
+    """Return the puts that carry "the index is complete" from epoch `last` to epoch `number`, if it was."""
     listed = await kv.get(keys.MODELS)
     return listed_in(number) if listed is not None and encoding.decode(listed.value) == last else {}
 
@@ -83,12 +83,12 @@ async def _compare(kv: KV, epoch: Epoch) -> None:
 
 
 async def _correction(kv: KV, position: str) -> Write:
-    """Return the write that lists a transaction, or no longer lists one that is gone."""
+    """Return the write that adds a missing entry, or deletes that of a transaction that is gone."""
     gid = keys.gid_of(position)
     try:
         stored = await records.read(kv, gid)
     except encoding.UnknownVersion:
-        return Write()  # whoever wrote it knows the index
+        return Write()  # a newer release wrote it, and maintains the index
     if stored is None or stored.was_removed or keys.position(stored.transaction) != position:
         return Write(deletes=[prefix + position for prefix in _PREFIXES])
     return Write({keys.state_key(gid): stored.revision}, {keys.model_entry(stored.transaction): b""})

@@ -1,10 +1,11 @@
-"""Records in a transaction how calls to participants begin and end, and when a failed call is repeated.
+"""Records in a transaction how calls to participants begin and end, and computes the backoff for retries.
 
-The intent is stored before the call, and the outcome after it. Only in between does the attempt count as
-running.
+The *intent* to make a call is stored before the call, and the outcome after it. In between, the attempt
+counts as running.
 
-A write takes longer than a quick call. So each write also notes, ahead of time, the calls that follow if
-the current ones succeed. The executor then makes them at once, and stores all outcomes together.
+A write takes longer than a quick call. So each write also stores *write-ahead intents*: those of the calls
+that come next if the current ones succeed. The executor can then make those calls without another write, and
+store all outcomes together.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from coordinator.models import Model
 from coordinator.transaction import Call, CallKey, CallStatus, Options, Result, Transaction
 
 BACKOFF_MS_MAX: Final = 300_000
-"""A longer `retry_interval` than this is respected, but does not grow."""
+"""The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""
 
 
 def begin(transaction: Transaction, key: CallKey, now: int) -> Call:
@@ -46,15 +47,17 @@ def write_ahead(
     now: int,
     executor: tuple[str, int],
 ) -> list[CallKey]:
-    """Record ahead of time the calls that `executor` will make if the calls `keys`, which are about to
-    begin, succeed. Return them. There are none if they might need an answer, or if something has failed
-    already. `turn`: all calls whose turn has come."""
+    """Record write-ahead intents for the calls that come next if the calls `keys` succeed, and return them.
+
+    There are none if payloads may need earlier results, or if a call has already failed. `runnable` is all
+    calls that the model allows now, whether or not they have a slot.
+    """
     if transaction.options.passes_results or any(map(_has_failed, transaction.calls.values())):
         return []
     earlier = {*transaction.calls, *runnable}
     ahead = [key for key in _next_if_done(transaction, model, keys, now) if key not in earlier]
     for key in ahead:
-        if key.op == "then" or not transaction.url(key):  # a decision must be stored first
+        if key.op == "then" or not transaction.url(key):  # that the saga is decided must be stored first
             return []
     begin_calls(transaction, ahead, now, executor)
     for key in ahead:
@@ -69,7 +72,7 @@ def _has_failed(call: Call) -> bool:
 def _next_if_done(
     transaction: Transaction, model: Model, keys: Collection[CallKey], now: int
 ) -> Sequence[CallKey]:
-    """Return the calls whose turn has come once `keys` have succeeded."""
+    """Return the calls that become runnable once `keys` have succeeded."""
     for key in keys:
         transaction.calls[key].status = CallStatus.SUCCEED
     following = model.next_calls(transaction, now)
@@ -104,24 +107,24 @@ def record(
         call.failures = 0
         call.ended_unix_ms = now_unix_ms
     elif result is Result.REFUSED and key.op in model.REFUSABLE_OPS:
-        if key in model.next_calls(transaction, now):  # else something else has decided the transaction
+        if key in model.next_calls(transaction, now):  # otherwise the transaction was already decided
             transaction.rollback_reason = transaction.rollback_reason or detail
         call.status = CallStatus.FAILED
         call.ended_unix_ms = now_unix_ms
     else:
-        if result not in (Result.ONGOING, Result.LOST):  # neither says that the participant fails
+        if result not in (Result.ONGOING, Result.LOST):  # neither is a failure of the participant
             call.failures += 1
         call.retry_at = retry_at(call, transaction.options, now, random)
 
 
 def retry_at(call: Call, options: Options, now: int, random: Random) -> int:
-    """Return the earliest time at which to repeat `call`, whose attempt has just ended.
+    """Return the earliest time to retry `call`, whose attempt has just ended.
 
-    The pause doubles with each failure in a row. From the second one on it is up to 10 % longer, so that
-    calls that failed together do not return together.
+    The backoff doubles with each consecutive failure. From the second one on, it has up to 10 % of jitter
+    added, so that calls that failed together are not retried together.
     """
     if call.last_result is Result.LOST:
-        return now  # whoever found it lost has waited for it
+        return now  # finding that it was lost has taken long enough
     interval_ms = options.initial_backoff_s * 1000
     if call.last_result is Result.ONGOING or call.failures <= 1:
         return now + interval_ms

@@ -1,15 +1,15 @@
 """Removes finished transactions after a while, so that a busy coordinator does not fill the store.
 
-    finished     kept completely for the time that the operator has set
-    removed      only the id and the outcome stay, for seven more days: a late repetition gets the old answer
-    forgotten
+    finished     kept in full for the retention period that the operator has set
+    removed      a tombstone keeps the id and the outcome for seven more days, to answer late retries
+    forgotten    the tombstone is deleted, and the id can be used again
 
-The executor does this by the wall clock. If that is wrong, history disappears too early or too late, but
-running transactions are safe.
+The primary executor does this by the wall clock. If that is wrong, history disappears too early or too late,
+but unfinished transactions are safe.
 
-The index of finished transactions is in the order of their creation. Most finish soon after that. So usually
-a look at those that have just become old enough finds all that can be removed. Only from time to time the
-executor looks at all older ones, for those that took long.
+The index of finished transactions is ordered by creation time, and most finish soon after they are created.
+So the usual scan covers only those that have just become old enough. An occasional full scan finds those that
+ran for longer.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from coordinator.transaction import Status
 logger = logging.getLogger(__name__)
 
 TOMBSTONE_MS: Final = 7 * 86_400_000
-"""How long the outcome of a removed transaction stays known."""
+"""How long a tombstone is kept."""
 SCAN_INTERVAL_S: Final = 5.0
-"""Pause between two looks. It is shorter if transactions are kept for less time."""
+"""The time between two scans. It is shorter if the retention period is."""
 QUICK_MS: Final = 10_000
-"""Transactions that take less time are found by the first look at their time of creation."""
+"""Consecutive scans overlap by this much, so they find every transaction that ran for less time."""
 FULL_SCAN_SHARE: Final = 0.01
-"""Reading all old transactions takes at most this share of the time, even if millions must still be kept."""
+"""Full scans take at most this fraction of the time, even if millions of transactions must still be kept."""
 BATCH: Final = 64
-"""Transactions to remove before others get a turn. Their writes are under way at the same time."""
+"""How many transactions are removed concurrently, before a short sleep lets other tasks run."""
 YIELD_S: Final = 0.005
 
 
@@ -49,7 +49,7 @@ async def remove_old(tools: Tools, epoch: Epoch, retention_s: int) -> None:
             await retention.remove_finished(max(tools.unix_ms() - retention_s * 1000, 0))
             await retention.forget(tools.unix_ms())
         except KVUnavailable as error:
-            logger.info("finished transactions are removed later: %s", error)
+            logger.info("cannot remove old transactions, will retry: %s", error)
         await asyncio.sleep(min(SCAN_INTERVAL_S, max(retention_s, 1)))
 
 
@@ -60,7 +60,7 @@ class _Retention:
         self._scanned_until = 0
         """All that finished before this time are removed, except those that took long."""
         self._full_scan_at = 0.0
-        """When to look for those, by the event loop's clock."""
+        """When the next full scan is due, by the event loop's clock."""
         self._reading_s = 0.0
         self._forgotten_until = 0
 
@@ -83,8 +83,8 @@ class _Retention:
             self._full_scan_at = loop.time() + self._reading_s / FULL_SCAN_SHARE
 
     async def forget(self, until: int) -> None:
-        """Remove the outcomes that were to be kept until then."""
-        since = self._forgotten_until if self._forgotten_until <= until else 0  # else the clock was corrected
+        """Delete the tombstones that expire before `until`."""
+        since = self._forgotten_until if self._forgotten_until <= until else 0  # 0 if the clock went back
         first = keys.timed_key(keys.FORGET, since, "")
         async for items in self._read(first, keys.timed_key(keys.FORGET, until, "")):
             outcomes = [keys.state_key(keys.gid_of(item.key)) for item in items]
@@ -93,7 +93,7 @@ class _Retention:
         self._forgotten_until = until
 
     async def _read(self, first: str, end: str) -> AsyncIterator[Sequence[Item]]:
-        """Yield the entries of an index, with a pause after each part."""
+        """Yield the entries of an index in batches, with a short sleep after each."""
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
@@ -112,7 +112,7 @@ class _Retention:
         except encoding.UnknownVersion:
             return Write()  # a newer executor will remove it
         if stored is None or item.key not in stored.indexes:
-            return Write({item.key: item.revision}, deletes=[item.key])  # it leads nowhere
+            return Write({item.key: item.revision}, deletes=[item.key])  # a stale index entry
         result = ""
         if stored.transaction.model == "workflow":
             result = await workflows.result(self._tools.kv, stored)

@@ -1,8 +1,10 @@
-"""The unfinished transactions, and when each needs attention next.
+"""A timer queue of all unfinished transactions, ordered by when each is next due.
 
-Every node keeps this timer queue up to date from the changes that the store reports. It has the transactions of
-all nodes, and hands out those that are this node's own (`coordinator.execution.executor_registry`). So when an executor is
-gone, the others know its work at once.
+Every node keeps it up to date from the store's change feed. It tracks the transactions of all nodes, but
+hands out only those that this node owns (`coordinator.execution.executor_registry`). So when an executor
+fails, the others can take over its work without reading anything first.
+
+A transaction that was handed to a runner is *taken*, and is not due again until the runner releases it.
 """
 
 from __future__ import annotations
@@ -19,12 +21,12 @@ from coordinator.storage.kv import KV, Change, prefix_end
 from coordinator.transaction import Status
 
 BATCH: Final = 64
-"""Transactions to read before others get a turn."""
+"""How many transactions `load` reads before it yields to the event loop."""
 
 
 @dataclass(slots=True)
 class _Entry:
-    """What the store says about a transaction."""
+    """A transaction's entry in an index of pending work (`keys.PENDING`)."""
 
     key: str
     """The key of its index entry."""
@@ -36,27 +38,27 @@ class _Entry:
 class TimerQueue:
     def __init__(self, kv: KV) -> None:
         self.on_change: Callable[[str, int], None] = lambda gid, revision: None
-        """Called when a transaction changes while a worker has it, with the revision."""
+        """Called with the id and the new revision when a taken transaction changes."""
         self.on_drop: Callable[[str], None] = lambda gid: None
-        """Called for a transaction that no worker has if it is finished, or not this node's own."""
+        """Called when a transaction that is not taken finishes, or turns out to belong to another node."""
         self.is_mine: Callable[[str, int], bool] = lambda gid, owner: True
         """Whether this node executes a transaction, given its owner."""
         self._kv = kv
         self._owners: dict[str, int] = {}
-        """Who owns each transaction, as far as somebody does."""
+        """The owner of each transaction that has one."""
         self._stored: dict[str, _Entry] = {}
         """The entries by transaction id."""
         self._next: dict[str, int] = {}
-        """When each transaction needs attention. This may be later than it is due, if nothing can be done
-        before."""
+        """When to run each transaction next. This is later than the stored time if its last runner found that
+        nothing can be done before."""
         self._heap: list[tuple[int, str]] = []
-        """The same times of this node's own transactions, in order. May contain outdated entries."""
+        """A heap of those times for this node's own transactions. Stale entries are skipped when read."""
         self._taken: dict[str, int] = {}
-        """Transactions that a worker has, with the revision that said when they were due."""
+        """The taken transactions, each with the revision of its entry at the time it was taken."""
         self.updates = 0
-        """How often there was news of a transaction."""
+        """Counts the updates of entries. It reveals activity even if the queue is empty again."""
         self.changed = asyncio.Event()
-        """Set when this node got work, or some became due earlier, or there is the first work of anybody."""
+        """Set when one of this node's transactions is scheduled, or the queue stops being empty."""
 
     def __len__(self) -> int:
         return len(self._stored)
@@ -91,7 +93,7 @@ class TimerQueue:
                 await asyncio.sleep(0)
 
     def reassign(self) -> None:
-        """Learn that other transactions are this node's own now."""
+        """Recompute which transactions this node owns. Call this when the executor registry changes."""
         self._heap.clear()
         for gid, at in self._next.items():
             if gid not in self._taken:
@@ -105,14 +107,14 @@ class TimerQueue:
             return
         gid = keys.gid_of(change.key)
         entry = self._stored.get(gid)
-        if entry is not None and entry.key == change.key:  # else the same write has moved it
+        if entry is not None and entry.key == change.key:  # otherwise the same write changed its status
             del self._stored[gid], self._next[gid]
             self._owners.pop(gid, None)
             if gid not in self._taken:
                 self.on_drop(gid)
 
     def receive_state(self, change: Change) -> None:
-        """Learn from a transaction's new state who owns it."""
+        """Update the owner of a transaction from a change of its state."""
         gid, owner = keys.gid_of_state(change.key), encoding.owner_of(change.value or b"")
         before = self._owners.pop(gid, 0)
         if owner:
@@ -138,11 +140,11 @@ class TimerQueue:
             heapq.heappush(self._heap, (at, gid))
             self.changed.set()
         else:
-            self._next[gid] = self._stored[gid].due  # what this node has waited for concerns it no longer
+            self._next[gid] = self._stored[gid].due  # this node's own delay no longer applies
             self.on_drop(gid)
 
     def next_at(self) -> int | None:
-        """Return when the next of this node's own transactions without a worker is due."""
+        """Return when the next transaction is due that this node owns and has not taken."""
         while self._heap:
             at, gid = self._heap[0]
             is_current = self._next.get(gid) == at and gid not in self._taken
@@ -152,7 +154,7 @@ class TimerQueue:
         return None
 
     def take(self, now: int) -> str | None:
-        """Give a worker a transaction that is due; None if there is none. The worker must give it back."""
+        """Take a due transaction, or return None if there is none. The caller must `release` it."""
         at = self.next_at()
         if at is None or at > now:
             return None
@@ -161,28 +163,28 @@ class TimerQueue:
         return gid
 
     def reserve(self, gid: str) -> bool:
-        """Let a worker create a transaction, which it must give back. Return False if there is one."""
+        """Take the id of a new transaction, which the caller must `release`. Return False if it is in use."""
         if gid in self._stored or gid in self._taken:
             return False
         self._taken[gid] = 0
         return True
 
     def make_due(self, gid: str) -> None:
-        """Make a transaction due at once that no worker has."""
+        """Make a transaction due now. It must not be taken."""
         if gid in self._stored:
             self._set(gid, 0)
 
     def bring_forward(self, by: int) -> None:
-        """Make all transactions due earlier by `by`. Those for which there is nothing to do yet come back."""
+        """Make all transactions due `by` milliseconds earlier. Running one too early is harmless: its runner
+        finds nothing to do, and reschedules it."""
         for gid in self._stored.keys() - self._taken.keys():
             self._set(gid, self._next[gid] - by)
 
     def release(self, gid: str, revision: int, at: int) -> None:
-        """End the work on a transaction. It is due again at the time `at`, or when the store says if that
-        is later.
+        """Release a taken transaction. It is due again at `at` or at its stored time, whichever is later.
 
-        `revision`: of the last state that the worker saw; 0 if it saw none. If somebody else has changed
-        the transaction since, the store says when it is due.
+        `revision` is that of the last state that the runner saw, or 0 if it saw none. If the transaction has
+        changed since then, `at` is ignored.
         """
         revision = max(revision, self._taken.pop(gid))
         if gid in self._stored:

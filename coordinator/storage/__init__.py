@@ -1,1 +1,11 @@
-"""The state of the coordinator in a key-value store, and the interface to that store."""
+"""The state of the coordinator in a key-value store, and the interface to that store.
+
+kv, store_kv              the interface, and its implementation on this process's store
+keys, encoding            the keys of transactions, and their values
+records, call_log         reading and writing a transaction
+removal                   replacing a finished transaction by a tombstone
+digests                   recognizing a retried request
+queries, index_cursors    searches; `unfinished` caches one index for them
+workflows, topics         what else is stored
+registry                  service discovery for participants
+"""

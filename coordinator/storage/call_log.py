@@ -1,9 +1,9 @@
 """The calls of a long transaction, as a log of their changes.
 
-A short transaction has all its calls in `state`, which each write replaces. With a thousand steps, that would
-be a thousand times a thousand calls. So the calls of a long one have their own keys: each write adds an entry
-with the calls that it changes. When the entries have become twice as long as the calls, the next entry has
-all calls, and replaces the others.
+A short transaction has all its calls in `state`, which each write replaces. With a thousand steps, that cost
+would be quadratic. So each write of a long transaction appends an entry with only the calls that have
+changed. When the log holds twice as many calls as the transaction, it is compacted: the next entry has all
+calls, and replaces the earlier ones.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 SPARE: Final = 100
-"""Calls that a log may have too many before it is replaced, however short it is."""
+"""Extra calls that a log may hold before it is compacted, so that short logs are not compacted all the
+time."""
 
 Calls: TypeAlias = Mapping[str, Any]
 """The stored form of calls by name; None for a call that was withdrawn."""
@@ -25,7 +26,7 @@ class CallLog(NamedTuple):
     length: int = 0
     """The number of calls in all entries."""
     calls: Calls = MappingProxyType({})
-    """What the entries say together."""
+    """The result of replaying all entries."""
 
     def add(self, calls: Calls) -> tuple[CallLog, Calls, bool]:
         """Return the log after the next entry, that entry, and whether it replaces all earlier ones."""

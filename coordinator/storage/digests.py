@@ -14,12 +14,12 @@ from coordinator.transaction import (
 )
 
 DIGEST_CHARACTERS: Final = 16
-"""Enough that nobody reuses an id with other content by accident and is not told."""
+"""Long enough that an accidental reuse of an id with other content does not go unnoticed."""
 
 
 def digest(request: Transaction) -> str:
-    """Identify the steps of a request as they were given, with topics by name. Even when these have other
-    subscribers, or the steps were removed, this shows whether another request has the same content."""
+    """Return a hash of the steps of a request as they were given, with topics by name. It identifies the
+    request even after the subscribers of a topic have changed, or the transaction has been removed."""
     if not request.branches and request.model != "workflow":
         return ""
     steps = [(branch.branch_id, [*branch.urls.values()], branch.payload) for branch in request.branches]
@@ -33,7 +33,7 @@ def _order(request: Transaction) -> str:
 
 
 def is_duplicate(request: Transaction, known: Transaction) -> bool:
-    """Return whether `request` repeats a known transaction. It may omit the steps."""
+    """Return whether `request` is a duplicate of a known transaction. It may omit the steps."""
     if request.model != known.model:
         return False
     if request.digest and known.digest:

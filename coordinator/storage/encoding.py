@@ -40,16 +40,15 @@ from coordinator.transaction import (
 
 VERSION: Final = 4
 V_PLAIN: Final = 1
-"""The version of a state that has everything, and that all releases understand."""
+"""A state that holds all its calls. Release c5f6273 can read only this version."""
 V_CALL_LOG: Final = 2
-"""The version of a long transaction, whose calls are stored as a log."""
+"""The state of a long transaction, whose calls are stored as a log (`coordinator.storage.call_log`)."""
 V_NEW_CALLS: Final = 3
-"""The version of an XA transaction, of a saga with calls that follow it, and of calls that have a
-check-back or go to another URL; with or without a log. An executor that does not know them leaves the
-transaction to the next one."""
+"""An unfinished transaction with calls that release c5f6273 does not know: XA, `then`, or calls with a
+check-back or a redirect. It may have a call log. An executor of that release leaves it to the next one."""
 V_WORKFLOW: Final = 4
-"""The version of a workflow (`coordinator.storage.workflows`), also when it has ended: an executor that does
-not know them would remove its result too early."""
+"""A workflow (`coordinator.storage.workflows`), even a finished one: an executor of release c5f6273 would
+remove its result too early."""
 
 WORKFLOW: Final = "workflow"
 """The name under which the result of a whole workflow is stored, beside those of branches."""
@@ -66,7 +65,7 @@ def encode(value: Any) -> bytes:
     try:
         return orjson.dumps(value)
     except orjson.JSONEncodeError:
-        # Texts of users may have half a surrogate pair, which JSON can represent but UTF-8 cannot.
+        # Text from users may contain a lone surrogate, which JSON can represent but UTF-8 cannot.
         text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=asdict)
         return text.encode("utf-8", "surrogatepass")
 
@@ -195,8 +194,8 @@ def decode_state(gid: str, found: Item) -> dict[str, Any]:
     state: dict[str, Any] = decode(found.value)
     if state["v"] > VERSION:
         raise UnknownVersion(
-            f"transaction {gid} was written by a newer version of quorumlog. Ask a node that has it, or "
-            "upgrade this one"
+            f"transaction {gid} was written by a newer version of quorumlog. Ask a node that runs that "
+            "version, or upgrade this one"
         )
     return state
 

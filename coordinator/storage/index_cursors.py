@@ -1,9 +1,8 @@
-"""Reads the indexes of transactions side by side.
+"""Cursors over the indexes of transactions, and their unions and intersections.
 
-Each index lists its transactions by age: `AGE/GID` follows its prefix. This text is the *place* of a
-transaction, and every index that has the transaction has it there. So whoever looks for transactions that are
-in several indexes can skip all places that one of them lacks. The time depends on the shortest index, and not
-on all that is stored.
+A transaction has the same *position*, `AGE/GID`, in every index (`coordinator.storage.keys`). So indexes can
+be intersected by a leapfrog join: each cursor skips to the furthest position that any other has reached. The
+cost depends on the shortest index, and not on how many transactions are stored.
 """
 
 from __future__ import annotations
@@ -20,44 +19,44 @@ from coordinator.storage.kv import Item
 PAGE_KEYS: Final = 64
 """How many keys are read from an index at a time."""
 TIME_SLICE_S: Final = 0.002
-"""After this time of work, others get a turn."""
+"""After working for this long, a search sleeps for as long as it has worked."""
 SLEEP_S_MAX: Final = 0.02
-"""What took longer was no work, but waiting."""
+"""The longest such sleep. A time slice that took longer was spent waiting, not working."""
 
 
 class RangeReader(Protocol):
-    """What has indexes: the store, or who knows more than it does."""
+    """A source of index entries: the store, or an index in memory."""
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]: ...
 
 
 class UnionCursor:
-    """The places in one or several indexes together."""
+    """The positions that are in any of several indexes."""
 
     def __init__(
         self, kv: RangeReader, prefixes: Iterable[str], until: str, *, newest_first: bool = True
     ) -> None:
-        """`until` ends the places: they are smaller, or not smaller if the oldest come first."""
+        """The cursor ends at `until`, which is exclusive if the newest come first, and otherwise
+        inclusive."""
         self._cursors = [_IndexCursor(kv, prefix, until, newest_first) for prefix in prefixes]
         self._nearest = min if newest_first else max
 
     async def next(self, position: str, *, or_equal: bool = False) -> str | None:
-        """Return the first place after `place`; `place` itself if it is there and `or_equal`. Each call must
-        continue where the last one ended."""
+        """Return the first position after `position`, or at it if `or_equal`; None at the end. A cursor only
+        moves forward, so each call must continue where the last one ended."""
         found = [await cursor.next(position, or_equal) for cursor in self._cursors]
         return self._nearest((position for position in found if position is not None), default=None)
 
 
 class IntersectionCursor:
-    """The places that meet several conditions. Reading them leaves the event loop to others half of the
-    time."""
+    """The positions that all of several cursors have. It uses about half of the event loop's time."""
 
     def __init__(self, conditions: Sequence[UnionCursor]) -> None:
         self._conditions = conditions
         self._began_s = perf_counter()
 
     async def next(self, position: str) -> str | None:
-        """Return the first place after `place`. Each call must continue where the last one ended."""
+        """Return the first position after `position`. Each call must continue where the last one ended."""
         agreeing = 0
         for cursor in cycle(self._conditions):
             await self._yield_if_due()
@@ -76,7 +75,7 @@ class IntersectionCursor:
 
 
 class _IndexCursor:
-    """The places in a single index."""
+    """The positions in a single index."""
 
     def __init__(self, kv: RangeReader, prefix: str, until: str, newest_first: bool) -> None:
         self._kv = kv
@@ -84,9 +83,9 @@ class _IndexCursor:
         self._until = until
         self._newest_first = newest_first
         self._buffer: deque[str] = deque()
-        """Places that were read and not passed."""
+        """Positions that have been read, and not yet passed."""
         self._is_exhausted = False
-        """Whether there are no others."""
+        """Whether the index has no positions beyond the buffer."""
 
     async def next(self, position: str, or_equal: bool) -> str | None:
         while True:

@@ -1,30 +1,33 @@
-"""The stored form of transactions: plain keys with JSON values, which `etcdctl get --prefix` shows.
+"""The keys under which transactions are stored. `etcdctl get --prefix quorumlog/tx/` shows them.
 
     quorumlog/tx/format                          the version of this format, and the id of the cluster
-    quorumlog/tx/executor                        who calls participants: the roll of the executors
-    quorumlog/tx/executor/NUMBER                 a sign of life of each, and the participants as it sees them
-    quorumlog/tx/clock                           the coordinator's time, renewed while there is work
-    quorumlog/tx/clock-unix                      the Unix time of that renewal
-    quorumlog/tx/alerts                          why transactions need somebody, and who was told
+    quorumlog/tx/executor                        the executor registry
+    quorumlog/tx/executor/NUMBER                 an executor's heartbeat, with its view of the participants
+    quorumlog/tx/clock                           the coordinator's clock, written while there is work
+    quorumlog/tx/clock-unix                      the Unix time of that write
+    quorumlog/tx/alerts                          why transactions need an operator, and who was notified
     quorumlog/tx/g/GID/state                     the state of a transaction, and the beginning of its timeline
     quorumlog/tx/g/GID/request                   the request of its initiator. It never changes
     quorumlog/tx/g/GID/branch/ID                 a branch that was registered later (TCC, XA)
     quorumlog/tx/g/GID/result/ID                 the answer of a branch, if later payloads refer to it
     quorumlog/tx/g/GID/attempt/NUMBER            the rest of its timeline
-    quorumlog/tx/g/GID/call/NUMBER               long and unfinished: changes of its calls
-    quorumlog/tx/g/GID/head                      the same: what else `state` has of other transactions
-    quorumlog/tx/status/STATUS/AGE/GID           when it is due; if it is finished, when that was
-    quorumlog/tx/late/AGE/GID                    finished, but a call is still under way: when that is due
-    quorumlog/tx/model/MODEL/AGE/GID
-    quorumlog/tx/models                          the epoch in which the index of models is complete
-    quorumlog/tx/tag/TAG/AGE/GID
-    quorumlog/tx/attention/AGE/GID
-    quorumlog/tx/forget/TIME/GID                 removed: when its outcome is forgotten as well
+    quorumlog/tx/g/GID/call/NUMBER               of a long, unfinished transaction: an entry of its call log
+    quorumlog/tx/g/GID/head                      of the same: the fields of `state` that seldom change
+    quorumlog/tx/status/STATUS/AGE/GID           index by status: when it is due, or when it finished
+    quorumlog/tx/late/AGE/GID                    index of those that finished with a call in flight
+    quorumlog/tx/model/MODEL/AGE/GID             index by model
+    quorumlog/tx/models                          the epoch in which the index by model is complete
+    quorumlog/tx/tag/TAG/AGE/GID                 index by tag
+    quorumlog/tx/attention/AGE/GID               index of those that need an operator
+    quorumlog/tx/forget/TIME/GID                 index of tombstones, by when they expire
     quorumlog/tx/topic/NAME                      the subscribers of a topic
 
+GID is the id of a transaction. AGE is its creation time, inverted so that the newest sort first. `AGE/GID` is
+its *position*, which is the same in every index.
+
 Each step rewrites `state`. The indexes are a function of it, and the same write updates those that have
-changed. AGE is smaller for newer transactions. A reader must treat an index as a hint, because the state
-may have changed since: read it before acting.
+changed. A reader must treat an index as a hint, because the state may have changed since: read it before
+acting.
 
 Every member writes every key, so a transaction has few. A saga of two quick steps makes seven changes.
 """
@@ -125,17 +128,17 @@ def head_key(gid: str) -> str:
 
 
 def age(created_unix_ms: int) -> str:
-    """Format a time for an index that begins with the newest."""
+    """Format a creation time so that the newest sorts first."""
     return str(NEWEST_MS - created_unix_ms).zfill(_MS_DIGITS)
 
 
 def position(transaction: Transaction) -> str:
-    """Return the end of all index keys of a transaction."""
+    """Return `AGE/GID`, the suffix of a transaction's key in every index."""
     return f"{age(transaction.created_unix_ms)}/{escape(transaction.gid)}"
 
 
 def created_unix_ms(position: str) -> int:
-    """Return the time at the beginning of a place."""
+    """Return the creation time that a position begins with."""
     return NEWEST_MS - int(position.partition("/")[0])
 
 
@@ -145,7 +148,7 @@ def gid_of(position: str) -> str:
 
 
 def timed_key(prefix: str, time_ms: int, gid: str) -> str:
-    """Return a key of an index that begins with the earliest time."""
+    """Return a key of an index that is ordered by time, earliest first."""
     return f"{prefix}{time_ms:0{_MS_DIGITS}}/{escape(gid)}"
 
 

@@ -40,7 +40,7 @@ class Write:
     deleted_ranges: Sequence[tuple[str, str]] = ()
     """All keys in [start, end)."""
     is_periodic: bool = False
-    """A hint: a timer causes this write, so no other one follows as soon as it is done."""
+    """A hint for batching: a timer causes this write, so its caller will not write again right after it."""
 
     @property
     def operations(self) -> int:

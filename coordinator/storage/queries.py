@@ -1,7 +1,7 @@
 """Finds transactions by their properties, page by page, in the order of their creation.
 
-A cursor is the place of the last transaction of a page (`coordinator.storage.index_cursors`). The next page begins
-after it, whatever was added since.
+The cursor of a page is the index position of its last transaction (`coordinator.storage.keys`). The next page
+begins after that, whatever has been added since.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ class Page:
 
 
 class Attention(RangeReader, Protocol):
-    """Knows all transactions that need a person. The index in the store lacks those that wait for others
-    (`coordinator.attention`)."""
+    """The index of all transactions that need an operator. The stored index lacks those that wait for a
+    failing participant (`coordinator.attention`)."""
 
     def why(self, transaction: Transaction) -> str: ...
 
@@ -95,9 +95,9 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
 
 
 def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
-    """Yield the prefixes of the indexes for each condition. A match is in one of each.
+    """Yield the prefixes of the indexes for each condition. A match is in at least one index of each.
 
-    `has_models`: whether there is a complete index of models.
+    `has_models` says whether the index by model is complete.
     """
     if query.needs_attention:
         yield (keys.ATTENTION,)
@@ -114,7 +114,7 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
 
 
 def _matches(transaction: Transaction, query: Query, attention: Attention) -> bool:
-    """Return whether the transaction still is what its index said, and meets the other conditions."""
+    """Check the conditions against the transaction itself, since an index entry may be stale."""
     return (
         query.status in (None, transaction.status)
         and query.model in ("", transaction.model)

@@ -53,9 +53,10 @@ from coordinator.transaction import (
 )
 
 ATTEMPTS_IN_STATE: Final = 8
-"""Most transactions need no more, and therefore no further keys for their timeline."""
+"""This many entries of the timeline are stored in `state`. Most transactions need no further keys for it."""
 ATTEMPTS_KEPT_FIRST: Final = 20
 ATTEMPTS_KEPT_LAST: Final = 100
+"""A long timeline keeps only its first and its last entries."""
 STEPS_IN_STATE: Final = 64
 """A transaction with more steps is long. While it is unfinished, its calls are stored as a log."""
 
@@ -64,7 +65,10 @@ _number: Final = attrgetter("number")
 
 @dataclass(slots=True)
 class Stored:
-    """A transaction, and what the store has of it. Change `transaction`, then write `update`."""
+    """A transaction, and what is known about its stored form.
+
+    To change it, modify `transaction`, apply the write that `update` returns, and call `written`.
+    """
 
     transaction: Transaction
     revision: int = 0
@@ -75,19 +79,19 @@ class Stored:
     timeline: Sequence[Any] = ()
     """The part of the timeline that is in the state."""
     was_removed: bool = False
-    """Whether it was removed, and only its outcome is left."""
+    """Whether this is a tombstone, which has only the outcome."""
     log: CallLog | None = None
     """The calls, if they are stored as a log."""
     head: Any = None
-    """With a log: what the state has of other transactions, but seldom changes."""
+    """With a call log: the fields that seldom change, which then have a key of their own."""
     _next: tuple[Mapping[str, bytes], Sequence[Any], CallLog | None, Any] = ({}, (), None, None)
     """Indexes, timeline, log and head after the write of the last `update`."""
 
     def update(self, attempts: Iterable[Attempt] = (), *, executor: int = 0) -> Write:
-        """Return the write that stores the transaction in its current state, unless somebody else has
-        changed it.
+        """Return the write that stores the transaction and adds `attempts` to its timeline. The write fails
+        if the stored transaction has changed since it was read.
 
-        `executor`: the revision of the epoch on which the write depends, if it does.
+        An executor passes its fencing token as `executor`: the revision of the executor registry.
         """
         transaction = self.transaction
         gid = transaction.gid
@@ -102,11 +106,11 @@ class Stored:
             puts[attempt_key(gid, attempt.number)] = encode(attempt)
             if (number := attempt.number - ATTEMPTS_KEPT_LAST) > ATTEMPTS_KEPT_FIRST:
                 outdated = attempt_key(gid, number)
-                if puts.pop(outdated, None) is None:  # else it ended together with this one
+                if puts.pop(outdated, None) is None:  # otherwise it was never stored
                     deletes.append(outdated)
         state = state_fields(transaction, timeline)
         log, head, deleted_ranges = None, None, []
-        # An executor with an earlier version could not read a log. So it exists as briefly as possible.
+        # Release c5f6273 cannot read a call log, so only an executor starts one, and the last write ends it.
         is_long = len(transaction.branches) > STEPS_IN_STATE and not transaction.status.is_final
         if is_long and (executor or self.log):
             log, entry, replaces = (self.log or CallLog()).add(state["calls"])
@@ -153,7 +157,7 @@ def branch_put(gid: str, branch: Branch) -> tuple[str, bytes]:
 
 
 async def read(kv: KV, gid: str) -> Stored | None:
-    """Return a transaction as this node has it. If it was removed, only its outcome is left.
+    """Read a transaction, or its tombstone, from this node's copy of the store.
 
     Raises UnknownVersion.
     """
@@ -191,8 +195,8 @@ async def timeline(kv: KV, gid: str) -> list[Attempt]:
 
 
 def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: Sequence[Item]) -> Stored:
-    """`asked` is the item with its request. `parts` are all items of the transaction except its timeline, if
-    it may have others."""
+    """Assemble a transaction. `asked` is the item with its request. `parts` are all its items except the
+    timeline, or empty if it can have only a state and a request."""
     request = decode(asked.value)
     log = head = None
     if has_log(state):
@@ -207,7 +211,7 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
     results = {gid_of(item.key): item.value.decode() for item in parts if item.key.startswith(result_prefix)}
     transaction = transaction_from(gid, state, request, branches, results)
     known = indexes(transaction)
-    if "listed" not in request:  # an earlier version stored it: the next write completes the index of models
+    if "listed" not in request:  # release c5f6273 created it: the next write adds the missing entry
         del known[model_entry(transaction)]
     return Stored(
         transaction,

@@ -1,4 +1,4 @@
-"""Finds registered services in the store of this process."""
+"""Service discovery: finds the registered instances of a service in the store of this process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvstore.key_ranges import prefix_range
 from kvstore.registry import instances_from, prefix_of
 
 INSTANCES_MAX: Final = 1000
-"""The number of instances of a service. Each call reads all of them."""
+"""The most instances of a service that are read. Each call to the service reads all of them."""
 
 
 async def addresses_of(store: Store, name: str) -> list[str]:

@@ -27,8 +27,8 @@ from coordinator.transaction import (
 
 
 def removal_write(stored: Stored, forget_unix_ms: int, result: str = "") -> Write:
-    """Return the write that removes a finished transaction, and keeps only its outcome. `result`: that of a
-    workflow, as JSON."""
+    """Return the write that replaces a finished transaction by a tombstone, which expires at
+    `forget_unix_ms`. `result` is that of a workflow, as JSON."""
     transaction = stored.transaction
     gid = transaction.gid
     key = state_key(gid)
@@ -41,8 +41,8 @@ def removal_write(stored: Stored, forget_unix_ms: int, result: str = "") -> Writ
 
 
 def _other_keys(stored: Stored) -> Sequence[str] | None:
-    """Return the keys of a transaction beside its state; None if there are many. The store deletes a few keys
-    much faster than a range."""
+    """Return the keys of a transaction other than its state; None if there are many. The store deletes a few
+    keys much faster than a range."""
     transaction, gid = stored.transaction, stored.transaction.gid
     parts = [request_key(gid), *(result_key(gid, branch_id) for branch_id in stored.results)]
     if transaction.model == "workflow":

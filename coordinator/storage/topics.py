@@ -36,7 +36,7 @@ def subscription(url: str, remark: str) -> Callable[[Topic], None]:
         if url in topic.urls:
             raise Conflict("this url exists")
         if len(topic.urls) >= URLS_MAX:
-            raise TooMany(f"topic {topic.name} has {URLS_MAX} urls, the most that it may have")
+            raise TooMany(f"topic {topic.name} has reached the limit of {URLS_MAX} urls")
         topic.urls[url] = remark
 
     return subscribe
@@ -54,7 +54,7 @@ def cancellation(url: str) -> Callable[[Topic], None]:
 
 
 async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
-    """Return the write that applies `change` to a topic. It fails if somebody else was faster."""
+    """Return the write that applies `change` to a topic. It fails if the topic changes in the meantime."""
     key = keys.topic_key(name)
     item = await kv.get(key)
     topic = _topic(item) if item is not None else Topic(name, {}, 0)

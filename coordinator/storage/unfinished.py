@@ -1,8 +1,8 @@
-"""The indexes of unfinished transactions, in memory.
+"""A copy in memory of the indexes of unfinished transactions.
 
-In the store, the entries of transactions that have just finished are deleted, but LevelDB passes them one by
-one until it merges its tables. Most transactions finish at once, so a search for unfinished ones would pass
-many thousands at a time, and hold up its node.
+When a transaction finishes, its entry in these indexes is deleted. But a scan of LevelDB steps over each
+deleted key until a compaction drops it. Most transactions finish at once, so a search for unfinished ones in
+the store would step over many thousands, and stall its node.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ INDEXES: Final = tuple(keys.status_prefix(status) for status in Status if not st
 
 
 class Unfinished:
-    """Implements `coordinator.storage.index_cursors.Ranges`."""
+    """Implements `coordinator.storage.index_cursors.RangeReader`."""
 
     def __init__(self, kv: KV) -> None:
         self._kv = kv

@@ -1,5 +1,5 @@
-"""What a coordinator needs to run in one process, on virtual time: for tests and demonstrations.
+"""Runs coordinators in one process, on virtual time, for tests and demos.
 
-disk           the store, in memory
-cluster        nodes that share it, and run the real coordinator
+disk       the store, in memory
+cluster    nodes that share it, and run the real coordinator
 """

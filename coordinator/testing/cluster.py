@@ -1,7 +1,7 @@
 """A cluster in one process: its nodes run the real coordinator, on a store in memory.
 
-Leadership of the log, deaths and cuts come from whoever has the cluster. Whom a node calls, and what happens
-before and after its actions, is for a subclass to say.
+There is no Raft: the test chooses the leader, kills nodes and cuts them off. A subclass of `Node` supplies
+the participants (`ask`), and can hook into each write and call (`happens`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from coordinator.testing.disk import Disk
 
 WRITE_S: Final = 0.002
 UNIX_MS: Final = 1_700_000_000_000
-"""When the virtual time begins."""
+"""The Unix time at which virtual time begins."""
 
 
 class Cluster:
@@ -36,7 +36,7 @@ class Cluster:
 
     @property
     def leader(self) -> Node | None:
-        """The node that leads the log."""
+        """The node that plays the Raft leader."""
         return self._leader
 
     @leader.setter
@@ -45,9 +45,9 @@ class Cluster:
 
 
 class Node(ABC):
-    """A node, and what its coordinator sees of the world: the store, the services, and who leads.
+    """A simulated node. To its coordinator it is the store, the participants and the source of leadership.
 
-    One that is cut off still reads what others write, but cannot write.
+    A node that is cut off still reads what others write, but cannot write.
     """
 
     def __init__(
@@ -91,7 +91,8 @@ class Node(ABC):
         """Call a participant."""
 
     async def happens(self, event: str) -> None:
-        """An action of this node begins, or has taken effect. A dead node notices neither."""
+        """Called before each write and call, and after it has taken effect. On a dead node it never
+        returns."""
         if self.is_dead:
             await asyncio.Event().wait()
 
@@ -118,7 +119,7 @@ class Node(ABC):
         if self._life is not None:
             self._life.cancel()
 
-    # Who leads
+    # Leadership
 
     def is_held(self) -> bool:
         return self._cluster.leader is self

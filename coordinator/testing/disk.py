@@ -1,4 +1,4 @@
-"""The data that all nodes agree on, in memory."""
+"""An in-memory stand-in for the replicated store, which all simulated nodes share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ class Disk:
         self.items: dict[str, Item] = {}
         self.revision = 1
         self.followers: list[tuple[str, Receiver, tuple[str, ...]]] = []
-        """Who is told of changes: below which prefix, and below which others not."""
+        """The subscribers to changes, each with its prefix, its callback, and the prefixes that it
+        ignores."""
 
     def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         keys = sorted(self.items)

@@ -38,11 +38,11 @@ from tests.coordinator.world import (
     virtually,
 )
 
-# --- repeated and contradicting requests --------------------------------------------------------------------
+# --- duplicate and contradicting requests -------------------------------------------------------------------
 
 
 @virtually
-async def test_a_repeated_submit_changes_nothing_and_other_content_is_refused() -> None:
+async def test_submit_is_idempotent_and_other_content_is_refused() -> None:
     async with World() as world:
         for _ in range(2):
             await world.client.submit(saga())
@@ -267,7 +267,7 @@ async def test_an_operator_rolls_back_a_stuck_saga() -> None:
         assert [counts[f"0{step}/compensate"] for step in (1, 2, 3)] == [1, 1, 0]
         [entry] = [attempt for attempt in await world.client.timeline("g") if not attempt.branch_id]
         assert (entry.op, entry.detail) == ("rollback", "by ada: the shop has closed")
-        await world.client.roll_back("g", "ada")  # the same answer, as to any repeated request
+        await world.client.roll_back("g", "ada")  # the same answer, as to any retry
 
 
 @virtually
@@ -333,7 +333,7 @@ async def test_an_operator_sends_a_call_elsewhere() -> None:
 
 @pytest.mark.parametrize(("how", "url"), [("skip", ""), ("done", ""), ("redirect", "http://b.example/do")])
 @virtually
-async def test_a_repair_that_is_repeated_changes_nothing(how, url) -> None:
+async def test_a_repair_is_idempotent(how, url) -> None:
     """Its first answer got lost. Meanwhile the call is made, or the transaction is finished."""
     async with World() as world:
         world.participants.answers["action"] = [Result.TIMEOUT]
@@ -384,7 +384,7 @@ async def test_nobody_can_skip_the_question_whether_the_sender_of_a_message_has_
 
 
 @virtually
-async def test_a_rollback_waits_for_the_call_that_it_undoes() -> None:
+async def test_a_rollback_waits_for_the_call_that_it_compensates() -> None:
     async with World() as world:
         world.participants.takes_s = 5
         await world.client.submit(saga())
@@ -527,7 +527,7 @@ async def test_without_a_leading_coordinator_another_node_takes_over() -> None:
 
 
 @virtually
-async def test_an_executor_without_its_epoch_writes_nothing() -> None:
+async def test_a_fenced_executor_writes_nothing() -> None:
     async with World(nodes=2) as world:
         one, other = world.nodes
         world.participants.takes_s = 1
@@ -585,14 +585,14 @@ async def test_finished_transactions_are_removed_before_their_outcome() -> None:
         await asyncio.sleep(RETENTION_S + 60)
         left = {key for key in world.disk.items if "/g/" in key or "/status/" in key}
         assert left == {keys.state_key("g"), keys.state_key("m")}
-        await world.client.submit(saga())  # a late repeated request
+        await world.client.submit(saga())  # a late retry
         assert world.participants.count("g").total() == 2
         assert (await world.client.get("g")).status is Status.SUCCEED
         with pytest.raises(Conflict):
             await world.client.submit(message("m"))
         await asyncio.sleep(3600)
         left = [key for key in world.disk.items if key.count("/") > 2]
-        assert [key.rpartition("/")[0] for key in left] == [keys.REGISTRY], "what an executor says"
+        assert [key.rpartition("/")[0] for key in left] == [keys.REGISTRY], "only a heartbeat"
 
 
 @virtually
@@ -634,7 +634,7 @@ async def test_a_restored_state_is_paused_until_an_operator_resumes_it(
         before = world.participants.count("g").total()
         await asyncio.sleep(1000)
         assert copy.coordinator.state().is_paused and world.participants.count("g").total() == before
-        assert not copy.coordinator.is_primary, "it would tell people of the original's troubles"
+        assert not copy.coordinator.is_primary, "it would send the alerts of the original cluster"
         assert "wait for an operator: quorumlog tx resume" in caplog.text
         with pytest.raises(Paused, match="quorumlog tx resume"):
             await copy.coordinator.submit(saga("new"))

@@ -28,7 +28,7 @@ def order(gid: str = "g", arguments: str = "[]") -> Transaction:
 
 
 async def renew(world: World, *processes: str) -> list[list[str]]:
-    """Let these processes live, and return what each may take over."""
+    """Send a heartbeat for each of these workers, and return what each may take over."""
     return [(await world.client.workflows.renew("shop", each, PATIENCE_MS, ())).free for each in processes]
 
 
@@ -37,12 +37,12 @@ async def begin(world: World, process: str = "p1", **request) -> Claim | Ended |
 
 
 @virtually
-async def test_a_process_has_the_workflow_that_it_began() -> None:
+async def test_a_worker_owns_the_workflow_that_it_began() -> None:
     async with World(3) as world:
         await renew(world, "p1", "p2")
         claim = await begin(world)
         assert (claim.start, claim.steps) == (1, ())
-        assert (await begin(world)).revision == claim.revision, "the request was repeated"
+        assert (await begin(world)).revision == claim.revision, "the request was retried"
         assert await begin(world, "p2") == Busy()
         with pytest.raises(IdTaken):
             await begin(world, "p2", arguments="[1]")
@@ -50,7 +50,7 @@ async def test_a_process_has_the_workflow_that_it_began() -> None:
 
 
 @virtually
-async def test_a_workflow_is_free_when_its_process_is_silent_or_leaves() -> None:
+async def test_a_workflow_is_free_when_its_worker_times_out_or_leaves() -> None:
     async with World(3) as world:
         await renew(world, "p1", "p2")
         first = await begin(world)
@@ -66,9 +66,9 @@ async def test_a_workflow_is_free_when_its_process_is_silent_or_leaves() -> None
 
 
 @virtually
-async def test_a_process_that_was_replaced_can_store_nothing() -> None:
+async def test_a_worker_that_was_replaced_can_store_nothing() -> None:
     async with World(3) as world:
-        first = await begin(world)  # it never said that it lives
+        first = await begin(world)  # it never sent a heartbeat
         second = await begin(world, "p2")
         shop = world.client.workflows
         for write in (
@@ -82,7 +82,7 @@ async def test_a_process_that_was_replaced_can_store_nothing() -> None:
 
 
 @virtually
-async def test_a_repeated_request_stores_nothing_twice() -> None:
+async def test_a_retried_request_stores_nothing_twice() -> None:
     async with World(3) as world:
         claim, shop = await begin(world), world.client.workflows
         first = await shop.store("g", "shop", claim.revision, FIRST, DONE)
@@ -95,7 +95,7 @@ async def test_a_repeated_request_stores_nothing_twice() -> None:
 
 
 @virtually
-async def test_who_cannot_go_on_leaves_it_to_others() -> None:
+async def test_a_worker_that_cannot_resume_a_workflow_leaves_it_to_others() -> None:
     async with World(3) as world:
         await renew(world, "p1", "p2")
         claim = await begin(world)
@@ -133,7 +133,7 @@ async def test_workflows_beyond_a_limit_wait_for_their_turn() -> None:
         assert {nodes[0].whereabouts(gid).waits_for for gid in "abcdef" if gid not in first} == {"turn"}
         await asyncio.sleep(4)
         await renew(world, "p2")
-        await asyncio.sleep(4)  # p1 is silent, and its workflow keeps its place
+        await asyncio.sleep(4)  # p1 is silent, and its workflow keeps its concurrency slot
         [free] = await renew(world, "p2")
         assert len(free) == 1 and free[0] in first
         for gid in first:
@@ -146,7 +146,7 @@ async def test_workflows_beyond_a_limit_wait_for_their_turn() -> None:
         for _ in range(14):
             await asyncio.sleep(4)
             [free] = await renew(world, "p2")
-        assert len(free) == 1, "there is one place beside the third"
+        assert len(free) == 1, "there is one slot beside the third"
 
 
 @pytest.mark.parametrize(("action", "status"), [("roll_back", Status.ABORTING), ("stop", Status.FAILED)])
@@ -215,7 +215,7 @@ async def test_it_is_called_as_often_as_it_asks_for() -> None:
 
 
 @virtually
-async def test_processes_that_are_gone_are_forgotten() -> None:
+async def test_workers_that_are_gone_are_forgotten() -> None:
     async with World(1) as world:
         await begin(world)
         await renew(world, "p1", "p2")
@@ -228,7 +228,7 @@ async def test_processes_that_are_gone_are_forgotten() -> None:
 
 
 @virtually
-async def test_news_comes_at_once() -> None:
+async def test_a_long_poll_returns_as_soon_as_something_changes() -> None:
     async with World(3) as world:
         await renew(world, "p1", "p2")
         await begin(world)
@@ -277,7 +277,7 @@ async def test_other_transactions_are_no_workflows() -> None:
 
 
 @virtually
-async def test_a_process_learns_that_another_one_has_its_workflow() -> None:
+async def test_a_worker_learns_that_another_one_has_its_workflow() -> None:
     async with World(3) as world:
         await renew(world, "p1", "p2")
         await begin(world)

@@ -107,7 +107,7 @@ def check_timeline(outcome: Report) -> Iterator[str]:
     last = outcome.attempts
     numbers = [entry.number for entry in outcome.timeline]
     kept = [n for n in range(1, last + 1) if n <= ATTEMPTS_KEPT_FIRST or n > last - ATTEMPTS_KEPT_LAST]
-    # Calls that were noted ahead and then not made leave a gap if an operator intervened after them.
+    # A withdrawn write-ahead intent leaves a gap if an operator intervened after it.
     intervened = max((entry.number for entry in outcome.timeline if not entry.branch_id), default=0)
     missing = [number for number in kept if number not in numbers and number > intervened]
     if missing or numbers != sorted({*numbers} & {*kept}):
@@ -158,7 +158,7 @@ def check_steps(
 
 
 def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collection[Sent]) -> Iterator[str]:
-    """Check all writes in order: only executors on the roll begin calls, and they forget no outcome.
+    """Check all writes in order: only registered executors begin calls, and they forget no outcome.
 
     `unheard`: the keys of writes whose writer got no answer. It may have started a call without knowing
     this. `sent`: all requests to participants. Calls that were recorded when a transaction was created
@@ -167,7 +167,7 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
     registry = ExecutorRegistry()
     begun: dict[tuple[str, int], tuple[int, int, str]] = {}
     """The epoch, the executor and the call of each attempt, by transaction and attempt number."""
-    noted: dict[str, dict[str, Any]] = {}
+    intents: dict[str, dict[str, Any]] = {}
     """The recorded calls of each transaction that nobody has changed yet."""
     told: set[tuple[str, int]] = set()
     """The entries of the timelines so far."""
@@ -184,16 +184,16 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
             owner = state.get("owner", 0)
             ended = {n: entry for n, entry in _timeline(gid, state, write) if (gid, n) not in told}
             told.update((gid, number) for number in ended)
-            for name, call in noted.pop(gid, {}).items():
+            for name, call in intents.pop(gid, {}).items():
                 now, number = state["calls"].get(name, {}), call["number"]
                 is_same = all(now.get(field) == call.get(field) for field in ("running", "executor"))
                 if is_same or number in ended:
                     continue
                 epoch, executor, _ = begun.pop((gid, number), (0, 0, ""))
                 if executor != owner and Sent(gid, epoch, *name.split("/"), 1) in sent:
-                    yield f"{gid} {number}: noted anew by {owner}, though {executor} had sent it"
+                    yield f"{gid} {number}: intent stored again by {owner}, though {executor} had sent it"
             if write.conditions.get(key) == 0:
-                noted[gid] = state["calls"]
+                intents[gid] = state["calls"]
             for number, entry in ended.items():
                 if not entry["branch_id"]:
                     continue
@@ -205,12 +205,12 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
                 if entry["result"] == "lost" and is_known and any(call[:4] == made for call in sent):
                     yield f"{gid} {number}: the executor has forgotten what came of it"
             for number in [n for one, n in begun if one == gid and n > state["attempts"]]:
-                del begun[gid, number]  # recorded in advance and then withdrawn
+                del begun[gid, number]  # a write-ahead intent that was withdrawn
             for name, call in state["calls"].items():
                 if "running" not in call:
                     continue
                 number, epoch = call["number"], call["executor"][1]
-                # A number is used again if its call was recorded in advance and then withdrawn.
+                # The number of a withdrawn write-ahead intent is used again.
                 if begun.get((gid, number), ("", 0, ""))[::2] == (epoch, name):
                     continue
                 begun[gid, number] = epoch, owner, name

@@ -16,9 +16,8 @@ from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, Answer, Request
-from coordinator.storage.keys import STATE_END
+from coordinator.storage.keys import REGISTRY, STATE_END
 from coordinator.storage.kv import Change, Item, KVUnavailable, Receiver, Write
-from coordinator.storage.records import EXECUTOR
 
 from .network import Network
 
@@ -262,7 +261,7 @@ class Cluster:
         if not self.reaches_majority(entry.writer):
             return
         self.log.append(entry)
-        if EXECUTOR in entry.write.puts:
+        if REGISTRY in entry.write.puts:
             self.roll_written.set()
         for node in self.nodes:
             lag_s = self.random.choice((0, 0.001, 0.005, 0.3)) if self.is_disturbed else 0.001

@@ -31,10 +31,9 @@ from .network import Network
 
 BANKS = 3
 TRANSACTIONS = 20
-TROUBLE_S = 60.0
+FAULTS_S = 60.0
 PEACE_S_MAX = 3600
-"""A transaction that is not finished after this time is stuck. The pauses between retries reach five
-minutes."""
+"""A transaction that is not finished after this time is stuck. The backoff reaches five minutes."""
 ANSWER_S_MAX = 8.0
 INDEXES = (keys.MODEL, keys.STATUS, keys.LATE, keys.TAG, keys.ATTENTION)
 
@@ -65,7 +64,7 @@ class Simulation:
     # --- initiators -----------------------------------------------------------------------------------------
 
     async def _initiate(self, gid: str, tasks: asyncio.TaskGroup) -> None:
-        await asyncio.sleep(self.random.uniform(0, TROUBLE_S * 0.8))
+        await asyncio.sleep(self.random.uniform(0, FAULTS_S * 0.8))
         if self.random.random() < 0.2:
             tasks.create_task(self._hurry(gid))
         await self.random.choice((self._saga, self._tcc, self._message))(gid)
@@ -131,7 +130,7 @@ class Simulation:
         return self.random.random() < 0.1
 
     async def _tell(self, ask: Callable[[Coordinator], Awaitable[None]]) -> bool:
-        """Repeat a request at any node until the answer is clear. Return whether it was yes."""
+        """Retry a request at any node until the answer is clear. Return whether it was yes."""
         while True:
             node = self.random.choice(self.cluster.nodes)
             try:
@@ -153,7 +152,7 @@ class Simulation:
         faults += (self._freeze_before_write,) * 2
         now = asyncio.get_running_loop().time
         async with asyncio.TaskGroup() as tasks:
-            while now() < TROUBLE_S:
+            while now() < FAULTS_S:
                 await asyncio.sleep(self.random.expovariate(1 / 4))
                 tasks.create_task(self._strike(self.random.choice(faults)))
 
@@ -182,7 +181,7 @@ class Simulation:
         node.learn()
 
     async def _freeze_before_write(self, node: Node) -> None:
-        """Let the node stand still with a write in its hands, and go on just when it is struck off."""
+        """Stall the node just before a write, and let it go on as soon as it has been fenced."""
         node.freezes = frozen = asyncio.get_running_loop().create_future()
         try:
             await asyncio.wait_for(frozen, 10)
@@ -274,7 +273,7 @@ def simulate(seed: int) -> list[str]:
     logger = logging.getLogger("coordinator")
     logger.addHandler(errors)
     try:
-        # Long work gives others a turn after some real time, which would differ from run to run.
+        # Long work yields after a slice of real time, which would differ from run to run.
         with (
             patch.object(index_cursors, "perf_counter", float),
             patch.object(attention, "perf_counter", float),

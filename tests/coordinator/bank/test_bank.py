@@ -20,7 +20,7 @@ from .simulation import simulate
     "seed", [1, 2, 3, 4, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 9))]
 )
 def test_a_seed(seed: int) -> None:
-    """`python -m tests.coordinator.bank --seed N` repeats a seed."""
+    """`python -m tests.coordinator.bank --seed N` replays a seed."""
     assert not simulate(seed), f"seed {seed}"
 
 
@@ -41,7 +41,7 @@ def spare_who_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def hurry_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make calls that were recorded in advance together with the calls before them."""
+    """Make the calls of write-ahead intents together with the calls before them."""
 
     async def begin_intents(self, transaction) -> None:
         if self._tools.clock.now() < self._write_by:
@@ -53,7 +53,7 @@ def hurry_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_the_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a replaced executor write."""
+    """Let a fenced executor write."""
     ignore(monkeypatch, keys.REGISTRY)
 
 

@@ -1,4 +1,4 @@
-"""Before the coordinator repeats a call whose outcome it does not know, it asks, if anybody can be asked."""
+"""Before the coordinator retries a call whose outcome is unknown, it asks the check-back, if there is one."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ class Unsteady(World):
             self.leader = self.nodes[-1]
 
 
-def test_a_participant_gets_all_its_places_back() -> None:
+def test_a_participant_gets_all_its_slots_back() -> None:
     """Each call takes a slot of its participant. If an executor loses its epoch, it must return all
     slots. Otherwise, the participant would get fewer calls when this node is the executor again."""
 
@@ -45,7 +45,7 @@ def test_a_participant_gets_all_its_places_back() -> None:
 TRANSACTIONS = 100
 
 
-def test_an_executor_does_not_begin_everything_in_one_turn() -> None:
+def test_an_executor_yields_while_it_starts_many_transactions() -> None:
     """The other tasks of its member must run too, above all those for the log."""
 
     async def main() -> list[int]:

@@ -1,4 +1,4 @@
-"""An executor may end at any moment. The next one continues from the last completed phase.
+"""An executor may end at any moment. The next one resumes from the last completed phase.
 
 Each scenario first runs without a fault, which counts the events: the beginning and the end of each write
 and each call. Then it runs once for each event, and the executor is killed at that event.
@@ -111,20 +111,20 @@ async def run(scenario, is_first: bool, kill_at: int | None) -> tuple[list[str],
     assert transaction.status is status
     is_concurrent = scenario in CONCURRENT
     assert list(calls) == expected or (is_concurrent and sorted(calls) == sorted(expected))
-    repeated = calls.total() - len(calls)
+    retried = calls.total() - len(calls)
     lost = sum(attempt.result is Result.LOST for attempt in timeline)
     if kill_at is None:
-        assert not repeated and not lost
+        assert not retried and not lost
     else:
-        in_flight = len(expected) if is_concurrent else 2  # the second call was recorded in advance
-        assert repeated <= lost <= in_flight, "a call was repeated whose end was recorded"
+        in_flight = len(expected) if is_concurrent else 2  # the second call has a write-ahead intent
+        assert retried <= lost <= in_flight, "a call was retried whose end was recorded"
     assert [attempt.number for attempt in timeline] == list(range(1, transaction.attempts + 1))
     return world.events, list(calls)
 
 
 @pytest.mark.parametrize("is_first", [True, False], ids=["first", "later"])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
-def test_the_next_executor_goes_on(scenario, is_first: bool) -> None:
+def test_the_next_executor_resumes(scenario, is_first: bool) -> None:
     events, _ = run_virtually(run(scenario, is_first, None))
     assert events.count("call is done") == len(SCENARIOS[scenario][1])
     for kill_at in range(len(events)):
@@ -192,7 +192,7 @@ def test_the_transactions_of_a_dead_executor_go_on_within_two_seconds() -> None:
 
 
 @pytest.mark.parametrize("is_only_late", [False, True])
-def test_an_executor_is_reported_as_gone_only_if_it_was_struck_off(caplog, is_only_late: bool) -> None:
+def test_an_executor_is_reported_as_fenced_only_if_it_was(caplog, is_only_late: bool) -> None:
     async def main() -> None:
         async with World(nodes=2) as world:
             await world.client.submit(saga())
@@ -214,4 +214,4 @@ def test_an_executor_is_reported_as_gone_only_if_it_was_struck_off(caplog, is_on
             await has_tried.wait()
 
     run_virtually(main())
-    assert ("n2 executes no transactions any more" in caplog.text) is not is_only_late
+    assert ("fenced n2 after missed heartbeats" in caplog.text) is not is_only_late

@@ -1,4 +1,4 @@
-"""The index of models is complete again after a node with an earlier version was the executor."""
+"""The index of models is complete again after a node of release c5f6273 was the executor."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def listed(world: World) -> set[str]:
 
 
 def forget_index(world: World, gid: str) -> None:
-    """Leave a transaction as an earlier version stores it."""
+    """Leave a transaction as release c5f6273 stores it."""
     key = keys.request_key(gid)
     request = encoding.decode(world.disk.items[key].value)
     del request["listed"]

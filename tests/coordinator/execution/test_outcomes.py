@@ -1,4 +1,4 @@
-"""The effects of a finished call on its transaction, and the rules for repeated calls."""
+"""The effects of a finished call on its transaction, and the rules for retries."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def attempt(transaction, key, result, *, model=saga, now=1000):
     record(transaction, model, key, result, now + 1, 7, Random(0), "no money")
 
 
-def test_success_ends_a_row_of_failures(transaction):
+def test_success_resets_the_count_of_failures(transaction):
     attempt(transaction, ACTION, Result.TIMEOUT)
     action = transaction.call(ACTION)
     assert (action.status, action.failures, action.retry_at) == (CallStatus.PREPARED, 1, 11_001)
@@ -57,7 +57,7 @@ def test_a_refused_action_is_the_reason(transaction):
     assert transaction.rollback_reason == "no money"
 
 
-def test_a_refused_compensation_is_tried_again(transaction):
+def test_a_refused_compensation_is_retried(transaction):
     attempt(transaction, ACTION, Result.REFUSED)
     saga.advance(transaction, 1001)
     attempt(transaction, COMPENSATION, Result.REFUSED)
@@ -65,7 +65,7 @@ def test_a_refused_compensation_is_tried_again(transaction):
     assert (compensation.status, compensation.failures) == (CallStatus.PREPARED, 1)
 
 
-def test_a_refused_action_of_a_message_is_tried_again(transaction):
+def test_a_refused_action_of_a_message_is_retried(transaction):
     transaction.model = "msg"
     attempt(transaction, ACTION, Result.REFUSED, model=message)
     action = transaction.call(ACTION)
@@ -104,17 +104,17 @@ def test_check_backs_may_fail_more_often_before_an_operator_is_needed():
     assert transaction.attention()
 
 
-def pause_s(failures, result=Result.TIMEOUT, **options):
+def backoff_s(failures, result=Result.TIMEOUT, **options):
     call = Call(failures=failures, last_result=result)
     return (retry_at(call, Options(**options), 5000, Random(1)) - 5000) / 1000
 
 
-def test_pauses_double_up_to_a_limit():
-    pauses = [pause_s(failures) for failures in (1, 2, 3, 4, 5, 6, 1000)]
-    assert pauses[0] == 10
-    for pause, doubled in zip(pauses[1:5], (20, 40, 80, 160), strict=True):
-        assert doubled < pause <= doubled * 1.1
-    assert pauses[5:] == [300, 300]
+def test_the_backoff_doubles_up_to_a_limit():
+    backoffs = [backoff_s(failures) for failures in (1, 2, 3, 4, 5, 6, 1000)]
+    assert backoffs[0] == 10
+    for backoff, doubled in zip(backoffs[1:5], (20, 40, 80, 160), strict=True):
+        assert doubled < backoff <= doubled * 1.1
+    assert backoffs[5:] == [300, 300]
 
 
 @pytest.mark.parametrize(
@@ -125,17 +125,17 @@ def test_pauses_double_up_to_a_limit():
         ({"timeout_to_fail_s": 60}, 10),
     ],
 )
-def test_the_first_pause_can_be_set(options, expected_s):
-    assert pause_s(1, **options) == expected_s
+def test_the_initial_backoff_can_be_set(options, expected_s):
+    assert backoff_s(1, **options) == expected_s
 
 
 def test_a_long_interval_is_kept():
-    assert pause_s(5, retry_interval_s=900) == 900
+    assert backoff_s(5, retry_interval_s=900) == 900
 
 
 def test_a_participant_that_is_still_working_is_asked_regularly():
-    assert pause_s(5, Result.ONGOING) == 10
+    assert backoff_s(5, Result.ONGOING) == 10
 
 
-def test_a_lost_attempt_is_repeated_at_once():
-    assert pause_s(5, Result.LOST) == 0
+def test_a_lost_attempt_is_retried_at_once():
+    assert backoff_s(5, Result.LOST) == 0

@@ -1,4 +1,4 @@
-"""The timer queue contains all unfinished transactions, and gives each one to one worker at a time."""
+"""The timer queue contains all unfinished transactions, and gives each one to one runner at a time."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ def timers() -> TimerQueue:
     return timers
 
 
-def test_a_due_transaction_goes_to_one_worker_only(timers: TimerQueue) -> None:
+def test_a_due_transaction_goes_to_one_runner_only(timers: TimerQueue) -> None:
     assert timers.take(9) is None
     assert timers.take(10) == "g"
     assert timers.take(99) is None and timers.next_at() is None
 
 
-def test_a_transaction_returns_when_its_worker_says_so(timers: TimerQueue) -> None:
+def test_a_released_transaction_is_due_when_its_runner_says(timers: TimerQueue) -> None:
     timers.take(10)
     timers.release("g", 1, 50)
     assert timers.next_at() == 50
 
 
-def test_an_unreadable_transaction_gets_a_pause(timers: TimerQueue) -> None:
+def test_an_unreadable_transaction_backs_off(timers: TimerQueue) -> None:
     timers.take(10)
     timers.release("g", 0, 50)
     assert timers.next_at() == 50

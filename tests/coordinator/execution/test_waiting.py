@@ -30,7 +30,7 @@ def make_slow(world: World, host: str, takes_s: float) -> None:
 
 @pytest.mark.parametrize("outage_s", range(6, 17, 2))
 @virtually
-async def test_sagas_that_time_out_in_line_leave_no_slot_behind(outage_s: int) -> None:
+async def test_sagas_that_time_out_in_a_wait_queue_leak_no_slot(outage_s: int) -> None:
     async with World() as world:
         world.participants.answers["02/action"] = [Result.UNREACHABLE]
         options = {"retry_interval_s": 1, "timeout_to_fail_s": 20, "request_timeout_s": 10}
@@ -48,7 +48,7 @@ async def test_sagas_that_time_out_in_line_leave_no_slot_behind(outage_s: int) -
 
 
 @virtually
-async def test_a_time_out_takes_effect_while_the_participant_has_a_pause() -> None:
+async def test_a_timeout_takes_effect_while_the_circuit_breaker_is_open() -> None:
     async with World() as world:
         world.participants.answers["02/action"] = [Result.UNREACHABLE]
         for number in range(20):
@@ -62,7 +62,7 @@ async def test_a_time_out_takes_effect_while_the_participant_has_a_pause() -> No
 
 
 @virtually
-async def test_a_backlog_takes_no_place_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_backlog_does_not_crowd_out_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "RUNNERS_MAX", 2 * INITIAL_LIMIT)
     async with World() as world:
         make_slow(world, "slow", 50)
@@ -74,7 +74,7 @@ async def test_a_backlog_takes_no_place_of_others(monkeypatch: pytest.MonkeyPatc
 
 
 @virtually
-async def test_a_call_is_repeated_while_another_one_takes_long() -> None:
+async def test_a_call_is_retried_while_another_one_takes_long() -> None:
     async with World() as world:
         make_slow(world, "slow", 50)
         world.participants.answers["02/action"] = [Result.TIMEOUT, Result.DONE]
@@ -85,7 +85,7 @@ async def test_a_call_is_repeated_while_another_one_takes_long() -> None:
 
 
 @virtually
-async def test_an_operator_does_not_wait_for_the_end_of_a_pause() -> None:
+async def test_an_operator_does_not_wait_for_the_backoff() -> None:
     async with World() as world:
         world.participants.answers["01/action"] = [Result.TIMEOUT]
         for number in range(8):

@@ -1,4 +1,4 @@
-"""Without errors, an outcome is written together with the next calls."""
+"""Write-ahead intents: while calls succeed, the next one is made without a write in between."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_an_outcome_does_not_wait_long_for_a_slow_step() -> None:
     run_virtually(main())
 
 
-def test_a_call_recorded_in_advance_but_not_made_leaves_nothing() -> None:
+def test_a_withdrawn_write_ahead_intent_leaves_nothing() -> None:
     async def main() -> None:
         async with World(nodes=2) as world:
             await with_executor(world)
@@ -65,7 +65,7 @@ def test_a_call_recorded_in_advance_but_not_made_leaves_nothing() -> None:
 
 
 @pytest.mark.parametrize("intervene", ["stop", "roll_back"])
-def test_a_call_recorded_in_advance_is_not_made_after_an_operator_intervened(intervene: str) -> None:
+def test_a_write_ahead_intent_is_dropped_after_an_operator_intervened(intervene: str) -> None:
     async def main() -> None:
         async with World(nodes=2) as world:
             await with_executor(world)
@@ -105,7 +105,7 @@ def test_a_later_step_waits_for_the_result_that_it_needs() -> None:
     run_virtually(main())
 
 
-def test_an_executor_of_an_earlier_version_notes_its_calls_itself() -> None:
+def test_an_executor_of_release_c5f6273_writes_its_own_intents() -> None:
 
     async def main() -> None:
         async with World(nodes=2) as world:
@@ -122,7 +122,7 @@ def test_an_executor_of_an_earlier_version_notes_its_calls_itself() -> None:
 FAILURE = Answer(Result.TIMEOUT, None, "", 10, "")
 
 
-def test_calls_whose_participants_get_a_pause_are_noted_again() -> None:
+def test_intents_are_written_again_after_a_circuit_breaker_opens() -> None:
     urls = ["http://a.example/", "http://b.example/"]
 
     async def main() -> None:
@@ -145,7 +145,7 @@ def test_calls_whose_participants_get_a_pause_are_noted_again() -> None:
     run_virtually(main())
 
 
-def test_a_call_that_waits_for_a_pause_does_not_count_as_running() -> None:
+def test_a_call_behind_an_open_circuit_breaker_does_not_count_as_running() -> None:
     """A user would wait for it, and another executor would think that it is lost."""
 
     async def main() -> None:
@@ -157,7 +157,7 @@ def test_a_call_that_waits_for_a_pause_does_not_count_as_running() -> None:
             await world.client.submit(saga())
             await asyncio.sleep(0.1)
             assert not [*(await world.client.get("g")).running()]
-            assert not world.participants.count("g"), "a new transaction has ended the pause"
+            assert not world.participants.count("g"), "a new transaction has closed the circuit breaker"
             assert (await world.finished("g", 10)).status is Status.SUCCEED
 
     run_virtually(main())

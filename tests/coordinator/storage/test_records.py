@@ -40,7 +40,7 @@ def test_attempts_that_end_together_may_outdate_each_other() -> None:
 
 @virtually
 async def test_older_nodes_do_not_touch_an_xa_transaction_before_its_end() -> None:
-    """They do not know the model. As executors they leave what has a later version to the next one."""
+    """Release c5f6273 does not know XA, and its executor leaves alone what has a higher format version."""
     async with World() as world:
 
         def version() -> int:

@@ -64,7 +64,7 @@ def test_writes_during_a_group_form_the_next_group() -> None:
     run_virtually(main())
 
 
-def test_a_group_leaves_when_it_is_as_large_as_the_last_one_or_has_waited_as_long() -> None:
+def test_a_group_is_sent_when_it_is_as_large_as_the_last_one_or_has_waited_as_long() -> None:
     async def main() -> None:
         log = Log()
         kv = StoreKV(Mock(Store), log)
@@ -80,7 +80,7 @@ def test_a_group_leaves_when_it_is_as_large_as_the_last_one_or_has_waited_as_lon
 
 
 @pytest.mark.parametrize(("callers", "last_groups"), [(4, [2, 2]), (10, [10, 10]), (40, [20, 20])])
-def test_callers_that_take_turns_in_two_small_groups_come_together(callers, last_groups) -> None:
+def test_two_small_groups_that_alternate_are_merged(callers, last_groups) -> None:
     async def main() -> None:
         log = Log()
         kv = StoreKV(Mock(Store), log)
@@ -97,7 +97,7 @@ def test_callers_that_take_turns_in_two_small_groups_come_together(callers, last
     run_virtually(main())
 
 
-def test_writes_that_come_at_their_own_pace_lose_little_by_attempts_to_join() -> None:
+def test_independent_writes_lose_little_by_attempts_to_merge() -> None:
     async def main() -> None:
         kv = StoreKV(Mock(Store), Log(takes_s=0.01))
 
