@@ -1,10 +1,10 @@
-"""Accounts on three nodes. The state is on disk, and a member that was away too long gets a snapshot.
+"""Accounts on three nodes. The state is on disk, and a member that lags too far gets a snapshot.
 
     python docs/examples/durable_ledger.py [PORT PORT PORT]
 
 The state is small, so `flush` writes all of it to a new file, and renames that to the old one. The file also
 contains the applied index, so the two always match. Commands that were applied after the last flush are in
-the log, and the next start applies them again.
+the log, and the next start replays them.
 
 `apply` never modifies the state but replaces it. That costs a copy for each group of commands. In return,
 `flush` can read it in another thread, and a snapshot can keep it, while the machine continues.
@@ -37,7 +37,7 @@ class State(NamedTuple):
 
 
 class Refused(Exception):
-    """An impossible command. Its caller gets this exception, and nothing has changed."""
+    """An invalid command. Its caller gets this exception, and nothing has changed."""
 
 
 class Ledger:
@@ -109,7 +109,7 @@ class Ledger:
 
 
 class LedgerSource:
-    """An outgoing state, sorted by name. The position of a chunk is its last name."""
+    """A snapshot that is being sent, sorted by account name. A chunk's position is its last account."""
 
     def __init__(self, state: State) -> None:
         self.index = state.applied_index
@@ -132,7 +132,7 @@ class LedgerSource:
 
 
 class LedgerSink:
-    """An incoming state, beside the present one."""
+    """A snapshot that is being received. It is kept beside the current state until `commit`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -200,7 +200,7 @@ class Member:
             node_id=node_id,
             cluster_id=4711,
             members=members,
-            log_bytes_max=16 * 1024,  # tiny, so that the log is cut in this example
+            log_bytes_max=16 * 1024,  # tiny, so that this example compacts the log
             log_segment_bytes=4 * 1024,
         )
 
@@ -227,7 +227,7 @@ async def main(root: Path, ports: Sequence[int] = PORTS) -> dict[str, int]:
     except Refused as error:
         print("refused:", error)
 
-    # While one member is away, the others write more than the log keeps.
+    # While one member is down, the others write more than the log keeps.
     await running[3].stop()
     for _ in range(10):
         # Commands that are proposed together share a write and a sync on every node.
@@ -239,7 +239,7 @@ async def main(root: Path, ports: Sequence[int] = PORTS) -> dict[str, int]:
     await node.read_barrier(timeout_s=20.0)
     balances = running[3].ledger.balances
     print("node 3 is back with", len(balances), "accounts")
-    print("the log of node 3 begins behind entry 1:", node.status().first_index > 1)
+    print("the log of node 3 begins after entry 1:", node.status().first_index > 1)
     for member in running.values():
         await member.stop()
     return balances

@@ -1,4 +1,4 @@
-"""Record what the clients of a running cluster are told, for `quorumlog check-history`.
+"""Send random requests to a cluster, and record them with their responses for `quorumlog check-history`.
 
     python docs/examples/record_history.py history.jsonl 127.0.0.1:2379,127.0.0.1:2389 --seconds 20
 
@@ -25,10 +25,10 @@ from kvstore.client import Client, ClientError, KeyValue, prefix_range
 PREFIX = b"key-"
 KEYS = [PREFIX + b"%d" % i for i in range(8)]
 TTL_S = 2
-PAUSE_S = 0.01
+THINK_TIME_S = 0.01
 TIMEOUT_S = 2.0
 REVISION = re.compile(r"revision (\d+)\)$")
-"""Ends the error text of a write that is done, but not as the client wanted."""
+"""Matches the revision in the error message of a write that was applied despite the error."""
 
 
 class Recorder:
@@ -41,7 +41,7 @@ class Recorder:
         """Part of every value, so that no two runs write the same."""
         self.clients = clients
         self._leases: list[int] = []
-        """The last ones. Nobody renews them for long, so they end during the run."""
+        """The two newest leases. Older ones are no longer renewed, so they expire during the run."""
 
     async def run(self, process: int, endpoint: str, until_s: float) -> None:
         """Run one client process. It makes one call at a time, and records each before it is made."""
@@ -58,7 +58,7 @@ class Recorder:
                 if call.outcome == "info":
                     # The call may still take effect. So the client continues as another process.
                     process, self.clients = self.clients, self.clients + 1
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(THINK_TIME_S)
 
     def _number(self) -> int:
         self._calls += 1
@@ -76,7 +76,7 @@ class Recorder:
         return h.Delete(key) if dice < 0.6 else h.Range(key)
 
     async def watch(self, endpoints: list[str], revision: int) -> None:
-        """Record what a watch is told from `revision` on, each revision as a whole."""
+        """Record the events of a watch from `revision` on, with one record for each revision."""
         low, end = prefix_range(PREFIX)
         number, request = self._number(), h.Watch(low, end, revision)
         changes: list[Change] = []
@@ -117,8 +117,8 @@ async def make(client: Client, call: h.Operation) -> None:
         call.error = f"{error.code}: {error.message}"
         told = REVISION.search(error.message) if error.applied == "yes" else None
         if told is not None and isinstance(request, h.Put):
-            # The write is committed, but the ack policy was not met. It counts as done, so that its loss
-            # would be noticed. The answer to a put is empty; that of a delete is unknown, so it stays open.
+            # The write is committed, but the ack policy was not met. Record it as `ok`, so that its loss
+            # would be detected. A put's response is empty. A delete's is lost, so a delete stays `info`.
             call.outcome, call.revision, call.result = "ok", int(told[1]), h.PutResult()
             call.return_ns = time.monotonic_ns()
             return

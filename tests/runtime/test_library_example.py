@@ -7,6 +7,7 @@ import importlib
 import importlib.util
 import inspect
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -47,7 +48,7 @@ def test_the_ledger_is_a_program() -> None:
         "ann has 100",
         "refused: ann has only 100",
         "node 3 is back with 201 accounts",
-        "the log of node 3 begins behind entry 1: True",
+        "the log of node 3 begins after entry 1: True",
     ]
 
 
@@ -127,11 +128,10 @@ def test_check_explains_its_failures() -> None:
     assert own - named == {"acknowledged_write_is_committed"}
 
 
-def test_the_pages_test_is_a_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With one of its ten seeds, in which the cluster gets into the situation that the test asks for."""
+def test_the_simulation_of_the_page_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With one of its ten seeds, in which the cluster gets into the situation that the page asks for."""
     snippets = [text for text in re.findall(r"```python\n(.*?)```", PAGE, re.S) if "check(" in text]
     assert len(snippets) == 1 and "seeds=range(10)" in snippets[0]
-    (tmp_path / "test_of_the_page.py").write_text(snippets[0].replace("range(10)", "[2]"))
-    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "simulate.py").write_text(snippets[0].replace("range(10)", "[2]"))
     monkeypatch.syspath_prepend(EXAMPLES)
-    importlib.import_module("test_of_the_page").test_job_queue()
+    runpy.run_path(str(tmp_path / "simulate.py"))
