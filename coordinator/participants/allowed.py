@@ -1,9 +1,9 @@
 """The allow list: which addresses the coordinator may call. It never calls its own cluster.
 
 Whoever submits a transaction chooses its URLs, and could use the coordinator to reach hosts that they cannot
-reach themselves. So nothing is allowed unless a rule covers it. Rules apply to the address that a name has at
-this moment, and the coordinator connects to exactly that address. The ports of the cluster itself are closed
-whatever the rules say: nobody takes part in transactions there.
+reach themselves (server-side request forgery). So nothing is allowed unless a rule covers it. Rules apply to
+the address that a name resolves to at the time of the call, and the coordinator connects to exactly that
+address. The cluster's own ports are denied whatever the rules say, since no participant listens there.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from coordinator.participants.target import (
 )
 
 FLAG: Final = "--participant-allow"
-PLACES_MAX: Final = 4096
-"""The number of hosts and ports to remember, and of URLs. If there are more, the list begins anew."""
+CACHE_ENTRIES_MAX: Final = 4096
+"""The size of the caches of resolved hosts and of checked URLs. A full cache is cleared."""
 
 MEMBER_LOOKUP_S_MAX: Final = 0.5
-"""Calls to participants with the same port as a member wait for the member's address."""
+"""The timeout for resolving a member's name. Calls to a participant on the same port wait for that lookup."""
 
 
 class Forbidden(ValueError):
@@ -68,8 +68,8 @@ class AllowList:
         self._allows_any = bool(rules)
         self._is_covered = lru_cache(maxsize=4096)(partial(_is_covered, rules))
         self._last: dict[tuple[str, int], tuple[tuple[Address, ...], list[Address]]] = {}
-        """The latest addresses of each host and port, and those that the rules allow. Comparing them with new
-        ones takes less time than checking each."""
+        """For each host and port: its latest addresses, and those that the rules allow. Comparing the
+        addresses is cheaper than checking each one again."""
         self._passed: set[str] = set()
         """URLs that the rules allow, and whose port the cluster does not use."""
         self._look_up = look_up or Names().look_up
@@ -77,17 +77,16 @@ class AllowList:
         self._own: dict[int, frozenset[str]] = {}
         """The hosts on which the cluster listens, by port."""
         self._members: dict[str, frozenset[Address]] = {}
-        """The latest addresses of those hosts that are names."""
+        """The latest addresses of the members that are given by name."""
 
-    def deny_own(self, places: Iterable[tuple[str, int]]) -> None:
+    def deny_own(self, listeners: Iterable[tuple[str, int]]) -> None:
         """Replace the set of (host, port) on which the cluster listens.
 
-        A listener on a wildcard (0.0.0.0, ::) or on loopback counts as one of this machine, at all its
-        addresses.
+        A listener on a wildcard (0.0.0.0, ::) or on loopback stands for every address of this machine.
         """
         own: dict[int, frozenset[str]] = {}
-        for host, port in places:
-            with suppress(ValueError):  # nobody can call it there, or listen
+        for host, port in listeners:
+            with suppress(ValueError):  # an invalid host can neither be called nor listened on
                 own[port] = own.get(port, frozenset()) | {_member_host(host)}
         if own != self._own:
             self._own = own
@@ -107,7 +106,7 @@ class AllowList:
             raise _not_covered(target.host, target.port, address)
         own = self._own.get(target.port)
         if own is None:
-            if len(self._passed) >= PLACES_MAX:
+            if len(self._passed) >= CACHE_ENTRIES_MAX:
                 self._passed.clear()
             self._passed.add(url)
             return
@@ -117,16 +116,16 @@ class AllowList:
 
     def _check_service(self, target: Target) -> None:
         """Raise ValueError if a registered service can never be called. The rules apply to the address of an
-        instance, which each call finds anew."""
+        instance, which is looked up for each call."""
         if target.port != DEFAULT_PORTS[target.scheme]:
             raise ValueError(f"{target.host} takes no port: each instance of the service has its own")
         if not self._allows_any:
             raise Forbidden(
-                f"{target.host} is not allowed. It takes {FLAG} with the addresses of its instances"
+                f"{target.host} is not allowed. To allow it, list the addresses of its instances in {FLAG}"
             )
 
     async def resolve(self, host: str, port: int) -> list[Address]:
-        """Return the addresses at which `host`, as `parse_host` spells it, may be called on this port.
+        """Return the addresses at which `host`, as normalized by `parse_host`, may be called on this port.
 
         Raises Forbidden if there are none, and OSError if the name cannot be resolved.
         """
@@ -148,14 +147,14 @@ class AllowList:
         last, allowed = self._last.get((host, port), ((), []))
         if found != last:
             allowed = [each for each in map(plain, found) if self._is_covered(host, port, each)]
-            if len(self._last) >= PLACES_MAX:
+            if len(self._last) >= CACHE_ENTRIES_MAX:
                 self._last.clear()
             self._last[host, port] = found, allowed
         return allowed
 
     async def _listeners(self, hosts: Iterable[str]) -> set[Address]:
-        """Return the addresses of these hosts of the cluster. Raises OSError for a name that never had any:
-        then nobody knows whether an address belongs to the cluster."""
+        """Return the addresses of these hosts of the cluster. Raises OSError for a name that has never been
+        resolved, because no address could then be ruled out as the cluster's own."""
         listeners: set[Address] = set()
         for host in hosts:
             address = parse_address(host)
@@ -180,7 +179,7 @@ class AllowList:
 
 
 def _member_host(text: str) -> str:
-    """Return the host of a member as `parse_host` spells it. Raises ValueError if no machine can have it.
+    """Normalize the host of a member like `parse_host`. Raises ValueError if it is not a valid host.
 
     Members may also have hosts that participants may not, such as 127.1, fe80::1%eth0 and bücher.example.
     """
@@ -200,7 +199,7 @@ def _not_covered(host: str, port: int, address: Address | None) -> Forbidden:
         where += f", which is {address},"
         if sensitive_network(address) is not None:
             called = host_and_port(str(address), port)
-    return Forbidden(f"{where} is not allowed. It takes {FLAG} {called}")
+    return Forbidden(f"{where} is not allowed. To allow it, start all nodes with {FLAG} {called}")
 
 
 def _own(host: str, port: int) -> Forbidden:

@@ -1,4 +1,4 @@
-"""Calls participants over HTTP, within limits of time and size."""
+"""Calls participants over HTTP, with a timeout and a limit on the size of the response."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from coordinator.participants.connections import Connections, NoConnection, NotH
 from coordinator.participants.protocol import Answer, Request, compose, is_json_rpc, judge, reason, redirect
 from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Target, parse_url
-from coordinator.time_limits import TimeLimit, TimeLimits
+from coordinator.timeouts import Timeout, Timeouts
 from coordinator.transaction import Result
 
 ANSWER_BYTES_MAX: Final = 64 << 10
 DETAIL_CHARACTERS_MAX: Final = 300
-INSTANCE_S: Final = 1.0
-"""How long an instance of a registered service may take to accept a connection, if there is another one."""
+INSTANCE_CONNECT_S: Final = 1.0
+"""The connect timeout for an instance of a registered service, if there is another instance to try."""
 REDIRECTS_MAX: Final = 3
-"""More may be a circle."""
+"""More than this may be a redirect loop."""
 
 RETRY_AFTER_S_MAX: Final = 3600.0
-"""A participant that asks for a longer pause may have made a mistake, and is tried after this time."""
+"""A longer `Retry-After` may be a mistake, and is capped at this."""
 
 
 class Participants:
-    """The services that take part in transactions."""
+    """The HTTP client for all calls to participants."""
 
     def __init__(
         self,
@@ -47,17 +47,16 @@ class Participants:
         self._connections: Connections | None = None
 
     async def start(self) -> None:
-        self._limits = TimeLimits()
+        self._timeouts = Timeouts()
         self._connections = Connections(self._tls, ANSWER_BYTES_MAX)
 
     async def close(self) -> None:
-        """Close all connections. Calls under way end as UNREACHABLE."""
+        """Close all connections. Calls in flight end as UNREACHABLE."""
         if self._connections is not None:
             self._connections.close()
 
     async def call(self, request: Request) -> Answer:
-        """Make one attempt. The answer describes every way in which it can end; only CancelledError is
-        raised."""
+        """Make one attempt. Every failure is returned as an answer; only CancelledError is raised."""
         began = self._now()
         was_sent = False
 
@@ -67,7 +66,7 @@ class Participants:
 
         status, body, retry_after_s = None, "", 0.0
         try:
-            with self._limits.within(request.timeout_s):
+            with self._timeouts.within(request.timeout_s):
                 target = parse_url(request.url)
                 exchange = self._exchange if target.service is None else self._exchange_with_service
                 reply = await exchange(request, target, note_sending)
@@ -84,7 +83,7 @@ class Participants:
             result, detail, body = _meaning(request, reply)
             status, retry_after_s = reply.status, _retry_after_s(reply)
         if detail:
-            detail = _for_people(detail)
+            detail = _one_line(detail)
         duration_ms = round((self._now() - began) * 1000)
         return Answer(result, status, detail, duration_ms, body, was_sent, retry_after_s)
 
@@ -98,19 +97,21 @@ class Participants:
         for address in addresses:
             has_next = address != addresses[-1]
             try:
-                with self._limits.within(INSTANCE_S if has_next else request.timeout_s) as limit:
+                with self._timeouts.within(
+                    INSTANCE_CONNECT_S if has_next else request.timeout_s
+                ) as connecting:
 
-                    def end_limit(limit: TimeLimit = limit) -> None:
-                        limit.lift()
+                    def connected(timeout: Timeout = connecting) -> None:
+                        timeout.disarm()
                         note_sending()
 
-                    return await self._exchange(request, target.at(address), end_limit)
+                    return await self._exchange(request, target.at(address), connected)
             except (NoConnection, TimeoutError) as error:  # nothing was sent: try the next instance
                 failure = f"{address}: {error}"
         raise NoConnection(failure)
 
     async def _exchange(self, request: Request, target: Target, note_sending: Callable[[], None]) -> Reply:
-        """Send the request, also to where the participant redirects it, and return the last answer."""
+        """Send the request, follow safe redirects, and return the last response."""
         assert self._connections is not None, "start() was not called"
         for _ in range(REDIRECTS_MAX + 1):
             message = compose(request, target)
@@ -118,7 +119,7 @@ class Participants:
                 addresses = await self._allowed.resolve(target.host, target.port)
             except OSError as error:
                 raise NoConnection(f"no connection: {error.strerror or error}") from error
-            reply = await self._connections.exchange(target.place, addresses, message, note_sending)
+            reply = await self._connections.exchange(target.origin, addresses, message, note_sending)
             if b"location" not in reply.headers:
                 break
             location = reply.headers[b"location"].decode("latin-1")
@@ -130,7 +131,7 @@ class Participants:
 
 
 def _meaning(request: Request, reply: Reply) -> tuple[Result, str, str]:
-    """Return what an answer means, the reason for people, and its body if the call is done."""
+    """Return the result of a response, a human-readable reason, and its body if the call succeeded."""
     if 300 <= reply.status < 400:
         # Without its query, which may be a secret.
         location = reply.headers.get(b"location", b"nowhere").decode("latin-1").partition("?")[0]
@@ -150,7 +151,7 @@ def _meaning(request: Request, reply: Reply) -> tuple[Result, str, str]:
 
 
 def _retry_after_s(reply: Reply) -> float:
-    """Return how long the participant asks not to be called; 0 if it does not ask, or not clearly."""
+    """Return the `Retry-After` of a 429 or 503 in seconds; 0 if it is missing or invalid."""
     if reply.status not in (429, 503):
         return 0.0
     text = reply.headers.get(b"retry-after", b"").decode("latin-1")
@@ -164,14 +165,14 @@ def _retry_after_s(reply: Reply) -> float:
 
 
 def _parse_date(text: str) -> datetime | None:
-    """Parse a date as HTTP writes it; return None if it is not a date."""
+    """Parse an HTTP date; return None if it is invalid."""
     try:
         return datetime.strptime(text, "%a, %d %b %Y %H:%M:%S GMT").replace(tzinfo=UTC)
     except ValueError:
         return None
 
 
-def _for_people(text: str) -> str:
+def _one_line(text: str) -> str:
     """Return a short line without control characters."""
     line = "".join(c if c.isprintable() else " " for c in text[: 4 * DETAIL_CHARACTERS_MAX])
     line = " ".join(line.split())

@@ -1,12 +1,12 @@
 """An HTTP/1.1 client with a connection pool, made for calls to participants.
 
-If a connection breaks, nobody knows whether the request was handled, and the caller decides what follows.
-There is one exception: servers and load balancers close idle connections, and tell only those who use them
-again. If a reused connection breaks at once, and without a byte of an answer, the request is sent again on a
-new one. Browsers do the same (RFC 9110, section 9.2.2). Some servers say 408 first, which means that they got
-no request (section 15.5.9).
+If a connection breaks, the request may or may not have been handled, and the caller decides whether to retry.
+There is one exception: servers and load balancers close idle connections, which a client may notice only when
+it reuses one. If a reused connection breaks at once, before any byte of a response, it was probably stale,
+and the request is retried on a new one. Browsers do the same (RFC 9110, section 9.2.2). Some servers first
+send 408, which means that they received no request (section 15.5.9).
 
-httptools parses the answers. (aiohttp's client can do all this, but takes several times the processor time.)
+httptools parses the responses. (aiohttp's client can do all this, but takes several times the CPU time.)
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from typing import Final, NamedTuple, cast
 import aiohappyeyeballs
 import httptools
 
-from coordinator.participants.target import Address, Place
+from coordinator.participants.target import Address, Origin
 
 CONNECTIONS_MAX: Final = 512
-"""Connections to all participants together, including idle ones: half of the files that a process may
-usually open."""
+"""The most connections to all participants together, including idle ones: half of the usual limit on open
+files."""
 
 IDLE_CONNECTION_S: Final = 4.0
-"""Many servers close idle connections after five seconds, and a request that crosses this fails."""
+"""Many servers close idle connections after five seconds, and a request that races with the close fails."""
 
-CUT_SHOWS_WITHIN_S: Final = 1.0
-"""The answer to a request on a connection that was closed before: more than a round trip. If a connection
-breaks later, the server has probably begun to work."""
+STALE_FAILS_WITHIN_S: Final = 1.0
+"""A request on a stale connection fails within one round trip, which is less than this. If a connection
+breaks later, the server has probably started to handle the request."""
 
 HEAD_BYTES_MAX: Final = 64 << 10
 
 _TLS_REQUEST_BYTES_MAX: Final = 32 << 10
-"""Over TLS one cannot tell how much of a request the system has sent. It takes this much at once. After a
-larger request the connection is not reused: if the answer came early, the rest of the request may still be
-waiting."""
+"""With TLS, there is no way to tell how much of a request is still buffered. The kernel accepts this much at
+once. After a larger request the connection is not reused: if the response came early, the rest of the request
+may still be unsent."""
 
 _CHUNK_BYTES_MAX: Final = 8
 """The overhead of a chunk with a single byte."""
 
 _HAPPY_EYEBALLS_DELAY_S: Final = 0.25
-"""How long one address of a name may stay silent before the next is tried as well (RFC 8305)."""
+"""How long to wait for one address of a name before trying the next in parallel (RFC 8305)."""
 
 
 class NoConnection(OSError):
@@ -58,7 +58,7 @@ class Broken(OSError):
     """The connection broke before the answer was complete. The request may have been handled."""
 
 
-class _Cut(Broken):
+class _Stale(Broken):
     """The server had probably closed the connection before it got the request."""
 
 
@@ -83,14 +83,14 @@ def _nothing() -> None:
 
 
 def calls_max() -> int:
-    """Return how many calls this process can have under way at the same time. Each has a connection, and the
+    """Return how many calls this process can have in flight. Each has a connection, and the
     member also needs descriptors for its files and its clients."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return CONNECTIONS_MAX if allowed == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, allowed // 8)
 
 
 class Connections:
-    """The pool of connections. It has at most `calls_max()`; idle ones make room for others."""
+    """The connection pool. It holds at most `calls_max()` connections, and evicts idle ones to make room."""
 
     def __init__(self, tls: ssl.SSLContext | None, body_bytes_max: int) -> None:
         """`tls` replaces the system's certificates for https."""
@@ -98,8 +98,8 @@ class Connections:
         self._tls = tls
         self.body_bytes_max = body_bytes_max
         self._connections_max = calls_max()
-        self._idle: dict[Place, list[_Connection]] = {}
-        """The idle connections to each place, in the order of their last use."""
+        self._idle: dict[Origin, list[_Connection]] = {}
+        """The idle connections to each origin, in the order of their last use."""
         self._open: set[_Connection] = set()
         self._in_use = 0
         self._sweep: asyncio.TimerHandle | None = None
@@ -107,28 +107,28 @@ class Connections:
 
     async def exchange(
         self,
-        place: Place,
+        origin: Origin,
         addresses: Sequence[Address],
         request: bytes,
         before_sending: Callable[[], None] = _nothing,
     ) -> Reply:
-        """Send a request to one of the addresses of `place`, and return its answer. `before_sending` is
-        called when a connection stands.
+        """Send a request to one of the addresses of `origin`, and return its answer. `before_sending` is
+        called once a connection is established.
 
         Raises NoConnection, Broken, NotHttp.
         """
         if self._in_use >= self._connections_max:
-            text = f"this node has {self._in_use} calls under way, and its limit of open files allows no more"
+            text = f"this node has {self._in_use} calls in flight, and its limit of open files allows no more"
             raise NoConnection(text)
         self._in_use += 1
         connection = None
         try:
-            connection = self._take_idle(place, addresses) or await self._dial(place, addresses)
+            connection = self._take_idle(origin, addresses) or await self._dial(origin, addresses)
             before_sending()
             try:
                 reply = await connection.send(request)
-            except _Cut:  # the request probably did not arrive
-                connection = await self._dial(place, addresses)
+            except _Stale:  # the request probably did not arrive
+                connection = await self._dial(origin, addresses)
                 reply = await connection.send(request)
         except BaseException:
             if connection is not None:
@@ -136,15 +136,15 @@ class Connections:
             raise
         finally:
             self._in_use -= 1
-        was_sent = not place.is_tls or len(request) <= _TLS_REQUEST_BYTES_MAX
+        was_sent = not origin.is_tls or len(request) <= _TLS_REQUEST_BYTES_MAX
         if was_sent and connection.is_reusable():
-            self._keep(place, connection)
+            self._keep(origin, connection)
         else:
             connection.close()
         return reply
 
     def close(self) -> None:
-        """Close every connection. Exchanges under way end as Broken."""
+        """Close every connection. Exchanges in flight end as Broken."""
         self._is_closed = True
         if self._sweep is not None:
             self._sweep.cancel()
@@ -155,9 +155,9 @@ class Connections:
         """Called when a connection has ended."""
         self._open.discard(connection)
 
-    def _take_idle(self, place: Place, addresses: Sequence[Address]) -> _Connection | None:
-        kept = self._idle.get(place, [])
-        # After a pause of the process, some may be older than `_close_idle` allows.
+    def _take_idle(self, origin: Origin, addresses: Sequence[Address]) -> _Connection | None:
+        kept = self._idle.get(origin, [])
+        # If the process was suspended, some may have been idle for longer than `_close_idle` allows.
         oldest_s = self.loop.time() - IDLE_CONNECTION_S
         for connection in reversed(kept):
             if connection.address not in addresses:
@@ -168,23 +168,23 @@ class Connections:
             connection.close()
         return None
 
-    def _keep(self, place: Place, connection: _Connection) -> None:
+    def _keep(self, origin: Origin, connection: _Connection) -> None:
         connection.idle_since_s = self.loop.time()
-        self._idle.setdefault(place, []).append(connection)
+        self._idle.setdefault(origin, []).append(connection)
         if self._sweep is None:
             self._sweep = self.loop.call_later(IDLE_CONNECTION_S / 2, self._close_idle)
 
     def _close_idle(self) -> None:
         """Close connections that nobody has used for a while."""
         newest_s = self.loop.time() - IDLE_CONNECTION_S / 2
-        for place, kept in list(self._idle.items()):
+        for origin, kept in list(self._idle.items()):
             fresh = [each for each in kept if each.is_reusable() and each.idle_since_s > newest_s]
             for connection in set(kept).difference(fresh):
                 connection.close()
             if fresh:
-                self._idle[place] = fresh
+                self._idle[origin] = fresh
             else:
-                del self._idle[place]
+                del self._idle[origin]
         self._sweep = self.loop.call_later(IDLE_CONNECTION_S / 2, self._close_idle) if self._idle else None
 
     def _make_room(self) -> None:
@@ -195,21 +195,21 @@ class Connections:
                 kept.pop(0).close()
                 excess -= 1
 
-    async def _dial(self, place: Place, addresses: Sequence[Address]) -> _Connection:
+    async def _dial(self, origin: Origin, addresses: Sequence[Address]) -> _Connection:
         self._check_open()
         self._make_room()
-        if place.is_tls and self._tls is None:
+        if origin.is_tls and self._tls is None:
             self._tls = ssl.create_default_context()
         try:
-            address = await _first_to_answer(addresses, place.port)
-            # The event loop makes the socket. If it got one, and the other side closed the connection at
-            # once, uvloop would close its descriptor, and later Python, too. It may be another file by then.
+            address = await _first_to_answer(addresses, origin.port)
+            # Let the event loop create the socket. If we passed one in and the peer closed the connection at
+            # once, both uvloop and Python would close its descriptor, which may be another file's by then.
             _, connection = await self.loop.create_connection(
                 lambda: _Connection(self, address),
                 str(address),
-                place.port,
-                ssl=self._tls if place.is_tls else None,
-                server_hostname=place.host if place.is_tls else None,
+                origin.port,
+                ssl=self._tls if origin.is_tls else None,
+                server_hostname=origin.host if origin.is_tls else None,
             )
         except (OSError, RuntimeError) as error:  # uvloop raises RuntimeErrors, too
             raise NoConnection(f"no connection: {_reason(error)}") from error
@@ -223,7 +223,7 @@ class Connections:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise NoConnection("this node stops")
+            raise NoConnection("this node is shutting down")
 
 
 async def _first_to_answer(addresses: Sequence[Address], port: int) -> Address:
@@ -246,7 +246,7 @@ async def _first_to_answer(addresses: Sequence[Address], port: int) -> Address:
 
 
 def _reason(error: Exception) -> str:
-    """Return the reason for a missing connection, if possible in the system's words."""
+    """Return why connecting failed, as the operating system's error text if there is one."""
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno).lower()
     return str(error)
@@ -262,7 +262,7 @@ class _Connection(asyncio.Protocol):
         self._answered: asyncio.Future[Reply] | None = None
         self._parser = httptools.HttpResponseParser(self)
         self.idle_since_s = 0.0
-        """When it became idle the last time; 0 if it is new."""
+        """When it was last returned to the pool; 0 if it is new."""
         self._asked_s = 0.0
         self._is_silent = True
         """Whether nothing has arrived since the request."""
@@ -283,10 +283,10 @@ class _Connection(asyncio.Protocol):
         return not transport.get_write_buffer_size()
 
     @property
-    def _was_perhaps_cut(self) -> bool:
+    def _may_be_stale(self) -> bool:
         """Whether the server may have ended this connection before it got the request."""
         age_s = self._owner.loop.time() - self._asked_s
-        return self.idle_since_s > 0 and age_s < CUT_SHOWS_WITHIN_S
+        return self.idle_since_s > 0 and age_s < STALE_FAILS_WITHIN_S
 
     def send(self, request: bytes) -> asyncio.Future[Reply]:
         """Send a request. The future gets its answer, or raises what `Connections.exchange` does."""
@@ -311,7 +311,7 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         answered = self._answered
         if answered is None:
-            # No request is under way. This must not be mistaken for the next answer.
+            # No request is in flight. This data must not be mistaken for the next response.
             self.close()
             return
         self._is_silent = False
@@ -331,8 +331,8 @@ class _Connection(asyncio.Protocol):
         if other_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * len(self._body):
             self._fail(NotHttp("this is not HTTP: its headers do not end"))
             return
-        # Simple servers send the head of an answer first, and its body only when the head is acknowledged.
-        # The system would wait 40 ms with that.
+        # Simple servers send the headers first, and the body only once the headers are acknowledged (Nagle's
+        # algorithm). A delayed ACK would add 40 ms.
         self._transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
     def eof_received(self) -> None:
@@ -347,19 +347,18 @@ class _Connection(asyncio.Protocol):
         if self._is_in_body:
             self._fail(Broken("the connection broke: the answer was not completed"))
         else:
-            kind = _Cut if self._is_silent and self._was_perhaps_cut else Broken
+            kind = _Stale if self._is_silent and self._may_be_stale else Broken
             self._fail(kind(f"the connection broke: {error or 'it was closed before an answer'}"))
 
     # What the parser calls ------------------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
         if self._answered is None:
-            raise NotHttp(
-                "there is more than the answer"
-            )  # which was given already: this ends the connection
+            # The response has been delivered already, so this only closes the connection.
+            raise NotHttp("there is more than the answer")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if not self._is_in_body:  # fields after a body are not headers
+        if not self._is_in_body:  # ignore trailers
             self._headers[name.lower()] = value
 
     def on_headers_complete(self) -> None:
@@ -375,8 +374,8 @@ class _Connection(asyncio.Protocol):
         if status < 200:
             self._begin()  # "100 Continue" and the like: the answer is yet to come
             return
-        if status == 408 and self._was_perhaps_cut:
-            self._fail(_Cut("the connection broke: no request came in time"))
+        if status == 408 and self._may_be_stale:
+            self._fail(_Stale("the connection broke: no request came in time"))
             return
         reply = Reply(status, self._headers, bytes(self._body))
         if not self._parser.should_keep_alive():

@@ -1,9 +1,9 @@
-"""Looks up names. A name without an answer delays no other one.
+"""Resolves host names, with a cache. A lookup that hangs does not delay those of other names.
 
 The system's resolver blocks a thread until a name server answers, or for ten seconds and more if none does.
-So each lookup has a thread of its own, and all who need the same name wait for the same lookup.
+So each lookup has its own thread, and concurrent requests for the same name share one lookup.
 
-While the name server is silent or broken, the last answer counts: services do not move because of that.
+While the name server is down, the last answer is served stale: an outage of DNS does not move any service.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from typing import Final, NamedTuple, TypeAlias
 from coordinator.participants.target import Address
 
 LOOKUPS_MAX: Final = 256
-"""Lookups at the same time. Each takes a thread with about 40 KiB, often for longer than its callers wait."""
+"""The most concurrent lookups. Each takes a thread of about 40 KiB, which often outlives its callers."""
 
 NAMES_MAX: Final = 4096
-"""The number of names to remember: those that were looked up last."""
+"""The size of the cache, which keeps the most recently resolved names."""
 
 FRESH_S: Final = 1.0
-"""For this long, an answer counts without another lookup. So a thousand calls a second need only one."""
+"""How long a cached answer is used without a new lookup. A thousand calls a second thus need only one."""
 
-PATIENCE_S: Final = 0.25
-"""How long a lookup may take before its callers use the last answer."""
+SERVE_STALE_AFTER_S: Final = 0.25
+"""How long callers wait for a lookup before they fall back to the stale answer."""
 
-LAST_ANSWER_S: Final = 300.0
-"""For this long, the last answer counts while there is no other one."""
+STALE_S_MAX: Final = 300.0
+"""How long a stale answer may be used while lookups fail."""
 
 _NO_ADDRESS: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
-"""What a name server says of a name that has no address. All other errors mean that it did not answer."""
+"""The errors for a name that has no address. Any other error means that the name server did not answer."""
 
 Lookup: TypeAlias = Callable[[str], Awaitable[Sequence[Address]]]
 
@@ -43,17 +43,17 @@ Lookup: TypeAlias = Callable[[str], Awaitable[Sequence[Address]]]
 async def ask_system(name: str) -> list[Address]:
     """Ask the system's resolver, in a thread of its own. Raises OSError."""
     found: Future[list[Address]] = Future()
-    found.set_running_or_notify_cancel()  # from now on, the thread alone ends it
+    found.set_running_or_notify_cancel()  # it can no longer be cancelled; the thread completes it
 
     def ask() -> None:
         try:
-            places = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-            found.set_result([ip_address(place[0]) for *_, place in places])
+            entries = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+            found.set_result([ip_address(sockaddr[0]) for *_, sockaddr in entries])
         except Exception as error:
             found.set_exception(error)
 
     try:
-        # The end of the process does not wait for daemons.
+        # A daemon thread does not keep the process from exiting.
         threading.Thread(target=ask, name=f"look up {name}", daemon=True).start()
     except RuntimeError as error:
         raise OSError(str(error)) from error
@@ -71,14 +71,14 @@ class _Answer(NamedTuple):
 
 
 class Names:
-    """The addresses of names."""
+    """A caching resolver."""
 
     def __init__(self, ask: Lookup = ask_system, *, now: Callable[[], float] = time.monotonic) -> None:
-        """`ask` may take long. `now` returns seconds."""
+        """`ask` performs a lookup, and may be slow. `now` returns seconds."""
         self._ask = ask
         self._now = now
         self._pending: dict[str, _Pending] = {}
-        """Lookups under way."""
+        """Lookups in flight."""
         self._asking = 0
         self._answers: dict[str, _Answer] = {}
         """The last answer for each name, the oldest first."""
@@ -90,9 +90,9 @@ class Names:
         if last is not None and now < last.came_s + FRESH_S:
             return last.addresses
         found, began_s = self._pending.get(name) or self._begin(name, now)
-        if last is None or now > last.came_s + LAST_ANSWER_S:
+        if last is None or now > last.came_s + STALE_S_MAX:
             return await asyncio.shield(found)
-        await asyncio.wait([found], timeout=max(0.0, began_s + PATIENCE_S - now))
+        await asyncio.wait([found], timeout=max(0.0, began_s + SERVE_STALE_AFTER_S - now))
         if found.done():
             try:
                 return found.result()

@@ -1,9 +1,9 @@
 """The protocol between the coordinator and participants: DTM's rules for HTTP and JSON-RPC.
 
-The query of a request says which call it is: gid, trans_type, branch_id, op. The status of the answer says
-what happened. 2xx is done, unless the text says otherwise (`quorumlog.answers`). 409 is a refusal,
-and 425 means that the participant is still working. Everything else is unclear, and the call is repeated;
-then the text counts for nothing, because error pages may have any.
+The query string identifies the call: gid, trans_type, branch_id, op. The HTTP status gives the result. 2xx is
+success, unless the body says otherwise (`quorumlog.answers`). 409 is a refusal, and 425 means that the
+participant is still working. Any other status leaves the outcome unknown, and the call is retried; the body
+is then ignored, because an error page may contain any text.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from coordinator.transaction import Result
 from quorumlog.answers import result_in
 
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
-"""Text that URLs have as it is. Most ids are such text, and this is quicker to see than to quote them."""
+"""Text that needs no percent-encoding. Most ids match, and matching is cheaper than quoting."""
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _HEADER_VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
 _RESERVED_HEADERS: Final = frozenset(
@@ -52,12 +52,12 @@ _DEFAULT_LINES: Final = "".join(_DEFAULT_HEADERS.values())
 
 _RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": Result.ONGOING}
 _USUAL_ANSWERS: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
-"""Most participants answer one of these, which need no search."""
+"""The most common response bodies. They mean success without being searched."""
 _STATUSES: Final = {409: Result.REFUSED, 425: Result.ONGOING}
 _JSON_RPC_CODES: Final = {-32901: Result.REFUSED, -32902: Result.ONGOING}
 
 
-@dataclass(slots=True)  # `frozen` would take three times as long to make one
+@dataclass(slots=True)  # `frozen` would make construction three times as slow
 class Request:
     """One attempt of one call."""
 
@@ -69,9 +69,9 @@ class Request:
     payload: str
     headers: Mapping[str, str]
     timeout_s: float
-    """The time for everything, from resolving the name to the last byte of the answer."""
+    """The timeout for the whole call, from resolving the name to the last byte of the response."""
     epoch: int
-    """The epoch of the executor. A participant can use it to reject an executor that was replaced."""
+    """The executor's epoch. A participant can use it as a fencing token against a replaced executor."""
     attempt: int
     protocol: str = ""
 
@@ -88,14 +88,14 @@ class Answer:
     status: int | None
     """The HTTP status; None if there was no answer."""
     detail: str
-    """The reason if it did not succeed, for people."""
+    """A human-readable reason, if the call did not succeed."""
     duration_ms: int
     body: str
-    """The answer of the participant if the call is done; otherwise ""."""
+    """The response body if the call succeeded; otherwise ""."""
     was_sent: bool = True
     """Whether the request may have reached the participant. If not, its address failed, not its route."""
     retry_after_s: float = 0.0
-    """How long the participant asks to be left alone (`Retry-After`); 0 if it does not ask."""
+    """The backoff that the participant asks for (`Retry-After`); 0 if it asks for none."""
 
 
 def check_headers(headers: Mapping[str, str]) -> None:
@@ -117,8 +117,8 @@ def is_json_rpc(protocol: str, url: str) -> bool:
 def check_query(url: str, call: Mapping[str, str]) -> None:
     """Raise ValueError if the URL's own query contradicts the parameters `call`, which will be added to it.
 
-    Some frameworks take the first of two equal parameters, others the last. So a barrier could mistake an
-    action for something else, which would never be undone.
+    Some frameworks take the first of two parameters with the same name, others the last. So a barrier could
+    mistake an action for another operation, and the action would never be compensated.
     """
     query = parse_url(url).query
     for name, value in parse_qsl(query, keep_blank_values=True) if query else ():
@@ -162,11 +162,11 @@ def _header_lines(given: Mapping[str, str]) -> str:
 
 
 def redirect(request: Request, target: Target, status: int, location: str) -> Target | None:
-    """Return where to repeat a request that `target` has redirected; None if that could do harm.
+    """Return the target of a redirect from `target`; None if following it is not safe.
 
-    It must stay a request of the same method to the same server. 308 may lead to any path there. The others
-    must only change slashes, as frameworks do: they may also lead to a page for signing in, which answers 200
-    without any work.
+    The method and the server must stay the same. A 308 may lead to any path on that server. Other redirects
+    may only add or remove slashes, as frameworks do: anything else could be a login page, which answers 200
+    without doing the work.
     """
     if status not in (301, 302, 307, 308) or not location:
         return None
@@ -209,7 +209,7 @@ def _json_rpc_call(request: Request, target: Target) -> bytes:
         "branch_id": request.branch_id,
         "op": request.op,
     }
-    # Into the text of the payload: a parser would have rounded its numbers.
+    # Splice the fields into the payload's text: parsing and serializing it would round its numbers.
     text = f"{payload[:-1]}{', ' if params else ''}{json.dumps(call)[1:]}"
     method = parse_qs(target.query).get("method", [""])[0]
     call_id = f"{request.gid}/{request.branch_id}/{request.op}/{request.attempt}"
@@ -255,7 +255,7 @@ def _judge_json_rpc(body: str) -> Result:
     for code, meaning in _JSON_RPC_CODES.items():
         if error.get("code") == code:
             return meaning
-    # DTM itself goes by the word in the text.
+    # DTM itself decides by the keyword in the message.
     said = _judge_text(str(error.get("message")))
     return said if said is not Result.DONE else Result.BAD_ANSWER
 

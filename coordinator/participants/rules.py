@@ -30,8 +30,8 @@ _SENSITIVE: Final = tuple(
         "2002::/16",
     )
 )
-"""Networks in which participants hardly ever are, and in which a call could reveal or damage much. Only a
-rule for a network inside one of these allows them; a host name does not, nor does a network as wide as
+"""Networks that hardly ever host participants, and where a call could leak secrets or do damage. Only a rule
+for a network inside one of these allows them; a host name does not, nor does a network as wide as
 0.0.0.0/0."""
 
 _ENTRY: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<host>[^\[\]:]*))(?::(?P<ports>[^:]*))?")

@@ -1,4 +1,4 @@
-"""Participants that a URL names as a registered service, such as http://pay.quorumlog.alt/take."""
+"""Service discovery for URLs that name a registered service, such as http://pay.quorumlog.alt/take."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ async def find_none(name: str) -> Sequence[str]:
 
 
 class Services:
-    """Takes the instances of each service in turn."""
+    """Balances calls over the instances of each service, round-robin."""
 
     def __init__(self, find: Find) -> None:
         self._find = find
         self._last: dict[str, str] = {}
-        """The instance of each service that came first the last time."""
+        """For each service, the instance that was tried first in the previous call."""
 
     async def in_turn(self, name: str) -> list[str]:
-        """Return the addresses of all instances, each time with another one first. Raises NoConnection if
-        there are none."""
+        """Return the addresses of all instances, starting with the next one in the rotation. Raises
+        NoConnection if there are none."""
         try:
             addresses = sorted(await self._find(name))
         except OSError as error:

@@ -1,5 +1,4 @@
-"""Parses the URLs of participants. Each destination has a single spelling, so that rules cannot be bypassed
-by another one."""
+"""Parses and normalizes the URLs of participants, so that another spelling of a host cannot bypass a rule."""
 
 from __future__ import annotations
 
@@ -12,11 +11,13 @@ from urllib.parse import quote
 
 Address: TypeAlias = IPv4Address | IPv6Address
 
-_URL: Final = re.compile(r"(?P<scheme>https?)://(?P<place>[^/?#]*)(?P<path>[^?#]*)(?P<query>\?[^#]*)?", re.I)
+_URL: Final = re.compile(
+    r"(?P<scheme>https?)://(?P<authority>[^/?#]*)(?P<path>[^?#]*)(?P<query>\?[^#]*)?", re.I
+)
 _PORT: Final = re.compile(r":([0-9]{1,5})?$")
 _NAME: Final = re.compile(r"(?=.{1,253}$)[a-z0-9_]([a-z0-9_-]{0,62})(\.[a-z0-9_][a-z0-9_-]{0,62})*", re.ASCII)
 _NUMBER: Final = re.compile(r"(.*\.)?([0-9][0-9-]*|0x[0-9a-f]*)")
-"""Some resolvers treat a name with such an end as an address. It is never a name in DNS."""
+"""Some resolvers treat a name whose last label is numeric as an address. It is never a name in DNS."""
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _VISIBLE_ASCII: Final = "".join(map(chr, range(0x21, 0x7F)))
 
@@ -25,8 +26,8 @@ SERVICE_SUFFIX: Final = ".quorumlog.alt"
 (RFC 9476)."""
 
 
-class Place(NamedTuple):
-    """The destination of a connection. Only requests to the same place reuse it."""
+class Origin(NamedTuple):
+    """The key of the connection pool: only requests to the same origin share a connection."""
 
     host: str
     port: int
@@ -44,19 +45,19 @@ class Target:
     address: Address | None
     """None if the host is a name."""
     url: str
-    """The URL in this spelling. Path and query are unchanged, except that characters that HTTP does not
+    """The normalized URL. Path and query are unchanged, except that characters that HTTP does not
     allow are percent-encoded."""
     query: str
     path: str
-    """Path and query, as the first line of a request has them."""
+    """Path and query, as they appear in the request line."""
     authority: str
     """The `Host` of a request: the port is missing if it is the default."""
-    place: Place
+    origin: Origin
     service: str | None
-    """The name of the registered service that the host stands for; None if it is a usual host."""
+    """The name of the registered service that the host stands for; None if it is an ordinary host."""
 
     def at(self, address: str) -> Target:
-        """Return the same with another host and port. Raises ValueError."""
+        """Return this target with its host and port replaced by `address`. Raises ValueError."""
         return parse_url(f"{self.scheme}://{address}{self.path}")
 
 
@@ -74,10 +75,10 @@ def parse_url(url: str) -> Target:
     if found is None:
         raise ValueError("the url does not begin with http:// or https://")
     scheme = found["scheme"].lower()
-    if "@" in found["place"]:
+    if "@" in found["authority"]:
         raise ValueError("the url has a user name before its host. Send credentials in branch_headers")
-    port = _PORT.search(found["place"])
-    host = parse_host(found["place"][: port.start()] if port else found["place"])
+    port = _PORT.search(found["authority"])
+    host = parse_host(found["authority"][: port.start()] if port else found["authority"])
     number = int(port[1]) if port and port[1] else DEFAULT_PORTS[scheme]
     if not 0 < number < 65536:
         raise ValueError(f"there is no port {number}")
@@ -93,13 +94,13 @@ def parse_url(url: str) -> Target:
         query=query,
         path=path,
         authority=there.removesuffix(f":{DEFAULT_PORTS[scheme]}"),
-        place=Place(host, number, scheme == "https"),
+        origin=Origin(host, number, scheme == "https"),
         service=host.removesuffix(SERVICE_SUFFIX) if host.endswith(SERVICE_SUFFIX) else None,
     )
 
 
 def parse_host(text: str) -> str:
-    """Return the only spelling of a host. IPv6 addresses must be in brackets. Raises ValueError."""
+    """Return the canonical form of a host. IPv6 addresses must be in brackets. Raises ValueError."""
     if text.startswith("[") and text.endswith("]"):
         if "%" in text:
             raise ValueError(f"{text} has a zone, which means something on one machine only")

@@ -1,4 +1,4 @@
-"""Slots, lines and pauses, with a clock that the test controls."""
+"""Concurrency limits, circuit breakers and wait queues, with a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from random import Random
 import pytest
 
 from coordinator.participants import Answer
-from coordinator.participants.admission import CONCURRENT_CALLS_MAX, FIRST_CALLS, FIRST_PAUSE_S, Admission
-from coordinator.participants.pace import INTERVAL_S, ROUND_S_MAX
+from coordinator.participants.admission import CONCURRENT_CALLS_MAX, Admission
+from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S
+from coordinator.participants.concurrency_limit import INITIAL_LIMIT
+from coordinator.participants.throttle import INTERVAL_S, LOOP_LAG_S_MAX
 from coordinator.transaction import Result
 from tests.bench.virtual_loop import run_virtually
 
@@ -66,12 +68,12 @@ def warm_up(admission, url=PAY):
         enter(admission, url).release(answer(), 3)
 
 
-def pause_and_wait(admission, clock):
+def open_breaker_and_wait(admission, clock):
     fail(admission, 5)
-    clock.now += admission.paused_for_s(PAY)
+    clock.now += admission.breaker_open_for_s(PAY)
 
 
-# --- how many calls at a time -------------------------------------------------------------------------------
+# --- concurrency limits -------------------------------------------------------------------------------------
 
 
 def test_a_new_route_gets_few_calls_and_more_with_each_quick_answer(admission):
@@ -81,7 +83,7 @@ def test_a_new_route_gets_few_calls_and_more_with_each_quick_answer(admission):
         rounds.append(len(slots))
         for slot in slots:
             slot.release(answer(), 3)
-    assert rounds == [FIRST_CALLS, 16, 32, 32, 32], "half of the address stays free for other routes"
+    assert rounds == [INITIAL_LIMIT, 16, 32, 32, 32], "half of the address stays free for other routes"
 
 
 def test_a_service_that_queues_calls_gets_no_more(admission):
@@ -108,7 +110,7 @@ def test_late_answers_lower_the_limit(admission):
     slots[0].release(answer(took_ms=100), 3)
     for slot in slots[1:]:
         slot.release(answer(took_ms=2000), 3)
-    assert FIRST_CALLS <= len(take_all(admission)) < 20
+    assert INITIAL_LIMIT <= len(take_all(admission)) < 20
 
 
 def test_busy_routes_leave_room_for_others_at_their_address(admission):
@@ -134,20 +136,20 @@ def test_paths_that_differ_in_an_id_are_one_route(admission):
     assert enter(admission, "http://pay/orders/cancelled")
 
 
-# --- pauses -------------------------------------------------------------------------------------------------
+# --- circuit breakers ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("failure", [Result.TIMEOUT, Result.UNREACHABLE, Result.BAD_ANSWER])
-async def test_a_route_that_fails_gets_a_pause_and_the_others_go_on(admission, failure):
+async def test_a_failing_route_opens_only_its_own_breaker(admission, failure):
     for _ in range(5):
-        assert admission.paused_for_s(PAY) == 0
+        assert admission.breaker_open_for_s(PAY) == 0
         enter(admission).release(answer(failure), 3)
-    assert admission.paused_for_s(PAY) == 1
+    assert admission.breaker_open_for_s(PAY) == 1
     assert not enter(admission)
     assert enter(admission, OTHER_ROUTE)
 
 
-async def test_an_address_that_cannot_be_reached_gets_a_pause_with_all_its_routes(admission):
+async def test_an_unreachable_address_opens_the_breaker_for_all_its_routes(admission):
     fail(admission, 3, was_sent=False)
     fail(admission, 2, OTHER_ROUTE, was_sent=False)
     assert not enter(admission)
@@ -156,23 +158,23 @@ async def test_an_address_that_cannot_be_reached_gets_a_pause_with_all_its_route
 
 
 @pytest.mark.parametrize("result", [Result.DONE, Result.REFUSED, Result.ONGOING])
-def test_any_answer_ends_the_row(admission, result):
+def test_any_valid_response_resets_the_failure_count(admission, result):
     fail(admission, 4)
     enter(admission).release(answer(result), 3)
     fail(admission, 4)
-    assert admission.paused_for_s(PAY) == 0
+    assert admission.breaker_open_for_s(PAY) == 0
 
 
 @pytest.mark.parametrize("given", [answer(Result.FORBIDDEN), answer(Result.LOST), None])
-def test_a_call_that_was_not_made_says_nothing(admission, given):
+def test_a_call_that_was_not_made_does_not_reset_the_failure_count(admission, given):
     fail(admission, 4)
     enter(admission).release(given, 3)
     fail(admission)
-    assert admission.paused_for_s(PAY) == 1
+    assert admission.breaker_open_for_s(PAY) == 1
 
 
-def test_after_a_pause_one_call_tries_and_then_the_limit_doubles(admission, clock):
-    pause_and_wait(admission, clock)
+def test_a_half_open_breaker_allows_one_probe_and_then_the_limit_doubles(admission, clock):
+    open_breaker_and_wait(admission, clock)
     rounds = []
     while len(rounds) < 4:
         slots = take_all(admission)
@@ -182,89 +184,89 @@ def test_after_a_pause_one_call_tries_and_then_the_limit_doubles(admission, cloc
     assert rounds == [1, 2, 4, 8]
 
 
-def test_pauses_grow_until_an_answer_comes(admission, clock):
-    pauses = []
+def test_the_backoff_doubles_until_a_probe_succeeds(admission, clock):
+    backoffs = []
     fail(admission, 5)
-    while len(pauses) < 7:
-        pauses.append(admission.paused_for_s(PAY))
-        clock.now += pauses[-1]
+    while len(backoffs) < 7:
+        backoffs.append(admission.breaker_open_for_s(PAY))
+        clock.now += backoffs[-1]
         fail(admission)
-    assert pauses == [1, 2, 4, 8, 16, 30, 30]
+    assert backoffs == [1, 2, 4, 8, 16, 30, 30]
     clock.now += 30
     enter(admission).release(answer(), 3)
     fail(admission, 5)
-    assert admission.paused_for_s(PAY) == 1
+    assert admission.breaker_open_for_s(PAY) == 1
 
 
-def test_jitter_shortens_pauses(clock):
+def test_jitter_shortens_the_backoff(clock):
     admission = Admission(now=clock, jitter=lambda: 0.5)
     fail(admission, 5)
-    assert admission.paused_for_s(PAY) == 0.75
+    assert admission.breaker_open_for_s(PAY) == 0.75
 
 
-async def test_a_participant_says_when_to_return(admission, clock):
+async def test_retry_after_opens_the_breaker(admission, clock):
     enter(admission).release(answer(Result.BAD_ANSWER, retry_after_s=15), 3)
-    assert admission.paused_for_s(PAY) == 15
+    assert admission.breaker_open_for_s(PAY) == 15
     clock.now += 15
     assert len(take_all(admission)) == 1
 
 
-async def test_an_operator_ends_a_pause(admission):
+async def test_an_operator_ends_the_backoff(admission):
     fail(admission, 5)
     fail(admission, 5, OTHER_ROUTE, was_sent=False)
-    admission.end_pause(PAY)
+    admission.end_backoff(PAY)
     assert len(take_all(admission)) == 1
 
 
-async def test_calls_from_before_a_pause_say_nothing_but_still_count(admission, clock):
+async def test_stale_calls_are_ignored_but_count_towards_the_maximum(admission, clock):
     warm_up(admission)
     old = take_all(admission)
     for slot in old[:5]:
         slot.release(answer(Result.TIMEOUT), 3)
-    clock.now += admission.paused_for_s(PAY)
+    clock.now += admission.breaker_open_for_s(PAY)
     old[5].release(answer(Result.TIMEOUT), 3)
-    assert admission.paused_for_s(PAY) == 0
-    [trial] = take_all(admission)
-    trial.release(answer(), 3)
+    assert admission.breaker_open_for_s(PAY) == 0
+    [probe] = take_all(admission)
+    probe.release(answer(), 3)
     warm_up(admission)
     assert len(take_all(admission)) == 6, "it has 32 again"
 
 
-# --- lines --------------------------------------------------------------------------------------------------
+# --- wait queues --------------------------------------------------------------------------------------------
 
 
-def called_up(admission):
-    """Return the list of transactions that are called up from now on."""
-    called = []
-    admission.call_up = called.append
-    return called
+def record_dequeued(admission):
+    """Return the list of transactions that are dequeued from now on."""
+    dequeued = []
+    admission.on_dequeue = dequeued.append
+    return dequeued
 
 
-def test_transactions_are_called_up_in_the_order_of_their_arrival(admission):
-    called = called_up(admission)
+def test_transactions_are_dequeued_in_the_order_of_their_arrival(admission):
+    dequeued = record_dequeued(admission)
     slots = take_all(admission)
     for gid in ("a", "b", "c"):
         assert admission.admit(gid, [PAY]) == [None]
     slots[0].release()
-    assert called == ["a"]
+    assert dequeued == ["a"]
     assert not enter(admission), "the slot is for a"
     assert admission.admit("b", [PAY]) == [None]
     assert admission.admit("a", [PAY]) != [None]
     slots[1].release()
-    assert called == ["a", "b"]
+    assert dequeued == ["a", "b"]
 
 
-def test_who_asks_for_something_else_leaves_the_line(admission):
-    """A saga is rolled back while it waits, or when its turn has just come."""
-    called = called_up(admission)
+def test_a_transaction_that_asks_for_other_calls_leaves_the_queue(admission):
+    """A saga is rolled back while it waits, or just after it was dequeued."""
+    dequeued = record_dequeued(admission)
     slots = take_all(admission)
     for gid in ("a", "b", "c"):
         admission.admit(gid, [PAY])
     slots += admission.admit("a", [ELSEWHERE])
     slots[0].release()
-    assert called == ["b"]
+    assert dequeued == ["b"]
     admission.admit("b", ())
-    assert called == ["b", "c"], "the unused slot goes to the next"
+    assert dequeued == ["b", "c"], "the unused slot goes to the next"
     admission.admit("c", ())
     for slot in slots[1:]:
         slot.release()
@@ -272,7 +274,7 @@ def test_who_asks_for_something_else_leaves_the_line(admission):
 
 
 def test_a_transaction_with_many_calls_leaves_every_other_slot_to_others(admission):
-    called = called_up(admission)
+    dequeued = record_dequeued(admission)
     slots = take_all(admission)
     admission.admit("many", [PAY] * 100)
     admission.admit("one", [PAY])
@@ -280,11 +282,11 @@ def test_a_transaction_with_many_calls_leaves_every_other_slot_to_others(admissi
     taken = admission.admit("many", [PAY] * 100)
     assert sum(slot is not None for slot in taken) == 1
     slots[1].release()
-    assert called == ["many", "one"]
+    assert dequeued == ["many", "one"]
 
 
 def test_a_free_slot_goes_to_another_route_if_its_own_needs_none(admission):
-    called = called_up(admission)
+    dequeued = record_dequeued(admission)
     for url in (PAY, OTHER_ROUTE):
         warm_up(admission, url)
     slots = take_all(admission)
@@ -292,25 +294,25 @@ def test_a_free_slot_goes_to_another_route_if_its_own_needs_none(admission):
     admission.admit("a", [OTHER_ROUTE])
     slots[0].release()
     slots[1].release()
-    assert called == ["a"]
+    assert dequeued == ["a"]
 
 
-def test_a_pause_ends_for_one_transaction_and_then_for_the_others():
+def test_one_queued_transaction_probes_and_then_the_others_follow():
     async def main():
         loop = asyncio.get_running_loop()
         admission = Admission(now=loop.time, jitter=lambda: 0)
-        called = called_up(admission)
+        dequeued = record_dequeued(admission)
         fail(admission, 5)
         for gid in ("a", "b", "c", "d"):
             admission.admit(gid, [PAY])
         await asyncio.sleep(0.9)
-        assert called == []
+        assert dequeued == []
         await asyncio.sleep(0.2)
-        assert called == ["a"]
-        [trial] = admission.admit("a", [PAY])
-        trial.release(answer(), 3)
+        assert dequeued == ["a"]
+        [probe] = admission.admit("a", [PAY])
+        probe.release(answer(), 3)
         await asyncio.sleep(0.02)
-        assert called == ["a", "b", "c"]
+        assert dequeued == ["a", "b", "c"]
 
     run_virtually(main())
 
@@ -318,7 +320,7 @@ def test_a_pause_ends_for_one_transaction_and_then_for_the_others():
 def test_decisions_come_first_because_others_may_fail_until_then():
     async def main():
         admission = Admission(now=asyncio.get_running_loop().time, jitter=lambda: 0)
-        called = called_up(admission)
+        dequeued = record_dequeued(admission)
         fail(admission, 5)
         for gid in ("a", "b", "given up"):
             admission.admit(gid, [PAY])
@@ -326,20 +328,20 @@ def test_decisions_come_first_because_others_may_fail_until_then():
             admission.admit(gid, [PAY], are_decisions=True)
         admission.admit("is gone", ())
         await asyncio.sleep(1.1)
-        assert called == ["commits"]
-        [trial] = admission.admit("commits", [PAY], are_decisions=True)
-        trial.release(answer(), 3)
+        assert dequeued == ["commits"]
+        [probe] = admission.admit("commits", [PAY], are_decisions=True)
+        probe.release(answer(), 3)
         await asyncio.sleep(0.1)
-        assert called == ["commits", "a", "b"]
+        assert dequeued == ["commits", "a", "b"]
 
     run_virtually(main())
 
 
-def test_after_a_pause_the_line_comes_back_step_by_step():
+def test_the_backlog_behind_an_open_breaker_is_throttled():
     async def main():
         loop = asyncio.get_running_loop()
         admission = Admission(now=loop.time, jitter=lambda: 0)
-        called = called_up(admission)
+        dequeued = record_dequeued(admission)
         for url in (PAY, ELSEWHERE):
             warm_up(admission, url)
             fail(admission, 5, url)
@@ -350,44 +352,44 @@ def test_after_a_pause_the_line_comes_back_step_by_step():
         for _ in range(50):
             await asyncio.sleep(INTERVAL_S / 2)
             before = answered
-            while answered < len(called):
-                gid = called[answered]
+            while answered < len(dequeued):
+                gid = dequeued[answered]
                 [slot] = admission.admit(gid, [gid.split()[0]])
                 slot.release(answer(), 3)
                 answered += 1
             steps.append(answered - before)
         assert answered == 80
         assert max(steps) < 15
-        assert len({gid.split()[0] for gid in called[:20]}) == 2, "both lines move"
+        assert len({gid.split()[0] for gid in dequeued[:20]}) == 2, "both queues move"
 
     run_virtually(main())
 
 
-def test_the_line_gets_shorter_though_others_join_it_and_this_process_is_busy():
+def test_the_queue_shrinks_though_others_join_it_and_this_process_is_busy():
     async def main():
         loop, looks = asyncio.get_running_loop(), itertools.count()
-        admission = Admission(now=lambda: loop.time() + next(looks) * 2 * ROUND_S_MAX, jitter=lambda: 0)
+        admission = Admission(now=lambda: loop.time() + next(looks) * 2 * LOOP_LAG_S_MAX, jitter=lambda: 0)
 
-        def go_on(gid):
+        def resume(gid):
             [slot] = admission.admit(gid, [PAY])
             if slot is not None:
                 loop.call_later(0.001, slot.release, answer(), 3)
 
-        admission.call_up = lambda gid: loop.call_soon(go_on, gid)
+        admission.on_dequeue = lambda gid: loop.call_soon(resume, gid)
         warm_up(admission)
         fail(admission, 5)
         for number in range(40):
-            go_on(f"waited {number}")
-        await asyncio.sleep(FIRST_PAUSE_S)
+            resume(f"waited {number}")
+        await asyncio.sleep(INITIAL_BACKOFF_S)
         for number in range(200):
-            go_on(f"new {number}")
+            resume(f"new {number}")
             await asyncio.sleep(INTERVAL_S / 2)
         assert admission.waiting == 0
 
     run_virtually(main())
 
 
-def test_what_people_see_of_a_pause(admission, clock):
+def test_the_reported_state_of_an_open_breaker(admission, clock):
     fail(admission, 1)
     clock.now += 5
     fail(admission, 4)
@@ -401,59 +403,59 @@ def test_what_people_see_of_a_pause(admission, clock):
 # --- other executors ----------------------------------------------------------------------------------------
 
 
-def told(admission):
+def report_of(admission):
     return tuple(admission.participants())
 
 
 def test_executors_share_the_slots_of_a_participant(admission, clock):
     other = Admission(now=clock, unix_ms=lambda: round(clock.now * 1000), jitter=lambda: 0, slots=512)
     alone = len(take_all(other))
-    assert alone == FIRST_CALLS
-    admission.hear([told(other)])
+    assert alone == INITIAL_LIMIT
+    admission.receive_reports([report_of(other)])
     enter(admission).release(answer())
-    admission.hear([told(other)])
+    admission.receive_reports([report_of(other)])
     assert len(take_all(admission)) <= (alone + 1) // 2
-    admission.hear([()])
+    admission.receive_reports([()])
     assert take_all(admission), "the other one calls it no more"
 
 
-async def test_executors_respect_the_pauses_of_others_until_these_end(admission, clock):
+async def test_executors_follow_the_open_breakers_of_others_until_these_close(admission, clock):
     other = Admission(now=clock, unix_ms=lambda: round(clock.now * 1000), jitter=lambda: 0, slots=512)
     fail(other, 5)
-    admission.hear([told(other)])
-    assert admission.paused_for_s(PAY) and not enter(admission)
+    admission.receive_reports([report_of(other)])
+    assert admission.breaker_open_for_s(PAY) and not enter(admission)
     assert not any(each.failing_since_unix_ms for each in admission.participants()), "it has not seen that"
-    clock.now += FIRST_PAUSE_S
+    clock.now += INITIAL_BACKOFF_S
     enter(other).release(answer())
-    other.hear([told(admission)])
-    assert not other.paused_for_s(PAY), "it has heard its own news"
-    clock.now -= FIRST_PAUSE_S / 2
-    admission.hear([told(other)])
+    other.receive_reports([report_of(admission)])
+    assert not other.breaker_open_for_s(PAY), "its own failures were reported back to it"
+    clock.now -= INITIAL_BACKOFF_S / 2
+    admission.receive_reports([report_of(other)])
     assert enter(admission)
 
 
-def test_a_line_goes_on_when_another_executor_calls_no_more(admission):
-    called = []
-    admission.call_up = called.append
+def test_a_queue_moves_when_another_executor_stops_calling(admission):
+    dequeued = []
+    admission.on_dequeue = dequeued.append
     enter(admission)
-    admission.hear([[*admission.participants()]])
+    admission.receive_reports([[*admission.participants()]])
     take_all(admission)
     assert admission.admit_one("waits", PAY) is None
-    admission.hear([])
-    assert called == ["waits"]
+    admission.receive_reports([])
+    assert dequeued == ["waits"]
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_short_way_for_one_call_admits_the_same(seed):
+def test_the_fast_path_for_one_call_admits_the_same(seed):
     async def history(ask):
         random, now = Random(seed), asyncio.get_running_loop().time
         admission = Admission(now=now, unix_ms=lambda: round(now() * 1000), jitter=lambda: 0, slots=24)
-        seen, slots, called, urls = [], [], [], {}
-        admission.call_up = called.append
+        seen, slots, dequeued, urls = [], [], [], {}
+        admission.on_dequeue = dequeued.append
         for step in range(1500):
             choice = random.random()
             if choice < 0.55:
-                gid = called.pop(0) if called and choice < 0.3 else f"tx{random.randrange(60)}"
+                gid = dequeued.pop(0) if dequeued and choice < 0.3 else f"tx{random.randrange(60)}"
                 if gid not in urls or random.random() < 0.1:
                     urls[gid] = random.choice([PAY, OTHER_ROUTE, ELSEWHERE])
                 slot = ask(admission, gid, urls[gid])
@@ -467,7 +469,7 @@ def test_the_short_way_for_one_call_admits_the_same(seed):
             elif slots:
                 fails = 900 < step < 1100
                 slots.pop(0).release(answer(Result.TIMEOUT if fails else Result.DONE), 3)
-            seen.append(([*called], admission.waiting, [*admission.participants()]))
+            seen.append(([*dequeued], admission.waiting, [*admission.participants()]))
         return seen
 
     expected = run_virtually(history(lambda admission, gid, url: admission.admit(gid, [url])[0]))

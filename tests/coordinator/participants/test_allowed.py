@@ -61,7 +61,7 @@ async def test_only_the_allowed_addresses_of_a_name_are_used():
 
 
 async def test_the_rules_apply_to_the_address_that_a_name_has_now(monkeypatch):
-    monkeypatch.setattr(module, "PLACES_MAX", 2)
+    monkeypatch.setattr(module, "CACHE_ENTRIES_MAX", 2)
     found = []
 
     async def look_up(_):
@@ -78,7 +78,7 @@ async def test_the_rules_apply_to_the_address_that_a_name_has_now(monkeypatch):
 
 
 async def test_a_name_does_not_lead_to_sensitive_addresses():
-    with pytest.raises(Forbidden, match=r"It takes --participant-allow 169\.254\.169\.254:80$"):
+    with pytest.raises(Forbidden, match=r"start all nodes with --participant-allow 169\.254\.169\.254:80$"):
         await allow("metadata", "0.0.0.0/0").resolve("metadata", 80)
 
 

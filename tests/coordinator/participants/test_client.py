@@ -189,7 +189,7 @@ async def test_a_redirect_to_another_spelling_is_followed(service, participants)
     assert service.bodies == ["1", "1"]
 
 
-async def test_redirects_in_a_circle(service, participants):
+async def test_a_redirect_loop(service, participants):
     service.answer = lambda: web.Response(status=308, headers={"Location": "/again"})
     answer = await participants.call(request_to(service.url))
     assert (answer.result, answer.status, len(service.requests)) == (Result.BAD_ANSWER, 308, 4)
@@ -239,7 +239,7 @@ DATE = "Sun, 06 Nov 1994 08:49:37 GMT"
 
 
 @pytest.mark.parametrize(
-    ("status", "headers", "pause_s"),
+    ("status", "headers", "backoff_s"),
     [
         (429, {"Retry-After": "15"}, 15),
         (503, {"Retry-After": "0"}, 0),
@@ -253,10 +253,10 @@ DATE = "Sun, 06 Nov 1994 08:49:37 GMT"
         (500, {"Retry-After": "15"}, 0),
     ],
 )
-async def test_a_participant_asks_for_a_pause(service, participants, status, headers, pause_s):
+async def test_retry_after(service, participants, status, headers, backoff_s):
     service.answer = lambda: web.Response(status=status, headers=headers)
     answer = await participants.call(request_to(service.url))
-    assert (answer.status, answer.retry_after_s) == (status, pause_s)
+    assert (answer.status, answer.retry_after_s) == (status, backoff_s)
 
 
 @pytest.fixture
@@ -452,7 +452,7 @@ async def test_the_next_instance_is_tried_if_one_is_not_there(service, start, ow
 
 async def test_the_next_instance_is_tried_if_one_is_silent(service, start, monkeypatch):
     """Its machine is off, and its lease has not ended yet."""
-    monkeypatch.setattr(client, "INSTANCE_S", 0.01)
+    monkeypatch.setattr(client, "INSTANCE_CONNECT_S", 0.01)
 
     async def look_up(name):
         if name == "off":
@@ -495,7 +495,7 @@ async def test_the_rules_apply_to_the_address_of_an_instance(service, start, con
 
 
 @pytest.mark.parametrize("payload", ["", "{}"])
-async def test_closing_ends_the_calls_under_way(raw_service, participants, payload):
+async def test_closing_ends_the_calls_in_flight(raw_service, participants, payload):
     asked = asyncio.Event()
     url = await raw_service(None, asked=asked)
     call = asyncio.create_task(participants.call(request_to(url, payload=payload)))

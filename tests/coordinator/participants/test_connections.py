@@ -12,7 +12,7 @@ from ipaddress import ip_address
 import pytest
 
 from coordinator.participants import connections as module
-from coordinator.participants.connections import Broken, Connections, NoConnection, NotHttp, Place, calls_max
+from coordinator.participants.connections import Broken, Connections, NoConnection, NotHttp, Origin, calls_max
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: test\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -39,7 +39,7 @@ async def serve():
             await handle(reader, writer)
 
         servers.append(await asyncio.start_server(handle_one, "127.0.0.1", 0, ssl=tls))
-        return Place("127.0.0.1", servers[-1].sockets[0].getsockname()[1], False)
+        return Origin("127.0.0.1", servers[-1].sockets[0].getsockname()[1], False)
 
     yield start
     for server in servers:
@@ -175,7 +175,7 @@ async def test_closing_completes_no_answer(pool, serve, body_begun):
 
 @pytest.fixture(autouse=True)
 def _this_machine_may_be_slow(monkeypatch):
-    monkeypatch.setattr(module, "CUT_SHOWS_WITHIN_S", 600)
+    monkeypatch.setattr(module, "STALE_FAILS_WITHIN_S", 600)
 
 
 @pytest.fixture
@@ -201,7 +201,7 @@ def cutting(serve):
 
 
 @pytest.mark.parametrize("last", [b"", b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n"])
-async def test_a_request_on_a_connection_that_was_cut_is_sent_again(pool, cutting, last):
+async def test_a_request_on_a_stale_connection_is_retried(pool, cutting, last):
     place, connections = await cutting(last)
     for _ in range(3):
         assert (await pool.exchange(place, LOOPBACK, REQUEST)).body == b"ok"
@@ -234,7 +234,7 @@ async def test_a_request_is_not_sent_again_if_its_answer_has_begun(pool, cutting
 
 
 async def test_a_request_is_not_sent_again_if_the_server_had_time_to_work(pool, cutting, monkeypatch):
-    monkeypatch.setattr(module, "CUT_SHOWS_WITHIN_S", 0)
+    monkeypatch.setattr(module, "STALE_FAILS_WITHIN_S", 0)
     place, connections = await cutting()
     await pool.exchange(place, LOOPBACK, REQUEST)
     with pytest.raises(Broken):
@@ -276,7 +276,7 @@ async def test_the_number_of_calls_is_limited(serve, monkeypatch):
     calls = [asyncio.create_task(pool.exchange(place, LOOPBACK, REQUEST)) for _ in range(2)]
     for _ in calls:
         await asked.acquire()
-    with pytest.raises(NoConnection, match="2 calls under way"):
+    with pytest.raises(NoConnection, match="2 calls in flight"):
         await pool.exchange(place, LOOPBACK, REQUEST)
     pool.close()
     assert [type(each) for each in await asyncio.gather(*calls, return_exceptions=True)] == [Broken, Broken]

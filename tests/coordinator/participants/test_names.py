@@ -41,7 +41,7 @@ class Server:
 
 @pytest.fixture
 def server(monkeypatch):
-    monkeypatch.setattr(module, "PATIENCE_S", 0.001)
+    monkeypatch.setattr(module, "SERVE_STALE_AFTER_S", 0.001)
     return Server()
 
 
@@ -68,7 +68,7 @@ async def test_the_last_answer_counts_while_there_is_no_other_one(server, failur
         del server.answers["pay"]
     else:
         server.answers["pay"] = failure
-    server.now += module.LAST_ANSWER_S
+    server.now += module.STALE_S_MAX
     assert await server.look_up() == ONE
     server.now += 1
     with pytest.raises((TimeoutError, socket.gaierror)):
@@ -86,7 +86,7 @@ async def test_a_name_that_was_deleted_has_no_address(server):
             await server.look_up()
 
 
-async def test_who_gives_up_does_not_end_the_lookup_of_others():
+async def test_a_cancelled_caller_does_not_cancel_the_shared_lookup():
     answered = asyncio.Event()
 
     async def ask(name):
@@ -116,7 +116,7 @@ async def test_the_number_of_lookups_is_limited(server, monkeypatch):
         lookup.cancel()
 
 
-async def test_the_number_of_remembered_names_is_limited(server, monkeypatch):
+async def test_the_number_of_cached_names_is_limited(server, monkeypatch):
     monkeypatch.setattr(module, "NAMES_MAX", 2)
     server.answers |= {"a": ONE, "b": ONE, "c": ONE}
     for name in "abca":

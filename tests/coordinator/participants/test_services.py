@@ -8,7 +8,7 @@ from coordinator.participants.connections import NoConnection
 from coordinator.participants.services import Services
 
 
-async def test_instances_take_turns_while_others_come_and_go():
+async def test_instances_are_called_round_robin_while_others_come_and_go():
     instances = ["c", "a", "b"]
 
     async def find(name):
@@ -18,7 +18,7 @@ async def test_instances_take_turns_while_others_come_and_go():
     firsts = []
     for _ in range(4):
         firsts.append((await services.in_turn("pay"))[0])
-        await services.in_turn("ship")  # has its own turns
+        await services.in_turn("ship")  # has its own rotation
     assert firsts == ["a", "b", "c", "a"]
     assert await services.in_turn("pay") == ["b", "c", "a"]
     instances.remove("b")

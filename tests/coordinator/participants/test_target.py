@@ -1,4 +1,4 @@
-"""URLs: each place has one spelling, and no other spelling avoids a rule."""
+"""URLs are normalized, so that no other spelling of a host bypasses a rule."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from coordinator.participants.target import parse_url
         ("http://[::ffff:7f00:1]/", "http://127.0.0.1:80/"),
     ],
 )
-def test_a_place_has_one_spelling(url, expected):
+def test_a_url_is_normalized(url, expected):
     assert parse_url(url).url == expected
 
 

@@ -1,4 +1,4 @@
-"""Time limits, on a clock that the test controls."""
+"""Timeouts, on a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -6,41 +6,41 @@ import asyncio
 
 import pytest
 
-from coordinator.time_limits import LATE_S_MAX, TimeLimits
+from coordinator.timeouts import LATE_S_MAX, Timeouts
 from tests.bench.virtual_loop import run_virtually
 
 
 def test_each_block_ends_at_its_own_limit():
-    async def block(limits, limit_s, work_s):
+    async def block(timeouts, timeout_s, work_s):
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
-            with limits.within(limit_s):
+            with timeouts.within(timeout_s):
                 await asyncio.sleep(work_s)
         except TimeoutError:
-            assert limit_s < work_s
+            assert timeout_s < work_s
         else:
-            assert work_s < limit_s
-        late_s = loop.time() - began - min(limit_s, work_s)
+            assert work_s < timeout_s
+        late_s = loop.time() - began - min(timeout_s, work_s)
         assert 0 <= round(late_s, 9) <= LATE_S_MAX
 
     async def main():
-        limits = TimeLimits()
+        timeouts = Timeouts()
         for _ in range(2):  # the second time, no timer runs at first
             async with asyncio.TaskGroup() as blocks:
-                for limit_s, work_s in ((3, 9), (1, 9), (1.001, 9), (2, 9), (0.5, 0.4), (0.1, 9), (9, 8)):
-                    blocks.create_task(block(limits, limit_s, work_s))
+                for timeout_s, work_s in ((3, 9), (1, 9), (1.001, 9), (2, 9), (0.5, 0.4), (0.1, 9), (9, 8)):
+                    blocks.create_task(block(timeouts, timeout_s, work_s))
 
     run_virtually(main())
 
 
 def test_blocks_that_end_in_time_share_a_timer():
     async def main():
-        limits, loop = TimeLimits(), asyncio.get_running_loop()
+        timeouts, loop = Timeouts(), asyncio.get_running_loop()
         timers, call_at = [], loop.call_at
         loop.call_at = lambda *args, **options: timers.append(args) or call_at(*args, **options)
         for _ in range(100):
-            with limits.within(3):
+            with timeouts.within(3):
                 await asyncio.sleep(0)
         assert len(timers) == 1
 
@@ -48,12 +48,12 @@ def test_blocks_that_end_in_time_share_a_timer():
 
 
 @pytest.mark.parametrize("moment_s", [0.5, 1])
-def test_another_cancellation_is_not_a_time_out(moment_s):
+def test_another_cancellation_is_not_a_timeout(moment_s):
     async def main():
-        limits = TimeLimits()
+        timeouts = Timeouts()
 
         async def block():
-            with limits.within(1):
+            with timeouts.within(1):
                 await asyncio.sleep(9)
 
         task = asyncio.create_task(block())
@@ -67,11 +67,11 @@ def test_another_cancellation_is_not_a_time_out(moment_s):
 @pytest.mark.parametrize(("inner_s", "ended"), [(1, ["inner"]), (2, ["outer"]), (3, ["outer"])])
 def test_a_limit_within_another(inner_s, ended):
     async def main():
-        limits, found = TimeLimits(), []
+        timeouts, found = Timeouts(), []
         try:
-            with limits.within(2):
+            with timeouts.within(2):
                 try:
-                    with limits.within(inner_s):
+                    with timeouts.within(inner_s):
                         await asyncio.sleep(9)
                 except TimeoutError:
                     found.append("inner")
@@ -85,8 +85,8 @@ def test_a_limit_within_another(inner_s, ended):
 
 def test_a_lifted_limit_ends_nothing():
     async def main():
-        with TimeLimits().within(1) as limit:
-            limit.lift()
+        with Timeouts().within(1) as timeout:
+            timeout.disarm()
             await asyncio.sleep(2)
 
     run_virtually(main())
