@@ -1,14 +1,13 @@
-"""Tells people of transactions that need them: once for each cause, and later others if the cause lasts.
+"""Notifies recipients of transactions that need attention: once per cause, escalating if the cause persists.
 
-Thousands of transactions may wait for the same participant. So the cause counts, which is the address that
-fails. For each cause, the store has its beginning and who was told.
+Thousands of transactions may wait for the same participant, so they are grouped by cause: the address or
+route that is failing. For each cause, the store records when it was first seen and who has been notified.
+Delivery is at least once:
 
-    the executor dies     what is left
-    --------------------  ------------------------------------------------------------------------------------
-    before somebody is    nothing: the next executor tells him
-    told
-    after that, before    the same. He is told twice, with the same id
-    the store knows
+    the executor dies                      what happens
+    -------------------------------------  -------------------------------------------------------------
+    before a notice is sent                the next primary executor sends it
+    after that, before it is recorded      the next one sends it again, with the same id
 """
 
 from __future__ import annotations
@@ -28,43 +27,43 @@ from coordinator.transaction import Transaction
 
 logger = logging.getLogger(__name__)
 
-LOOK_S: Final = 15.0
-LOOKED_AT_MAX: Final = 500
-"""At most this many transactions that need somebody are read at once. If there are more, these are the
-newest, and in turns a part of the others."""
+SCAN_INTERVAL_S: Final = 15.0
+SCANNED_MAX: Final = 500
+"""The most transactions that one scan reads. If more need attention, a scan reads the newest ones and the
+next page of the others."""
 CAUSES_MAX: Final = 50
 EXAMPLES: Final = 5
-FORGOTTEN_MS: Final = 120_000
-"""A cause that was absent for this long is over. If it comes back, it is a new one."""
+RESOLVED_AFTER_MS: Final = 120_000
+"""A cause that has been absent for this long is resolved. If it comes back, it is notified again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """Somebody who wants to know."""
+    """A webhook, mail address or command to notify."""
 
     after_ms: int
-    """How long a cause must last before he is told."""
+    """How long a cause must persist before this recipient is notified."""
     target: str
     secret: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """What one of them is told."""
+    """One notification to one recipient."""
 
     notice_id: str
-    """The same if it is repeated."""
+    """Stays the same across retries, so that the recipient can deduplicate."""
     cause: str
-    """The address that fails, or what else they have in common."""
+    """The failing address or route, or whatever else the transactions have in common."""
     reason: str
     since_unix_ms: int
     count: int
-    """The number of transactions that need somebody because of it. Among thousands, there may be more."""
+    """The number of transactions with this cause. It is a lower bound if one scan cannot read them all."""
     examples: tuple[str, ...]
-    """Ids of some of them."""
+    """The ids of a few of these transactions."""
 
 
-class Knowing(Protocol):
+class TransactionSource(Protocol):
     """What this needs from `Coordinator`."""
 
     @property
@@ -77,88 +76,86 @@ class Knowing(Protocol):
     def waits_for(self, transaction: Transaction) -> Participant | None: ...
 
 
-Tell = Callable[[Recipient, Notice], Awaitable[bool]]
-"""Returns whether he has got it, or never will."""
+Notify = Callable[[Recipient, Notice], Awaitable[bool]]
+"""Sends a notice. Returns False if it should be retried."""
 
 
 class Alerts:
     def __init__(
         self,
         kv: KV,
-        knowing: Knowing,
+        coordinator: TransactionSource,
         recipients: Sequence[Recipient],
-        tell: Tell,
+        notify: Notify,
         unix_ms: Callable[[], int],
     ) -> None:
         self._kv = kv
-        self._knowing = knowing
+        self._coordinator = coordinator
         self._recipients = recipients
-        self._tell = tell
+        self._notify = notify
         self._unix_ms = unix_ms
-        self._place = ""
-        """Where the next look at the others begins; empty if all were looked at."""
-        self._round_ms = self._whole_round_ms = 0
-        """When the present round through all of them began, and when the last whole one did."""
+        self._cursor = ""
+        """Where the next scan resumes among the older transactions; empty if the last pass is complete."""
+        self._pass_ms = self._complete_pass_ms = 0
+        """When the current pass over all transactions began, and when the last complete pass began."""
 
     async def run(self) -> None:
-        """Look again and again, until cancelled. Only the keeper tells anybody."""
+        """Scan periodically, until cancelled. Only the primary executor sends notices."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            if self._knowing.is_primary:
+            await asyncio.sleep(SCAN_INTERVAL_S)
+            if self._coordinator.is_primary:
                 try:
-                    await self.look()
-                except Exception as error:  # whatever it is, the next look may succeed
-                    logger.warning(
-                        "cannot look for transactions that need somebody, and will try again: %s", error
-                    )
+                    await self.scan()
+                except Exception as error:  # whatever it is, the next scan may succeed
+                    logger.warning("cannot scan for transactions that need attention; will retry: %s", error)
 
-    async def look(self) -> None:
-        """Compare the causes with those of the last look, and tell whoever does not know yet."""
+    async def scan(self) -> None:
+        """Record the current causes, and send the notices that are due and were not sent yet."""
         now = self._unix_ms()
         item = await self._kv.get(keys.ALERTS)
         known: dict[str, dict[str, Any]] = encoding.decode(item.value) if item else {}
         found = self._causes(await self._transactions(now))
         for cause in found:
             known.setdefault(cause, {"since": now, "told": []})["seen"] = now
-        over_ms = min(now - FORGOTTEN_MS, self._whole_round_ms - 1)
+        over_ms = min(now - RESOLVED_AFTER_MS, self._complete_pass_ms - 1)
         left = {cause: entry for cause, entry in known.items() if entry["seen"] > over_ms}
         if not found and left == known:
             return
-        # Their beginning is part of the id of a notice, so it is stored first.
+        # The start time of a cause is part of the notice id, so it must be stored before anything is sent.
         revision = await self._store(left, item.revision if item else 0)
         if revision is None:
-            return  # another node has looked
-        is_news = False
+            return  # another node has scanned concurrently
+        has_notified = False
         for cause, transactions in found.items():
             entry = left[cause]
             for recipient in self._recipients:
                 name = _name(recipient)
                 if name not in entry["told"] and now - entry["since"] >= recipient.after_ms:
                     notice = self._notice(cause, entry["since"], transactions, name)
-                    if await self._tell(recipient, notice):
+                    if await self._notify(recipient, notice):
                         entry["told"].append(name)
-                        is_news = True
-        if is_news:
+                        has_notified = True
+        if has_notified:
             await self._store(left, revision)
 
     async def _store(self, known: Mapping[str, Any], revision: int) -> int | None:
         return await self._kv.write(Write({keys.ALERTS: revision}, {keys.ALERTS: encoding.encode(known)}))
 
     async def _transactions(self, now: int) -> Iterable[Transaction]:
-        """Return the newest that need somebody, and some of the others, the oldest first. So thousands that
-        wait for one participant hide no other cause for long."""
-        if not self._place:
-            self._round_ms = now
-        query = Query(needs_attention=True, limit=LOOKED_AT_MAX // 2)
-        newest = await self._knowing.find(query)
+        """Return the newest transactions that need attention, and the next page of the others, oldest first.
+        So thousands that wait for one participant cannot hide another cause for long."""
+        if not self._cursor:
+            self._pass_ms = now
+        query = Query(needs_attention=True, limit=SCANNED_MAX // 2)
+        newest = await self._coordinator.find(query)
         found = {transaction.gid: transaction for transaction in newest.transactions}
-        self._place, place = "", self._place
+        self._cursor, cursor = "", self._cursor
         if newest.next_cursor:
-            others = await self._knowing.find(replace(query, newest_first=False, cursor=place))
+            others = await self._coordinator.find(replace(query, newest_first=False, cursor=cursor))
             found |= {transaction.gid: transaction for transaction in others.transactions}
-            self._place = others.next_cursor
-        if not self._place:
-            self._whole_round_ms = self._round_ms
+            self._cursor = others.next_cursor
+        if not self._cursor:
+            self._complete_pass_ms = self._pass_ms
         return found.values()
 
     def _causes(self, transactions: Iterable[Transaction]) -> Mapping[str, list[Transaction]]:
@@ -170,7 +167,7 @@ class Alerts:
         return found
 
     def _cause(self, transaction: Transaction) -> str:
-        participant = self._knowing.waits_for(transaction)
+        participant = self._coordinator.waits_for(transaction)
         if participant is not None and participant.failing_since_unix_ms:
             return participant.address
         failures = {key: call.failures for key, call in transaction.calls.items() if call.failures}
@@ -181,10 +178,10 @@ class Alerts:
     def _notice(self, cause: str, since: int, transactions: Sequence[Transaction], name: str) -> Notice:
         examples = tuple(transaction.gid for transaction in transactions[:EXAMPLES])
         notice_id = sha256(f"{cause} {since} {name}".encode()).hexdigest()[:32]
-        reason = self._knowing.attention(transactions[0])
+        reason = self._coordinator.attention(transactions[0])
         return Notice(notice_id, cause, reason, since, len(transactions), examples)
 
 
 def _name(recipient: Recipient) -> str:
-    """Return a name for the store, which must have no secrets: a URL may have one."""
+    """Return a hash that identifies a recipient in the store. Its URL may contain a secret."""
     return sha256(f"{recipient.after_ms} {recipient.target}".encode()).hexdigest()[:16]

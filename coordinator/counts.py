@@ -1,6 +1,7 @@
-"""What a member has done since it started, for monitors.
+"""The coordinator's metrics since this member started.
 
-Each member counts the transactions that it has begun or ended, and its own calls. Monitors add them up.
+Each member counts the transactions that it has started or finished, and its own calls. A monitoring system
+sums them over the members.
 """
 
 from __future__ import annotations
@@ -17,12 +18,11 @@ FINAL: Final = tuple(status for status in Status if status.is_final)
 
 
 class Times:
-    """A histogram of the times from begin to end."""
+    """A histogram of the durations of transactions."""
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
-        """For each bound the number of times up to it and above the bound before. The last counts all longer
-        ones."""
+        """The count of each bucket of `BOUNDS_S`, not cumulative. The last is the overflow bucket."""
         self.total_s = 0.0
 
     def add(self, time_s: float) -> None:

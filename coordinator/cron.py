@@ -1,12 +1,12 @@
-"""When something that repeats is due. Pure functions, on whole seconds of Unix time.
+"""Cron expressions: when a schedule is due. Pure functions, on whole seconds of Unix time.
 
     30 3 * * mon-fri    minute, hour, day of the month, month, day of the week, as in crontab(5)
     @daily              or @hourly, @weekly, @monthly, @yearly
     @every 10m          when Unix time is a multiple of that
 
-Once a year the clocks of many zones skip an hour, and once they repeat one. What is due at certain hours is
-then due once all the same: after the skipped hour, or in the first of the two. What is due in every hour goes
-by the time that really passes.
+With daylight saving time, the clocks skip an hour once a year, and repeat one once a year. A schedule that
+names specific hours is still due exactly once: after the skipped hour, or in the first of the two repeated
+hours. A schedule that is due in every hour follows elapsed time.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from zoneinfo import ZoneInfo
 from kvstore.text.durations import duration_s
 
 Missed: TypeAlias = Literal["last", "all", "none"]
-"""Which of the times begin late that were missed."""
+"""The catch-up policy: which of the missed runs start late."""
 MISSED: Final[Sequence[str]] = get_args(Missed)
 
 ON_TIME_S: Final = 60
-"""A restart of the service takes less. So nothing is missed by one."""
+"""A run that is at most this late does not count as missed. A restart of the service takes less."""
 INTERVAL_S_MAX: Final = 366 * 86_400
 DAYS_MAX: Final = 8 * 366 + 1
-"""A 29 February comes after eight years at the latest."""
+"""How far to search for a matching day. A 29 February comes after eight years at the latest."""
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _DAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _SHORT: Final = {
@@ -52,7 +52,7 @@ class Times(Protocol):
 
 @lru_cache(maxsize=1_000)
 def parse(text: str, zone: str) -> Times:
-    """Return the times that an expression means in a time zone. Raises ValueError, with a text for people."""
+    """Return the times that an expression means in a time zone. Raises ValueError with a user-facing text."""
     try:
         place = ZoneInfo(zone)
     except (LookupError, OSError, ValueError):
@@ -66,7 +66,7 @@ def parse(text: str, zone: str) -> Times:
     fields = _SHORT.get(" ".join(words), " ".join(words)).split()
     if len(fields) != 5:
         raise ValueError(
-            f"{text!r} has no five fields: minute, hour, day of the month, month, day of the week."
+            f"{text!r} does not have five fields: minute, hour, day of the month, month, day of the week."
             " `@daily` and `@every 10m` also work"
         )
     minutes, hours = _numbers(fields[0], 0, 59), _numbers(fields[1], 0, 23)
@@ -77,12 +77,12 @@ def parse(text: str, zone: str) -> Times:
     try:
         cron.after(0)
     except LookupError:
-        raise ValueError(f"{text!r} never comes") from None
+        raise ValueError(f"{text!r} matches no date") from None
     return cron
 
 
 def _numbers(field: str, low: int, high: int, names: Sequence[str] = (), first: int = 0) -> frozenset[int]:
-    """Return what a field means. `first` is the number of the first name."""
+    """Return the values that a cron field matches. `first` is the value of the first of `names`."""
 
     def number(text: str) -> int:
         if text in names:
@@ -100,7 +100,7 @@ def _numbers(field: str, low: int, high: int, names: Sequence[str] = (), first: 
             last = number(end) if has_end else high if has_step else number(begin)
             numbers = range(number(begin), last + 1)
         if not numbers or (has_step and not (step.isascii() and step.isdecimal() and int(step[:9]))):
-            raise ValueError(f"{part!r} means no number")
+            raise ValueError(f"{part!r} matches no value")
         found.update(numbers[:: int(step[:9]) if has_step else 1])
     return frozenset(found)
 
@@ -124,7 +124,7 @@ class _Cron:
     months: frozenset[int]
     weekdays: frozenset[int]
     is_either: bool
-    """Whether the day of the month or that of the week is enough: if both fields have one."""
+    """Whether a day matches by either its day of the month or its weekday, as when both are restricted."""
     zone: ZoneInfo
 
     def after(self, unix_s: int) -> int:
@@ -167,16 +167,17 @@ def _real(times: Iterable[datetime], zone: ZoneInfo) -> Iterator[int]:
 
 
 class Turn(NamedTuple):
-    """What to do about a time that is due."""
+    """What to do about a schedule that is due."""
 
     begins: int | None
-    """The time for which something begins now."""
+    """The scheduled time of the run to start now; None to start none."""
     next: int
+    """When the schedule is due next."""
 
 
 def turn(times: Times, due: int, now: int, missed: Missed) -> Turn:
-    """Decide about `due`, which has come. If that was a while ago, it was missed, and perhaps others after
-    it."""
+    """Apply the catch-up policy to a schedule that was due at `due`. If that is more than `ON_TIME_S` ago,
+    the run was missed, and later ones may have been missed too."""
     if missed != "all" and now - due > ON_TIME_S:
         due = max(due, times.until(now))
         if missed == "none" and now - due > ON_TIME_S:

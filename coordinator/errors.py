@@ -29,10 +29,10 @@ class Conflict(CoordinatorError):
 
 
 class AlreadyDecided(Conflict):
-    """The transaction has gone another way. Has its status, and why it was rolled back, if it was."""
+    """The transaction was decided otherwise. Carries its status, and the reason if it was rolled back."""
 
     def __init__(self, text: str, status: str, rollback_reason: str, *, is_stopped: bool) -> None:
-        """`is_stopped`: an operator ended it, so what was done is not undone."""
+        """`is_stopped` means that an operator ended it, so its completed steps were not compensated."""
         super().__init__(text)
         self.status = status
         self.rollback_reason = rollback_reason
@@ -40,7 +40,7 @@ class AlreadyDecided(Conflict):
 
 
 class Replaced(CoordinatorError):
-    """The process that runs a workflow was replaced by another one, or the workflow has ended."""
+    """The worker's claim on a workflow is no longer valid: another worker has it, or it has finished."""
 
 
 class IdTaken(Conflict):
@@ -54,7 +54,7 @@ class TooMany(CoordinatorError):
 
 
 class Paused(CoordinatorError):
-    """The state comes from a backup. Nothing continues until an operator says so."""
+    """The state was restored from a backup. No transaction runs until an operator resumes the coordinator."""
 
 
 class TooNew(CoordinatorError):
@@ -64,7 +64,7 @@ class TooNew(CoordinatorError):
 
 
 class Unavailable(CoordinatorError):
-    """The store did not answer in time. Repeat the request: under the same id it takes effect once."""
+    """The store did not answer in time. Retry the request: with the same id it is idempotent."""
 
     is_retryable = True
 

@@ -1,12 +1,11 @@
-"""Fills answers of earlier steps into payloads: `{"$result": "01/order/id"}` stands for a part of the
-answer of step 01.
+"""Substitutes results of earlier steps into payloads: `{"$result": "01/order/id"}` stands for a part of the
+response of step 01.
 
-The text after `$result` is the id of a branch, followed by the path to a value in its answer, which must be
-JSON. The path consists of field names and list positions; without one, the whole answer is meant. Only
-sagas that ask for it (`"results": true` in custom_data) have such references; elsewhere this is ordinary
-text.
+The text after `$result` is the id of a branch, followed by the path to a value in its response, which must be
+JSON. The path consists of field names and list indexes; without one, the whole response is meant. Only sagas
+that opt in (`"results": true` in custom_data) have such references; elsewhere this is ordinary text.
 
-A step has one payload for its action and its compensation. It may refer to the answer of the action itself,
+A step has one payload for its action and its compensation. It may refer to the response of the action itself,
 which only the compensation gets; for the action it is null.
 """
 
@@ -19,20 +18,20 @@ from itertools import groupby
 from typing import Any, Final
 
 from coordinator import strict_json
-from coordinator.models.orders import in_a_row, steps_before
+from coordinator.models.orders import sequential, steps_before
 from coordinator.transaction import Transaction
 
 MARK: Final = "$result"
 
 RESULTS_BYTES_MAX: Final = 4 << 20
-"""Limit for all results in one payload, which may repeat them: room for 64 of the largest answers."""
+"""The limit for all results in one payload, which may repeat them: 64 responses of the largest size."""
 
 _REFERENCE: Final = re.compile(r'\{\s*"\$result"\s*:\s*("(?:[^"\\]|\\.)*")\s*\}')
 """In JSON only a whole object looks like this: inside of a string the quotes would be escaped."""
 
 
 class MissingResult(ValueError):
-    """A payload refers to a value that no step has answered, or that cannot be passed on."""
+    """A payload refers to a value that is in no step's response, or that cannot be passed on."""
 
 
 def check(transaction: Transaction) -> None:
@@ -40,7 +39,7 @@ def check(transaction: Transaction) -> None:
     if not transaction.options.passes_results:
         return
     branches, options = transaction.branches, transaction.options
-    orders = options.orders if options.concurrent else in_a_row(len(branches))
+    orders = options.orders if options.concurrent else sequential(len(branches))
     bits = {branch.branch_id: 1 << step for step, branch in enumerate(branches)}
     for branch, earlier in zip(branches, steps_before(orders, len(branches)), strict=True):
         where = f"the payload of step {branch.branch_id}"
@@ -50,7 +49,7 @@ def check(transaction: Transaction) -> None:
             raise ValueError(f"{where} is not JSON: {error}") from None
         if branch.urls.get("compensate"):
             earlier |= bits[branch.branch_id]
-        elif "then" in branch.urls:  # it follows all steps, but waits for no other call like it
+        elif "then" in branch.urls:  # it runs after all steps, concurrently with other `then` calls
             earlier = sum(bits[step.branch_id] for step in branches if "then" not in step.urls)
         for reference in _references(branch.payload):
             if not earlier & bits.get(_branch_id(reference), 0):
@@ -71,12 +70,12 @@ def has_reference(payload: str) -> bool:
 
 
 def fill_in_results(
-    payload: str, results: Mapping[str, str], *, own: str = "", is_undone: bool = False
+    payload: str, results: Mapping[str, str], *, own: str = "", is_compensation: bool = False
 ) -> str:
     """Return a payload with its references replaced by answers. Raises MissingResult.
 
-    `own` is the branch of the payload. `is_undone`: the payload is for its compensation, which must not fail:
-    missing values become null.
+    `own` is the branch that the payload belongs to. `is_compensation` means that the payload is for its
+    compensation, which must not fail: missing values become null.
     """
     values = {}
     for branch_id, references in groupby(sorted({*_references(payload)}), _branch_id):
@@ -85,7 +84,7 @@ def fill_in_results(
             try:
                 values[reference] = _look_up(reference, answer)
             except MissingResult:
-                if not is_undone and branch_id != own:
+                if not is_compensation and branch_id != own:
                     raise
                 values[reference] = "null"
     room = RESULTS_BYTES_MAX
@@ -96,7 +95,7 @@ def fill_in_results(
         room -= len(value.encode())
         if room >= 0:
             return value
-        if is_undone:
+        if is_compensation:
             return "null"
         raise MissingResult(f"the results in the payload have more than {RESULTS_BYTES_MAX >> 20} MiB")
 
@@ -126,7 +125,7 @@ def _look_up(reference: str, answer: Any) -> str:
         text = _write(answer)
         text.encode()
     except (ValueError, RecursionError):
-        flaw = "half a character, NaN, or too many levels"
+        flaw = "an unpaired surrogate, NaN, or too much nesting"
         raise MissingResult(f"the payload refers to {reference}, which has {flaw}") from None
     return text
 
@@ -135,7 +134,7 @@ _NOTHING: Final = object()
 
 
 class _Number(str):
-    """A number as it was written: a parser would round it."""
+    """A JSON number, kept as text because parsing could round it."""
 
     __slots__ = ()
 

@@ -1,8 +1,8 @@
-"""What an operator can do about a single call that holds up a transaction.
+"""What an operator can do about a single call that blocks a transaction.
 
-skip        it was not made, and is not needed. Nothing will undo it
-done        somebody did by hand what it asks for. If the transaction is rolled back, it is undone
-redirect    it goes to another URL from now on
+skip        treat the call as not needed. A skipped action is not compensated in a rollback
+done        treat the call as done, because its work was done by hand. A rollback compensates it as usual
+redirect    send the call to another URL from now on
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Transaction
 
-_UNDOING: Final = {"action": "compensate"}
+_COMPENSATIONS: Final = {"action": "compensate"}
 
 
 def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
     if key == CHECK_BACK:
         raise Conflict(
             f"transaction {transaction.gid} would be sent, though its sender may not have committed. If it"
-            f" has, say that {key} is done. If it has not, stop the transaction"
+            f" has, mark {key} as done. If it has not, stop the transaction"
         )
     _finish(transaction, key, unix_ms)
-    if key.op in _UNDOING:
-        _finish(transaction, CallKey(key.branch_id, _UNDOING[key.op]), unix_ms)
+    if key.op in _COMPENSATIONS:
+        _finish(transaction, CallKey(key.branch_id, _COMPENSATIONS[key.op]), unix_ms)
 
 
 def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
@@ -46,13 +46,13 @@ REPAIRS: Final[Mapping[str, Callable[[Transaction, CallKey, int, str], None]]] =
 }
 
 
-def was_made(transaction: Transaction, key: CallKey, how: str, url: str) -> bool:
-    """Return whether there is nothing left to repair: the answer to the first request may have got lost."""
+def is_applied(transaction: Transaction, key: CallKey, how: str, url: str) -> bool:
+    """Return whether this repair has been applied already, so that retrying the request is idempotent."""
     if how == "redirect":
         return transaction.redirects.get(key) == url
-    undoing = _UNDOING.get(key.op) if how == "skip" else None
+    compensation = _COMPENSATIONS.get(key.op) if how == "skip" else None
     return transaction.is_done(key) and (
-        undoing is None or transaction.is_done(CallKey(key.branch_id, undoing))
+        compensation is None or transaction.is_done(CallKey(key.branch_id, compensation))
     )
 
 
@@ -62,10 +62,10 @@ def check(transaction: Transaction, key: CallKey, now: int) -> None:
         raise Conflict(f"transaction {transaction.gid} is finished: {transaction.status}")
     waiting = MODELS[transaction.model].next_calls(transaction, now)
     if key not in waiting:
-        named = ", ".join(map(str, waiting)) or "none at this moment"
-        raise NotFound(f"transaction {transaction.gid} does not wait for {key}, but for {named}")
+        named = f"it is waiting for {', '.join(map(str, waiting))}" if waiting else "no call is due now"
+        raise NotFound(f"transaction {transaction.gid} is not waiting for {key}: {named}")
     if transaction.call(key).is_running:
-        raise Conflict(f"{key} is being called at this moment. Try again when it has failed")
+        raise Conflict(f"{key} is in flight. Try again when this attempt has failed")
 
 
 def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> None:

@@ -1,17 +1,17 @@
-"""Begins workflows at the times of their schedules.
+"""Starts workflows on their schedules.
 
-A schedule is a key with the time that is due next (`coordinator.storage.workflows`). The write that begins a
-workflow also moves that on. Its id is the name of the schedule with the time. So there is one for each time,
-however many nodes and processes try, and whenever they die.
+A schedule is a key that holds its next due time (`coordinator.storage.workflows`). One atomic write starts a
+workflow and advances that time. The workflow's id is the schedule's name plus the time. So there is exactly
+one workflow per due time, however many nodes and workers try, and whenever they crash.
 
-    the service                    the time is      its workflow
-    -----------------------------  ---------------  -------------------------------------------------------
-    runs, or does within a minute  due              begins within about a second
-    was away for longer            missed           begins late if the schedule says so
-    runs, but an operator paused   passed over      never begins
+    the service                            the run is  its workflow
+    -------------------------------------  ----------  ---------------------------------------------------
+    is up, or back within a minute         due         starts within about a second
+    was down for longer                    missed      starts late if the catch-up policy (`missed`) says so
+    is up, but the schedule is paused      skipped     never starts
 
-Each process of a service asks every second for news (`Workflows.renew`). Then the node looks whether
-something is due. So nothing begins for a service that does not run.
+Each worker sends a heartbeat every second (`Workflows.renew`), and the node then checks whether a schedule of
+its service is due. So nothing starts for a service that has no worker.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from coordinator.storage.workflows import Run, Schedule, schedule_key
 from coordinator.transaction import Transaction
 
 SCHEDULES_MAX: Final = 1_000
-"""Of one service. A node looks at all of them every second, for each process."""
-BEGUN_MAX: Final = 20
-"""Workflows of one schedule that begin together. After a long outage, others have their turn in between."""
-BEGINNING_S_MAX: Final = 0.5
-"""The rest follows when a process asks again. If it had to wait for seconds, it would seem silent, and lose
-its workflows."""
+"""The most schedules of one service. A node checks all of them on every heartbeat of every worker."""
+STARTS_MAX: Final = 20
+"""The most workflows that one schedule starts per heartbeat, so that catching up starves no other."""
+STARTING_S_MAX: Final = 0.5
+"""The time budget per heartbeat; the rest waits for the next one. A heartbeat that took seconds would make
+the worker seem dead, and its workflows would pass to others."""
 
 logger = logging.getLogger(__name__)
 
 
 class _Known(NamedTuple):
-    """What every node remembers of a schedule."""
+    """The part of a schedule that every node caches."""
 
     service: str
     due: float
@@ -50,7 +50,7 @@ class _Known(NamedTuple):
 
 
 class Schedules:
-    """Its methods raise CoordinatorError."""
+    """Creates, changes and triggers schedules. Its methods raise CoordinatorError."""
 
     def __init__(
         self,
@@ -59,26 +59,26 @@ class Schedules:
         write: Callable[[Write], Awaitable[int | None]],
         create: Callable[[Transaction, str, Run, Write], Awaitable[object | None]],
     ) -> None:
-        """`create` stores a new workflow of a service, together with another write. It returns None if
-        neither is possible."""
+        """`create` stores a new workflow of a service atomically with another write. It returns None if it
+        stored neither."""
         self._tools = tools
         self._write = write
         self._create = create
         self._known: dict[str, _Known] = {}
         self._late: set[str] = set()
-        """Schedules for which this node could not begin what is due. The log says so once."""
+        """Schedules whose due workflow this node could not start. Each is logged only once."""
 
     async def load(self) -> None:
-        """Read everything again. `receive` keeps it up to date."""
+        """Reload the cache from the store. `receive` keeps it up to date."""
         items = await self._tools.kv.range(workflows.SCHEDULES, prefix_end(workflows.SCHEDULES))
         self._known.clear()
         for item in items:
             self.receive(item)
 
     def receive(self, item: Item | Change) -> None:
-        """Learn what has changed."""
+        """Apply a change of a schedule to the cache."""
         name = keys.unescape(item.key.removeprefix(workflows.SCHEDULES))
-        self._known.pop(name, None)  # what has just begun something comes last
+        self._known.pop(name, None)  # a schedule that has just fired moves to the end, for fairness
         if item.value is not None:
             schedule = workflows.schedule(item.value)
             self._known[name] = _Known(schedule.service, float("inf") if schedule.paused else schedule.due)
@@ -86,7 +86,7 @@ class Schedules:
     # --- what services ask for ------------------------------------------------------------------------------
 
     async def put(self, name: str, schedule: Schedule) -> None:
-        """Create a schedule, or change it. Each start of a program repeats this."""
+        """Create or update a schedule. This is idempotent, since a service does it on every start."""
         try:
             times = cron.parse(schedule.cron, schedule.zone)
         except ValueError as error:
@@ -97,18 +97,18 @@ class Schedules:
             due = times.after(self._now())
             if known is None:
                 if sum(each.service == schedule.service for each in self._known.values()) >= SCHEDULES_MAX:
-                    raise TooMany(f"{schedule.service} has {SCHEDULES_MAX} schedules, the most that it may")
+                    raise TooMany(f"{schedule.service} has reached its limit of {SCHEDULES_MAX} schedules")
             elif known.service != schedule.service:
                 raise Conflict(f"{known.service} has a schedule {name} already. Give this another name")
             elif (known.cron, known.zone) == (schedule.cron, schedule.zone):
-                # What was missed stays due. Only a wrong clock has moved on further than now.
+                # Missed runs stay due. The stored time is later than `due` only if a clock was wrong.
                 due = min(due, known.due)
             wanted = replace(schedule, due=due, paused=known.paused if known else "")
             if wanted == known or await self._write(Write({key: revision}, {key: wanted.encode()})):
                 return
 
     async def remove(self, name: str, service: str = "") -> None:
-        """Remove a schedule, of this service if one is given. What it has begun goes on."""
+        """Remove a schedule, which must belong to `service` if that is given. Its workflows keep running."""
         known, _ = await self._find(name)
         if service and known is not None and known.service != service:
             raise Conflict(f"the schedule {name} belongs to {known.service}")
@@ -117,26 +117,26 @@ class Schedules:
         await self._write(Write(deletes=[schedule_key(name)]))
 
     async def begin_due(self, service: str) -> None:
-        """Begin what is due, or a part of it."""
+        """Start the due workflows of a service, as far as the limits per heartbeat allow."""
         loop = asyncio.get_running_loop()
-        now, until_s = self._now(), loop.time() + BEGINNING_S_MAX
+        now, until_s = self._now(), loop.time() + STARTING_S_MAX
         due = [name for name, known in self._known.items() if known.service == service and known.due <= now]
         for name in due:
             if loop.time() > until_s:
                 return
             try:
-                for _ in range(BEGUN_MAX):
+                for _ in range(STARTS_MAX):
                     if not await self._begin(name, now):
                         break
             except (CoordinatorError, ValueError) as error:  # perhaps another node knows its time zone
                 if name not in self._late:
-                    logger.warning("this node begins nothing for the schedule %s yet: %s", name, error)
+                    logger.warning("cannot start a workflow of the schedule %s; will retry: %s", name, error)
                 self._late.add(name)
             else:
                 self._late.discard(name)
 
     async def _begin(self, name: str, now: int) -> bool:
-        """Do what is due first. Return whether more may be."""
+        """Handle the earliest due time of a schedule. Return whether more may be due."""
         schedule, revision = await self._find(name)
         if schedule is None or schedule.paused or schedule.due > now:
             return False
@@ -164,13 +164,13 @@ class Schedules:
         }
 
     async def pause(self, name: str, by: str) -> None:
-        """Begin nothing until `resume`."""
+        """Start no workflows until `resume`. `by` names the operator."""
         await self._change(
             name, lambda schedule: schedule if schedule.paused else replace(schedule, paused=by)
         )
 
     async def resume(self, name: str) -> None:
-        """Go on with the next time. Those in between were not missed."""
+        """Resume with the next due time. The times during the pause are skipped, and not caught up."""
 
         def change(schedule: Schedule) -> Schedule:
             if not schedule.paused:
@@ -190,7 +190,7 @@ class Schedules:
                 return
 
     async def _find(self, name: str) -> tuple[Schedule | None, int]:
-        """Return a schedule with its revision, as the latest write has left it."""
+        """Return a schedule and its revision, with a linearizable read."""
         try:
             await self._tools.kv.catch_up()
         except KVUnavailable as error:

@@ -1,4 +1,4 @@
-"""Reads JSON that others wrote. Whatever is wrong with it is a ValueError."""
+"""Parses untrusted JSON. Every kind of invalid input raises ValueError."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 
 def parse(text: str) -> Any:
     """Return the value of a JSON text. Raises ValueError, also for NaN, numbers with thousands of digits,
-    values that are nested too deeply, and half a character."""
+    values that are nested too deeply, and unpaired surrogates."""
     try:
         value = _DECODER.decode(text.removeprefix("\ufeff"))
         if "\\ud" in text or "\\uD" in text:
@@ -24,5 +24,5 @@ def parse(text: str) -> Any:
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
     except UnicodeEncodeError:
-        raise ValueError(r"it has half a character: a \ud... without its other half") from None
+        raise ValueError(r"it has an unpaired surrogate: a \ud... without its other half") from None
     return value

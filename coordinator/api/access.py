@@ -1,5 +1,5 @@
-"""Access control: whoever has a token may use the API. Without tokens it is open to everybody who can reach
-the port, which is on loopback unless `--insecure` is given."""
+"""Access control: a request needs a bearer token with its route's role. If no tokens are configured, the
+API is open to everybody who can reach the port, which is on loopback unless `--insecure` is given."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Role(StrEnum):
     READ = "read"
     """See all transactions, with their payloads."""
     OPERATE = "operate"
-    """Both, and intervene in transactions."""
+    """Submit and read, and also intervene in transactions."""
 
 
 class Unauthenticated(CoordinatorError):
@@ -48,17 +48,17 @@ class Unauthenticated(CoordinatorError):
 
 
 class Forbidden(CoordinatorError):
-    """Nobody may send this request, or the token lacks the role for it."""
+    """The request is never allowed, or the token lacks the role for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A token without its text, which therefore appears in no log and no memory dump."""
+    """A token. Only its hash is kept, so the secret appears in no log and no memory dump."""
 
     digest: bytes
     roles: frozenset[Role]
     name: str
-    """The owner. The timeline of a transaction names him if he intervenes."""
+    """The owner, whom the timeline of a transaction names after an intervention."""
 
 
 def read_tokens(path: Path) -> list[Token]:
@@ -84,7 +84,7 @@ def _parse_tokens(lines: Iterable[str], path: str) -> Iterator[Token]:
         text = unquoted(text)
         if text.startswith("#"):
             continue
-        where = f"{path}, line {number}"  # and never the line itself
+        where = f"{path}, line {number}"  # never the line itself, which holds a secret
         if len(text) < TOKEN_CHARACTERS_MIN:
             raise ValueError(f"{where}: a token has at least {TOKEN_CHARACTERS_MIN} characters")
         found = _ROLES.fullmatch("".join(others).strip())
@@ -96,13 +96,13 @@ def _parse_tokens(lines: Iterable[str], path: str) -> Iterator[Token]:
         name = unquoted(found["name"] or "") if found else ""
         first = name.partition(" ")[0].lower()
         if first in set(Role) - roles and Role.OPERATE not in roles:
-            # Whoever writes `submit read` wants both. As a name, `read` would take that role away unnoticed.
+            # `submit read` means both roles. Taking `read` as the name would silently drop that role.
             raise ValueError(f"{where}: put a comma between roles, and no role at the beginning of a name")
         yield Token(sha256(text.encode()).digest(), roles, name or f"line {number}")
 
 
 class Access:
-    """Decides whether a request is admitted, before anything else is done with it."""
+    """Authenticates and authorizes a request before its body is read."""
 
     def __init__(self, tokens: Iterable[Token], names: Iterable[str]) -> None:
         """Without `tokens`, everybody who can reach the port may do everything; it is on loopback unless
@@ -115,12 +115,12 @@ class Access:
         admitted."""
         headers = request.headers
         if "x-quorumlog-epoch" in headers:
-            # A transaction could bypass this check of the role by using the coordinator as a participant, and
-            # could run forever.
+            # This is a call from a coordinator. A transaction that used the API as its participant could
+            # bypass the role check, and could start transactions forever.
             raise Forbidden("a transaction may not call a coordinator")
         if role in (Role.SUBMIT, Role.OPERATE) and _is_of_other_site(request):
-            # A page on any site can make a visitor's browser send requests here, with the rights of this
-            # machine or user. The page cannot read the answers, but the requests take effect.
+            # Cross-site request forgery: any web page can make a visitor's browser send requests here, with
+            # the rights of this machine or user. The page cannot read the responses, but they take effect.
             raise Forbidden("a page of another site may not change anything here")
         if self._tokens:
             return self._name_of(request, role)
@@ -136,7 +136,7 @@ class Access:
             return ""
         digest = sha256(_given_token(request.headers.get("authorization", ""))).digest()
         found = None
-        for token in self._tokens:  # all of them, so that the time says nothing
+        for token in self._tokens:  # compare all of them, so that timing reveals nothing
             if compare_digest(token.digest, digest):
                 found = token
         if found is None:
@@ -164,7 +164,7 @@ def _is_address(text: str) -> bool:
 
 
 def _given_token(authorization: str) -> bytes:
-    """Return the token of a request; b"" if it has none. Quotes do not count, as in the file.
+    """Return the token of a request; b"" if it has none. Quotes are stripped, as in the file.
 
     DTM's clients cannot send tokens. But most accept an address like `http://any:TOKEN@host:port`, which
     HTTP libraries turn into a user name and a password.

@@ -20,7 +20,7 @@ from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request
 from coordinator.errors import BadRequest
 from coordinator.models import MODELS
-from coordinator.models.orders import Circle, simplified
+from coordinator.models.orders import Cycle, simplified
 from coordinator.participants import check_headers
 from coordinator.participants.protocol import check_query, is_json_rpc
 from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options, Status, Transaction
@@ -35,12 +35,12 @@ HEADERS_MAX: Final = 64
 TAGS_MAX: Final = 16
 TAG_CHARACTERS_MAX: Final = 64
 REQUEST_TIMEOUT_S_MAX: Final = 3_600
-"""A new executor waits this long before it repeats a call with an unknown outcome."""
+"""A new executor waits for the request timeout before it retries a call whose outcome is unknown."""
 SECONDS_MAX: Final = 10 * 366 * 86_400
 """Ten years. Anything longer was probably meant as milliseconds."""
-REMEMBERED_STEPS_MAX: Final = 16
-REMEMBERED_BYTES_MAX: Final = 4_096
-"""More steps, or larger ones, are read anew each time. So those that are remembered take a few megabytes."""
+CACHED_STEPS_MAX: Final = 16
+CACHED_BYTES_MAX: Final = 4_096
+"""Longer or larger lists of steps are parsed every time, which keeps the cache within a few megabytes."""
 
 CheckUrl: TypeAlias = Callable[[str], None]
 """Raises ValueError if the coordinator may not call a URL."""
@@ -77,7 +77,7 @@ def read_body(request: Request) -> Fields:
 def read_gid(body: Fields) -> str:
     gid = body.text("gid")
     if not gid:
-        raise BadRequest("gid is missing: /api/dtmsvr/newGid gives one, and any text of your own will do")
+        raise BadRequest("gid is missing: /api/dtmsvr/newGid generates one, or choose your own")
     if len(gid) > GID_CHARACTERS_MAX or " " in gid or not gid.isprintable():
         raise BadRequest(f"gid must be 1 to {GID_CHARACTERS_MAX} printable characters without white space")
     if gid in (".", ".."):  # browsers resolve them in every path
@@ -87,7 +87,7 @@ def read_gid(body: Fields) -> str:
 
 def read_model(body: Fields) -> str:
     model = body.text("trans_type")
-    if model not in MODELS or model == "workflow":  # those have requests of their own
+    if model not in MODELS or model == "workflow":  # workflows have their own endpoints
         raise BadRequest("trans_type must be saga, tcc, xa or msg")
     return model
 
@@ -130,8 +130,8 @@ def read_branch(body: Fields, model: str, check_url: CheckUrl) -> Branch:
     # A branch of XA has one URL for both.
     names = {op: "url" if model == "xa" else op for op in (back, forward)}
     urls = {op: read_url(body, name, check_url, call | {"op": op}) for op, name in names.items()}
-    if model == "xa" and not urls[forward]:  # its database would wait for ever
-        raise BadRequest("url is missing: where to say whether the branch is committed or rolled back")
+    if model == "xa" and not urls[forward]:  # its database would hold the locks forever
+        raise BadRequest("url is missing: the coordinator calls it to commit or roll back the branch")
     return Branch(branch_id, urls, payload=body.text("data"))
 
 
@@ -148,7 +148,7 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
     payloads = body.texts("payloads")
     if payloads and len(payloads) != len(steps):
         raise BadRequest(f"payloads: there are {len(payloads)} for {len(steps)} steps")
-    found = _remembered_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
+    found = _cached_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
     branches = []
     for position, (branch_id, urls, check_back) in enumerate(found):
         payload = payloads[position] if payloads else _step(steps, position).text("data")
@@ -159,15 +159,16 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
     return branches
 
 
-def _remembered_steps(steps: list[object], model: str, check_url: CheckUrl) -> Sequence[_Step]:
-    """Return what `_read_steps` does, without reading steps again that a service has sent before.
-    Return none if they need a closer look."""
-    if len(steps) > REMEMBERED_STEPS_MAX:
+def _cached_steps(steps: list[object], model: str, check_url: CheckUrl) -> Sequence[_Step]:
+    """Like `_read_steps`, but cached, since a service sends the same steps again and again. Return nothing if
+    the steps cannot be cached or are invalid; the caller then uses `_read_steps`."""
+    if len(steps) > CACHED_STEPS_MAX:
         return ()
     try:
         text = orjson.dumps(steps)
-        # A query is compared with the id, `data` is another each time, and orjson writes 1e999 as null.
-        if len(text) > REMEMBERED_BYTES_MAX or b"?" in text or b'"data"' in text or b"null" in text:
+        # Not cacheable: a query string is checked against the gid, `data` differs in every request, and
+        # orjson writes 1e999 as null.
+        if len(text) > CACHED_BYTES_MAX or b"?" in text or b'"data"' in text or b"null" in text:
             return ()
         found, urls = _steps_in(text, model)
         for url in urls:
@@ -179,7 +180,7 @@ def _remembered_steps(steps: list[object], model: str, check_url: CheckUrl) -> S
 
 @lru_cache(maxsize=256)
 def _steps_in(text: bytes, model: str) -> tuple[Sequence[_Step], Sequence[str]]:
-    """Return the steps, and the URLs that are still to be checked: what is allowed may change."""
+    """Return the parsed steps and their URLs. The caller checks the URLs, since the allow list may change."""
     urls: list[str] = []
     return _read_steps(orjson.loads(text), {"trans_type": model}, urls.append), urls
 
@@ -191,7 +192,7 @@ def _read_steps(steps: Sequence[object], call: Mapping[str, str], check_url: Che
         fields = _step(steps, position)
         ops, names = _ops_of(fields, model), fields.names
         known = {*ops, "data", "check_back"}
-        if not names <= known:  # misspelt, it would be a step that is never undone
+        if not names <= known:  # a misspelt `compensate` would silently drop the compensation
             raise BadRequest(f"steps[{position}]: {min(names - known)} is not one of {', '.join(ops)}")
         if found and "then" in found[-1].urls and "then" not in ops:
             raise BadRequest(f"steps[{position}] comes after a step with `then`, and these follow all others")
@@ -261,7 +262,7 @@ def _options(body: Fields, custom: Fields, branches: Sequence[Branch]) -> Option
 
 
 def _orders(custom: Fields, steps: int) -> Mapping[int, tuple[int, ...]]:
-    """Return the steps that each step waits for. Refuse a cycle, which would never end."""
+    """Return the dependencies of each step. Reject a cycle, which would deadlock the saga."""
     orders: dict[int, set[int]] = {}
     numbers = {str(step): step for step in range(steps)}
     known = {*numbers.values()}
@@ -275,7 +276,7 @@ def _orders(custom: Fields, steps: int) -> Mapping[int, tuple[int, ...]]:
         orders[numbers[name]] = {*earlier}
     try:
         return simplified(orders, steps)
-    except Circle as error:
+    except Cycle as error:
         raise BadRequest(f"custom_data.orders lets steps wait for each other: {error}") from None
 
 

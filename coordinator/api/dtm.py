@@ -26,10 +26,10 @@ BASE: Final = "/api/dtmsvr"
 WAIT_S: Final = 4.0
 """How long a response waits for the end of a transaction. Java's client gives up after 5 s, others later."""
 WAIT_SHARE: Final = 0.8
-"""The share of a shorter `request_timeout` that a response may take: Go's client uses it as its own limit,
-too."""
-TROUBLE_CHARACTERS_MAX: Final = 100
-"""How much of the answer of a failed participant is shown: some answer with a whole page."""
+"""The share of a shorter `request_timeout` that a response may take. The Go client also uses that setting as
+its own timeout."""
+ERROR_CHARACTERS_MAX: Final = 100
+"""How much of a failing participant's response to quote. Some respond with a whole page."""
 
 REASON_CHARACTERS_MAX: Final = 1_000
 
@@ -69,7 +69,9 @@ class Transactions:
         if transaction.model == "saga":
             raise BadRequest("trans_type: a saga is submitted without being prepared")
         if transaction.model == "msg" and not transaction.query_prepared:
-            raise BadRequest("query_prepared is missing: where to ask whether the message is to be sent")
+            raise BadRequest(
+                "query_prepared is missing: the coordinator asks there whether the sender has committed"
+            )
         await self._complete(transaction)
         await self._coordinator.prepare(transaction)
         return ()
@@ -102,8 +104,8 @@ class Transactions:
         return ()
 
     async def _complete(self, transaction: Transaction) -> None:
-        """Note what was asked for, and replace the topics of a new message by their subscribers. A known
-        message keeps the steps that it has."""
+        """Compute the digest of the request, and expand the topics of a new message to their subscribers. A
+        message that is already stored keeps its steps."""
         transaction.digest = digest(transaction)
         branches = transaction.branches
         if transaction.model != "msg" or (branches and not any(map(topics.names_topic, branches))):
@@ -118,25 +120,26 @@ class Transactions:
         bodies.check_limits(transaction.branches)
 
     async def _wait(self, transaction: Transaction, spent_s: float) -> None:
-        """Return once the transaction has succeeded, though calls may still follow. Raises RolledBack, or
-        Ongoing before the client gives up. `spent_s`: how long it has waited already."""
+        """Return once the transaction has succeeded, though `then` calls may still follow. Raises RolledBack,
+        or Ongoing before the client times out. `spent_s` is how long the client has waited already."""
         wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))
         found = await self._coordinator.wait(transaction.gid, max(0.0, wait_s - spent_s))
         if found.status is Status.FAILED:
             reason = found.rollback_reason or "the transaction was rolled back"
             raise RolledBack(reason, found.status, reason, is_stopped=found.is_stopped)
         if not found.has_succeeded:
-            raise Ongoing(f"the transaction goes on: it is {found.status}{await self._trouble(transaction)}")
+            last_error = await self._last_error(transaction)
+            raise Ongoing(f"the transaction is still running: it is {found.status}{last_error}")
 
-    async def _trouble(self, transaction: Transaction) -> str:
-        """Say which call failed last, for those who wait; "" if the last one did not fail."""
+    async def _last_error(self, transaction: Transaction) -> str:
+        """Describe the latest attempt as the end of a sentence, if it failed; otherwise return ""."""
         timeline = await self._coordinator.timeline(transaction.gid)
         if not timeline or timeline[-1].result in (Result.DONE, Result.REFUSED, Result.ONGOING):
             return ""
         last = timeline[-1]
         urls = {branch.branch_id: branch.urls for branch in transaction.branches}
         where = urls.get(last.branch_id, {}).get(last.op, f"{last.branch_id}/{last.op}")
-        return f", and will call {where} again ({last.result}: {last.detail[:TROUBLE_CHARACTERS_MAX]})"
+        return f", and will retry {where} ({last.result}: {last.detail[:ERROR_CHARACTERS_MAX]})"
 
 
 def _over_http(operation: Operation) -> Handler:

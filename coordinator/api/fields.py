@@ -21,7 +21,7 @@ _KINDS: Final = {
 
 
 def parse(text: str | bytes, where: str) -> object:
-    """Parse JSON. Messages call it `where`."""
+    """Parse JSON. `where` names it in error messages."""
     try:
         value: object = strict_json.parse(decoded(text) if isinstance(text, bytes) else text)
     except ValueError as error:
@@ -30,7 +30,7 @@ def parse(text: str | bytes, where: str) -> object:
 
 
 def parse_object(text: str | bytes, where: str) -> dict[str, object]:
-    """Parse a JSON object. Messages call it `where`."""
+    """Parse a JSON object. `where` names it in error messages."""
     value = parse(text, where)
     if not isinstance(value, dict):
         raise BadRequest(f"{where} must be an object, not {_KINDS[type(value)]}")
@@ -43,7 +43,7 @@ class Fields:
     __slots__ = ("_values", "_where")
 
     def __init__(self, value: object, where: str) -> None:
-        """Messages call the object `where`; "" stands for the whole request."""
+        """`where` names the object in error messages; "" stands for the whole request."""
         if not isinstance(value, dict):
             raise BadRequest(f"{where or 'the body'} must be an object, not {_KINDS[type(value)]}")
         self._values = value
@@ -54,7 +54,7 @@ class Fields:
         return self._values.keys()
 
     def path(self, name: str) -> str:
-        """Return the name of a field for messages."""
+        """Return the full name of a field, for error messages."""
         return self._where + name
 
     def text(self, name: str) -> str:

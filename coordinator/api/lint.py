@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from coordinator import payloads
 from coordinator.api.fields import Fields
-from coordinator.models.orders import in_a_row, steps_before
+from coordinator.models.orders import sequential, steps_before
 from coordinator.transaction import Options, Transaction
 
 
 def probable_mistakes(body: Fields, transaction: Transaction) -> list[str]:
-    """Return a warning for each, in words. `transaction` is what the request asks for."""
-    can_undo_all = all([branch.urls.get("compensate") for branch in transaction.branches])
-    return ([] if can_undo_all else late_refusals(body, transaction.options)) + literal_results(transaction)
+    """Return a warning for each probable mistake. `transaction` is the parsed form of `body`."""
+    can_compensate_all = all([branch.urls.get("compensate") for branch in transaction.branches])
+    warnings = [] if can_compensate_all else late_refusals(body, transaction.options)
+    return warnings + literal_results(transaction)
 
 
 def literal_results(transaction: Transaction) -> list[str]:
-    """Find references to results that will be sent as they are."""
+    """Warn of `$result` references that will be sent literally, because the saga did not opt in."""
     if transaction.model != "saga" or transaction.options.passes_results:
         return []
     return [
@@ -27,14 +28,14 @@ def literal_results(transaction: Transaction) -> list[str]:
 
 
 def late_refusals(body: Fields, options: Options) -> list[str]:
-    """Find steps of a saga that nobody could undo if another one refused."""
+    """Warn of saga steps that have no compensation, although another step can still refuse after them."""
     if body.text("trans_type") != "saga":
         return []
     steps = [Fields(step, f"steps[{position}]") for position, step in enumerate(body.items("steps"))]
     steps = [step for step in steps if not step.text("then")]
     if not any(map(_stays_done, steps)):
         return []
-    orders = options.orders if options.concurrent else in_a_row(len(steps))
+    orders = options.orders if options.concurrent else sequential(len(steps))
     warnings = []
     for position, before in enumerate(steps_before(orders, len(steps))):
         # Step 0 is the lowest bit.

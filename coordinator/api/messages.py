@@ -13,25 +13,25 @@ JSON: Final = "application/json"
 class Request:
     method: str
     path: str
-    """As it was sent, that is percent-encoded."""
+    """The path as it was sent, still percent-encoded."""
     query: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """Names in lower case. Of several equal ones, the first."""
+    """Names are in lower case. If a header occurs more than once, this has the first value."""
     remote: str = ""
     """The address of the client."""
     version: str = "1.1"
     """The version of HTTP."""
     path_params: Mapping[str, str] = field(default_factory=dict)
-    """The parts of the path for which its route has names."""
+    """The values of the {NAME} segments of the route's path."""
     caller: str = ""
-    """Who sends it (`Access.admit`)."""
+    """The name of the authenticated sender (`Access.admit`)."""
     body: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
     body: bytes | AsyncGenerator[bytes]
-    """A generator is for what may be large. If it fails, the connection breaks."""
+    """A generator streams a large response. If it fails, the connection is aborted."""
     status: int = 200
     media_type: str = JSON
     headers: Mapping[str, str] = field(default_factory=dict)

@@ -31,7 +31,7 @@ class Params:
         self._values = parse_qs(request.query, keep_blank_values=True)
         for name in self._values:
             if known is not None and name not in known:
-                raise BadRequest(f"there is no parameter {name!r} here, but {', '.join(known)}")
+                raise BadRequest(f"there is no parameter {name!r} here; use {', '.join(known)}")
 
     def text(self, name: str) -> str:
         return self._values.get(name, [""])[0]

@@ -1,4 +1,4 @@
-"""Finds what answers a request."""
+"""Routes a request to its handler."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Route(NamedTuple):
 
     method: str
     path: str
-    """With {NAME} for a part that may be anything."""
+    """{NAME} matches any non-empty segment."""
     role: Role | None
     """None if everybody may send it."""
     handler: Handler

@@ -1,4 +1,4 @@
-"""What services and operators ask about the schedules of workflows."""
+"""The endpoints for the schedules of workflows: services define them, and operators list and change them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Searches for transactions: by the filters that a URL has, and through all pages."""
+"""Searches for transactions: parses the filters of a request, and iterates over all pages of the result."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ FILTERS: Final = (
 )
 
 STATUSES: Final = {"": None, **{status.value: status for status in Status}, "succeeded": Status.SUCCEED}
-"""What a search may ask for. DTM's word `succeed` is not the one that people remember."""
+"""The values of the status filter. `succeeded` is accepted for DTM's `succeed`, which is easily mistyped."""
 _MODELS: Final = {model: model for model in ("", *MODELS)}
 _ORDERS: Final = {"": True, "newest": True, "oldest": False}
 _PAGE_SIZE: Final = 100
 
 
 def read_query(params: Params, *, limit: int, limit_max: int) -> Query:
-    """`limit`: unless the request sets one."""
+    """Parse the filters. `limit` is the default for a request that sets none."""
     return Query(
         gids=params.texts("id"),
         tag=params.text("tag"),

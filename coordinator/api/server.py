@@ -1,10 +1,9 @@
 """An HTTP/1.1 server for requests that fit into memory.
 
-A transaction takes several requests, so each must be cheap. httptools parses them, and one task answers all
-that have arrived on a connection, in their order. (aiohttp's server can do more, but takes several times the
-processor time.)
+A transaction takes several requests, so each must be cheap. httptools parses them, and one task per
+connection answers them in order. (aiohttp's server can do more, but takes several times the CPU time.)
 
-The head of a request decides whether it is admitted. The body of any other is not kept.
+A request is admitted or refused by its headers alone. The body of a refused request is discarded.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from typing import Final, TypeAlias, cast
 
 import httptools
 
-from coordinator.api.answers import Fault, TooLarge, answer_error
+from coordinator.api.answers import InternalError, TooLarge, answer_error
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.errors import BadRequest, CoordinatorError, TooMany
@@ -31,25 +30,25 @@ from coordinator.errors import BadRequest, CoordinatorError, TooMany
 logger = logging.getLogger(__name__)
 
 BODIES_BYTES_MAX: Final = 256 << 20
-"""Limit for the bodies of all requests under way. They occupy memory of a member of the log."""
+"""The limit for the bodies of all requests in flight. The Raft node lives in the same process."""
 HEAD_BYTES_MAX: Final = 64 << 10
 PIPELINED_MAX: Final = 32
-"""Requests of a connection that wait for their turn. The others stay in the buffers of the system."""
+"""The most pipelined requests queued per connection. Further ones stay in the kernel's socket buffer."""
 
 IDLE_CONNECTION_S_MAX: Final = 100.0
-"""This includes requests whose headers never end. Go's client keeps connections for 90 s. If the server ended
-one earlier, a request could arrive just then, and nobody would know whether it was carried out."""
+"""This includes requests whose headers never end. Go's client keeps idle connections for 90 s. If the server
+closed one earlier, the close could race with a request, whose outcome the client would then not know."""
 BODY_S_MAX: Final = 10.0
 REFUSED_BODY_S_MAX: Final = 10.0
-"""How long a client may go on to send what nobody reads. If the connection ended at once, the system could
-take the answer away from him."""
+"""How long to keep discarding the body of a refused request. Closing at once would reset the connection, and
+the client could lose the response."""
 
 _CHUNK_BYTES_MAX: Final = 8
 """The overhead of a chunk with a single byte."""
 
 Begin: TypeAlias = Callable[[Request], Handler]
-"""Gets the head of a request, and returns what will answer it when its body is there. Raises
-CoordinatorError."""
+"""Takes a request whose headers have arrived, and returns the handler to call once its body is complete.
+Raises CoordinatorError."""
 
 
 class Server:
@@ -59,14 +58,14 @@ class Server:
         self.begin = begin
         self.connections: set[_Connection] = set()
         self.bodies_bytes = 0
-        """The size of the bodies of all requests under way."""
+        """The size of the bodies of all requests in flight."""
         self.is_closing = False
 
     def __call__(self) -> asyncio.Protocol:
         return _Connection(self)
 
     async def close(self, timeout_s: float) -> None:
-        """End all connections. Requests under way have this time for their answers."""
+        """Close all connections. Requests in flight get `timeout_s` to finish."""
         self.is_closing = True
         answering = [each.answering for each in self.connections if each.answering is not None]
         for connection in list(self.connections):
@@ -88,19 +87,19 @@ class _Connection(asyncio.Protocol):
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
         self._remote = ""
-        self._silence: tuple[float, Callable[[], None]] | None = None
-        """Until when the client may be silent, and what happens then."""
+        self._deadline: tuple[float, Callable[[], None]] | None = None
+        """The deadline for the client's next data, and what to call when it passes."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
-        """When the timer ends: never after the silence, but often before it. So a request need not start
-        and cancel one."""
+        """When the timer fires: never after the deadline, but often before it. So a request need not start
+        and cancel a timer."""
         self._is_last = False
         """Whether no more requests are read."""
         self._waiting: deque[tuple[Request, Handler]] = deque()
         self._is_paused = False
         self.answering: asyncio.Task[None] | None = None
         self._has_room = asyncio.Event()
-        """Set unless the client must first take what was sent to him."""
+        """Cleared while the write buffer is full, for backpressure."""
         self._has_room.set()
         self._expect_request()
 
@@ -110,14 +109,14 @@ class _Connection(asyncio.Protocol):
         self._request: Request | None = None
         """The request whose head has arrived."""
         self._handler: Handler | None = None
-        """What will answer it; None if it was refused."""
+        """The handler of that request; None if it was refused."""
         self._body: list[bytes] = []
         self._body_bytes = 0
         self._other_bytes = 0
         """Received bytes outside the body."""
 
     def close(self) -> None:
-        """End the connection when the client has what was sent to him."""
+        """Close the connection once the write buffer is flushed."""
         if self._transport is not None:
             self._transport.close()
 
@@ -125,22 +124,22 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _limit(self, seconds: float, then: Callable[[], None]) -> None:
+    def _set_deadline(self, seconds: float, then: Callable[[], None]) -> None:
         ends_s = self._loop.time() + seconds
-        self._silence = ends_s, then
+        self._deadline = ends_s, then
         if ends_s < self._timer_s:
             self._set_timer(ends_s)
 
     def _set_timer(self, ends_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_s = self._loop.call_at(ends_s, self._end_silence), ends_s
+        self._timer, self._timer_s = self._loop.call_at(ends_s, self._check_deadline), ends_s
 
-    def _end_silence(self) -> None:
+    def _check_deadline(self) -> None:
         reached_s, self._timer, self._timer_s = self._timer_s, None, inf
-        if self._silence is None:
+        if self._deadline is None:
             return
-        ends_s, then = self._silence
+        ends_s, then = self._deadline
         if ends_s > reached_s:
             self._set_timer(ends_s)
         else:
@@ -152,7 +151,7 @@ class _Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._remote = (transport.get_extra_info("peername") or ("",))[0]
         self._server.connections.add(self)
-        self._limit(IDLE_CONNECTION_S_MAX, self._abort)
+        self._set_deadline(IDLE_CONNECTION_S_MAX, self._abort)
 
     def data_received(self, data: bytes) -> None:
         if self._is_last:
@@ -166,9 +165,9 @@ class _Connection(asyncio.Protocol):
             return
         if self._other_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * self._body_bytes:
             self._refuse_rest(BadRequest(f"the headers have more than {HEAD_BYTES_MAX} bytes"))
-        elif self._handler is not None and self._silence is None:
+        elif self._handler is not None and self._deadline is None:
             late = BadRequest(f"the body did not arrive within {BODY_S_MAX:g} s")
-            self._limit(BODY_S_MAX, lambda: self._refuse_rest(late))
+            self._set_deadline(BODY_S_MAX, lambda: self._refuse_rest(late))
 
     def pause_writing(self) -> None:
         self._has_room.clear()
@@ -180,7 +179,7 @@ class _Connection(asyncio.Protocol):
         """Requests that have arrived are still carried out."""
         self._transport = None
         self._server.connections.discard(self)
-        self._silence = None
+        self._deadline = None
         if self._timer is not None:
             self._timer.cancel()
         self._drop_body()
@@ -194,8 +193,9 @@ class _Connection(asyncio.Protocol):
                 self._parser.feed_data(data)
                 return
             except httptools.HttpParserUpgrade as offer:
-                # Some clients offer HTTP/2 with their first request. This server declines by answering as
-                # usual. But the parser takes the body for the other protocol, and so gets the head again.
+                # Some clients offer an upgrade to HTTP/2 with their first request. This server declines by
+                # answering as usual. But the parser has stopped before the body, which it takes for the new
+                # protocol, so feed it the headers again without the offer.
                 data = data[offer.args[0] :]
                 head = [f"{self._parser.get_method().decode()} {self._url.decode()} HTTP/1.1"]
                 head += [f"{name}: {value}" for name, value in self._headers.items() if name != "upgrade"]
@@ -207,7 +207,7 @@ class _Connection(asyncio.Protocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if self._request is not None:
-            return  # fields after a body are not headers
+            return  # ignore trailers
         key = name.decode("latin-1").lower()
         if key == "host" and key in self._headers:
             raise BadRequest("there are two Host headers")
@@ -225,14 +225,15 @@ class _Connection(asyncio.Protocol):
         url = httptools.parse_url(self._url)
         path, query = (url.path or b"/").decode(), (url.query or b"").decode()
         request = Request(parser.get_method().decode(), path, query, headers, self._remote, version)
-        self._request, self._silence = request, None
+        self._request, self._deadline = request, None
         try:
             self._handler = self._server.begin(request)
         except Exception as error:
             self._queue(request, _raising(error))
             return
         if headers.get("expect", "").lower() == "100-continue" and self.answering is None:
-            # Not before another answer, for which it could be taken. No client waits for it for long.
+            # Not while an earlier response is pending, for which it could be mistaken. Clients send the body
+            # after a short wait anyway.
             assert self._transport is not None
             self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
@@ -268,7 +269,7 @@ class _Connection(asyncio.Protocol):
         self._queue(self._request, _raising(error))
 
     def _refuse_rest(self, error: CoordinatorError) -> None:
-        """Refuse it, and read nothing more: nobody can say where the next one would begin."""
+        """Refuse the current request, and stop reading: the start of the next one cannot be found."""
         self._refuse(error)
         self._is_last = True
 
@@ -279,7 +280,7 @@ class _Connection(asyncio.Protocol):
     # Answers --------------------------------------------------------------------------------------------
 
     def _queue(self, request: Request, handler: Handler) -> None:
-        self._silence = None
+        self._deadline = None
         self._waiting.append((request, handler))
         if self.answering is None:
             self.answering = self._loop.create_task(self._answer())
@@ -294,7 +295,9 @@ class _Connection(asyncio.Protocol):
             try:
                 await self._send(request, await _respond(request, handler))
             except Exception:
-                logger.exception("the answer to %s %s met a fault", request.method, request.path)
+                logger.exception(
+                    "internal error while sending the response to %s %s", request.method, request.path
+                )
                 self._abort()
             finally:
                 self._server.bodies_bytes -= len(request.body)
@@ -304,8 +307,8 @@ class _Connection(asyncio.Protocol):
         if self._is_paused:
             self._transport.resume_reading()
             self._is_paused = False
-        if self._silence is None:
-            self._limit(IDLE_CONNECTION_S_MAX, self._abort)
+        if self._deadline is None:
+            self._set_deadline(IDLE_CONNECTION_S_MAX, self._abort)
 
     async def _send(self, request: Request, response: Response) -> None:
         transport = self._transport
@@ -329,7 +332,7 @@ class _Connection(asyncio.Protocol):
         elif is_last:
             if transport.can_write_eof():
                 transport.write_eof()
-            self._limit(REFUSED_BODY_S_MAX, self._abort)
+            self._set_deadline(REFUSED_BODY_S_MAX, self._abort)
 
     async def _stream(self, request: Request, pieces: AsyncGenerator[bytes]) -> None:
         is_chunked = request.version != "1.0"
@@ -343,7 +346,7 @@ class _Connection(asyncio.Protocol):
                     await self._has_room.wait()
         except CoordinatorError as error:
             # The status was sent already. Only a broken connection can show that something is missing.
-            logger.warning("the answer to %s ends early: %s", request.path, error)
+            logger.warning("the response to %s was cut short: %s", request.path, error)
             self._abort()
             return
         if is_chunked and self._transport is not None:
@@ -356,8 +359,8 @@ async def _respond(request: Request, handler: Handler) -> Response:
     except CoordinatorError as error:
         refusal = error
     except Exception:
-        logger.exception("%s %s met a fault", request.method, request.path)
-        refusal = Fault("this node has met a fault, which is in its log")
+        logger.exception("internal error while handling %s %s", request.method, request.path)
+        refusal = InternalError("internal error: see the log of this node")
     return answer_error(refusal, request.path)
 
 

@@ -99,7 +99,7 @@ class V1:
     async def export(self, request: Request) -> Response:
         """Send each transaction as a line of JSON, as soon as it is found."""
         lines = self._lines(read_query(Params(request, FILTERS), limit=EXPORT_MAX, limit_max=EXPORT_MAX))
-        first = await anext(lines, b"")  # an error before it has a status of its own
+        first = await anext(lines, b"")  # an error before the first line still gets its HTTP status
 
         async def export() -> AsyncGenerator[bytes]:
             yield first
@@ -136,5 +136,5 @@ class V1:
 
 
 def _reason(request: Request) -> str:
-    """Return why an operator does something, if he says it."""
+    """Return the reason that an operator gave for an intervention; "" if none."""
     return Params(request, ("reason",)).text("reason")[:REASON_CHARACTERS_MAX]

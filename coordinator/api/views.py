@@ -1,7 +1,7 @@
 """Transactions as JSON, in the form of DTM's clients and admin pages, and in our own.
 
 Both list all calls in DTM's order, including those that were not made yet. Ours begins with the check-back
-of a message, once that was made.
+of a message (the query whether its sender has committed), once that was made.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from coordinator.workflows import Whereabouts
 Json: TypeAlias = dict[str, object]
 
 
-class Knowing(Protocol):
+class Context(Protocol):
     """What `Coordinator` knows about a transaction beyond its state."""
 
     def unix_ms(self, at: int) -> int: ...
@@ -58,7 +58,7 @@ def _rows(transaction: Transaction) -> Iterator[_Row]:
             yield _Row(key, transaction.redirects.get(key, url), branch.payload, transaction.call(key))
 
 
-# --- as DTM has it ------------------------------------------------------------------------------------------
+# --- in DTM's form ------------------------------------------------------------------------------------------
 
 
 def dtm_transaction(transaction: Transaction, due_unix_ms: int) -> Json:
@@ -105,7 +105,7 @@ def dtm_branches(transaction: Transaction) -> list[Json]:
 
 
 def dtm_steps(workflow: Transaction, steps: Iterable[Step]) -> list[Json]:
-    """Return the steps of a workflow that have ended, which are branches for DTM."""
+    """Return the finished steps of a workflow, which DTM lists as branches."""
     rows = (
         _Row(key, "", outcome.data, Call(outcome.status, ended_unix_ms=outcome.ended_unix_ms))
         for key, outcome, _ in steps
@@ -144,17 +144,17 @@ def dtm_topic(topic: Topic) -> Json:
 # --- in our own form ----------------------------------------------------------------------------------------
 
 
-def summary(transaction: Transaction, knowing: Knowing) -> Json:
+def summary(transaction: Transaction, context: Context) -> Json:
     """Return the fields that a list of transactions shows."""
     has_due = not transaction.status.is_final and transaction.due < NEVER
-    participant, place = knowing.waits_for(transaction), knowing.whereabouts(transaction)
+    participant, whereabouts = context.waits_for(transaction), context.whereabouts(transaction)
     return {
         "gid": transaction.gid,
         "type": transaction.model,
         "status": transaction.status.value,
-        "attention": knowing.attention(transaction),
+        "attention": context.attention(transaction),
         "waits_for": None if participant is None else _participant(participant),
-        "runs_in": None if place is None else place._asdict(),
+        "runs_in": None if whereabouts is None else whereabouts._asdict(),
         "tags": list(transaction.tags),
         "created": rfc3339(transaction.created_unix_ms),
         "updated": rfc3339(transaction.updated_unix_ms),
@@ -163,12 +163,12 @@ def summary(transaction: Transaction, knowing: Knowing) -> Json:
         "stopped": transaction.is_stopped,
         "irreversible": "" if transaction.status.is_final else why_irreversible(transaction),
         "attempts": transaction.attempts,
-        "next_attempt": rfc3339(knowing.unix_ms(transaction.due if has_due else 0)),
+        "next_attempt": rfc3339(context.unix_ms(transaction.due if has_due else 0)),
     }
 
 
 def details(
-    transaction: Transaction, timeline: list[Attempt], knowing: Knowing, *, with_payloads: bool
+    transaction: Transaction, timeline: list[Attempt], context: Context, *, with_payloads: bool
 ) -> Json:
     """Return everything about a transaction."""
     rows = list(_rows(transaction))
@@ -186,14 +186,14 @@ def details(
             "failures": call.failures,
             "running": call.is_running and not call.is_write_ahead,
             "last_result": call.last_result.value if call.last_result else None,
-            "next_attempt": rfc3339(knowing.unix_ms(retry_at)),
+            "next_attempt": rfc3339(context.unix_ms(retry_at)),
             "ended": rfc3339(call.ended_unix_ms),
         }
         if with_payloads:
             row["payload"] = payload
         calls.append(row)
     found: Json = {
-        **summary(transaction, knowing),
+        **summary(transaction, context),
         "calls": calls,
         "timeline": list(map(_attempt, timeline)),
     }

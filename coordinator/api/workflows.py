@@ -1,4 +1,4 @@
-"""What the processes of services ask that run workflows (`packages/client/quorumlog/workflows/`)."""
+"""The endpoints for workers, the processes that run workflows (`packages/client/quorumlog/workflows/`)."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ PATIENCE_MS_MAX: Final = 3_600_000
 TIME_MAX: Final = 10**14
 WAITS_MAX: Final = 10_000
 LIMIT_MAX: Final = 1_000
-"""Of workflows that run at once, or begin in a minute: each that begins writes the list of them."""
-NEWS_S: Final = 1.0
-"""How long a process waits for news. Then it must say again that it lives."""
+"""The largest concurrency or rate limit of a function. Each start writes the list of workflows that count."""
+LONG_POLL_S: Final = 1.0
+"""How long a worker's heartbeat is held open to wait for changes. After that, the next heartbeat is due."""
 _ENDS: Final = {"succeed": Status.SUCCEED, "failed": Status.FAILED, "aborting": Status.ABORTING}
 
 
@@ -134,7 +134,7 @@ class Workflows:
         own = waits[max(0, len(waits) - body.number("own", WAITS_MAX)) :]
         del waits[WAITS_MAX:]
         service, process = read_name(body, "service"), read_name(body, "process")
-        wait_s = NEWS_S if body.flag("wait") else 0.0
+        wait_s = LONG_POLL_S if body.flag("wait") else 0.0
         news = await self._workflows.renew(service, process, patience_ms, waits, wait_s, own)
         return answer(news._asdict())
 
@@ -152,7 +152,7 @@ def read_name(body: Fields, field: str) -> str:
 
 
 def read_limits(body: Fields) -> tuple[int, int]:
-    """Return how many workflows of a function may run at once, and begin in a minute; 0 for any number."""
+    """Return a function's concurrency limit, and its rate limit in starts per minute; 0 means unlimited."""
     return body.number("at_once", LIMIT_MAX), body.number("per_minute", LIMIT_MAX)
 
 
@@ -161,7 +161,7 @@ def _claim(body: Fields) -> tuple[str, str, int]:
 
 
 def _found(found: Claim | Ended | Busy) -> Response:
-    """Return what a process learns of a workflow that it wants to run."""
+    """Return the response to a worker that wants to run a workflow."""
     if isinstance(found, Busy):
         return answer({"status": "busy", "trouble": found.trouble})
     transaction = found.transaction

@@ -1,7 +1,7 @@
 """The models of distributed transactions, and their common interface.
 
-A model consists of pure functions of a transaction and the time. They say where the transaction stands and
-which calls come next. The executor makes these calls, writes their outcomes into the transaction
+A model consists of pure functions of a transaction and the time. They determine its status and which calls
+come next. The executor makes these calls, records their outcomes in the transaction
 (`coordinator.execution.outcomes`), and asks again.
 """
 
@@ -21,16 +21,16 @@ class Model(Protocol):
     @property
     def REFUSABLE_OPS(self) -> frozenset[str]:
         """The operations that a participant may refuse. If it refuses any other, that is a failure, and the
-        call is repeated."""
+        call is retried."""
         ...
 
     def advance(self, transaction: Transaction, now: int) -> None:
         """Update the status according to the outcomes of the calls and the time. A call with an empty URL
-        is done as soon as its turn comes."""
+        is done as soon as its dependencies are."""
         ...
 
     def next_calls(self, transaction: Transaction, now: int) -> Sequence[CallKey]:
-        """Return the unfinished calls whose turn has come, including those that run or wait for a retry.
+        """Return the unfinished calls whose dependencies are done, including those in flight or in backoff.
         After `advance` none of them has an empty URL."""
         ...
 

@@ -4,9 +4,10 @@
     prepared  -> failed     the initiator aborts it, or answers when asked that it has not committed
     submitted -> succeed    every action is done
 
-The initiator is asked if it has not decided in time, and again until its answer is clear. Steps run one after
-the other, or all at once if the message is concurrent. A step that goes to a topic calls all subscribers at
-once. Actions are repeated until they are done: a message is never rolled back.
+If the initiator has not decided in time, the coordinator asks it (the check-back), and retries until the
+answer is clear. Steps run one after the other, or all at once if the message is concurrent. A step that goes
+to a topic calls all subscribers at once. Actions are retried until they succeed: a message is never rolled
+back.
 """
 
 from __future__ import annotations
@@ -52,12 +53,12 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 
 def _waits_until(transaction: Transaction) -> int:
-    """Return the time before which the current status calls nobody."""
+    """Return the time before which no call is made in the current status."""
     options = transaction.options
     if transaction.status is Status.PREPARED:
         return transaction.began + (options.timeout_to_fail_s or DEFAULT_TIMEOUT_S) * 1000
     if transaction.status is Status.SUBMITTED and options.delay_s:
-        # An outage does not prolong a delay.
+        # The coordinator's clock stops during an outage, which must not prolong the delay.
         return transaction.began + options.delay_s * 1000 - transaction.clock_stopped_ms
     # Without a delay calls begin now, even if the clock of the accepting node is ahead of this one.
     return 0
@@ -67,8 +68,8 @@ def _actions(transaction: Transaction) -> Plan:
     plan = at_once(transaction, "action")
     if transaction.options.concurrent:
         return plan
-    steps = [[*places] for _, places in groupby(plan.calls, lambda place: _step(plan.calls[place]))]
-    return Plan(plan.calls, {place: earlier for earlier, step in pairwise(steps) for place in step})
+    steps = [[*indexes] for _, indexes in groupby(plan.calls, lambda index: _step(plan.calls[index]))]
+    return Plan(plan.calls, {index: earlier for earlier, step in pairwise(steps) for index in step})
 
 
 def _step(action: CallKey) -> str:

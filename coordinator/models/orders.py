@@ -1,7 +1,7 @@
-"""The order of the steps of a concurrent saga: `orders` has the steps that each step waits for.
+"""The dependency graph of a concurrent saga: `orders` maps each step to the steps that it waits for.
 
-With a thousand steps, half a million such pairs are possible, and a request may have them all. Most follow
-from others: if 2 waits for 1, and 1 waits for 0, then 2 need not name 0.
+With a thousand steps, half a million edges are possible, and a request may have them all. Most are implied by
+others: if 2 waits for 1, and 1 waits for 0, then 2 need not name 0.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from typing import TypeAlias
 Orders: TypeAlias = Mapping[int, Collection[int]]
 
 
-class Circle(ValueError):
-    """Steps wait for each other, so none of them would ever begin."""
+class Cycle(ValueError):
+    """The dependencies form a cycle, so none of its steps could ever start."""
 
 
-def in_a_row(count: int) -> Orders:
+def sequential(count: int) -> Orders:
     """Return the order in which each step waits for the one before it."""
     return {step: (step - 1,) for step in range(1, count)}
 
 
 def in_order(orders: Orders, count: int) -> Sequence[int]:
-    """Return all steps, each after those that it waits for. Raises Circle."""
+    """Return all steps in topological order: each after those that it waits for. Raises Cycle."""
     if all(max(earlier, default=-1) < step for step, earlier in orders.items()):
-        return range(count)  # as people number them
+        return range(count)  # the usual case: already sorted
     found: list[int] = []
     placed: set[int] = set()
     seen: set[int] = set()
@@ -40,14 +40,14 @@ def in_order(orders: Orders, count: int) -> Sequence[int]:
             placed.add(step)
             found.append(step)
         elif step in seen:
-            raise Circle(_circle(orders, placed, step))
+            raise Cycle(_cycle(orders, placed, step))
         else:
             seen.add(step)
             pending += {*earlier} - placed
     return found
 
 
-def _circle(orders: Orders, placed: Collection[int], step: int) -> str:
+def _cycle(orders: Orders, placed: Collection[int], step: int) -> str:
     way: list[int] = []
     while step not in way:
         way.append(step)
@@ -56,8 +56,8 @@ def _circle(orders: Orders, placed: Collection[int], step: int) -> str:
 
 
 def steps_before(orders: Orders, count: int) -> Sequence[int]:
-    """Return for each step those that are always done when it begins. Step 0 is the lowest bit of a number,
-    step 1 the next one, and so on. Raises Circle."""
+    """Return the transitive dependencies of each step as a bit mask, in which step 0 is the lowest bit.
+    Raises Cycle."""
     before, until = [0] * count, [0] * count
     for step in in_order(orders, count):
         before[step] = reduce(or_, map(until.__getitem__, orders.get(step, ())), 0)
@@ -66,9 +66,9 @@ def steps_before(orders: Orders, count: int) -> Sequence[int]:
 
 
 def simplified(orders: Orders, count: int) -> Mapping[int, tuple[int, ...]]:
-    """Return orders with the same effect that name no step in vain. Raises Circle."""
+    """Return the transitive reduction: the same order, without implied dependencies. Raises Cycle."""
     in_order(orders, count)
-    # If each step names all earlier ones, this quick look leaves only the last of them.
+    # If each step names all earlier ones, this cheap first pass leaves only the last of them.
     fewer = {
         step: {*earlier}.difference(orders.get(max(earlier), ()))
         for step, earlier in orders.items()

@@ -1,9 +1,10 @@
-"""Plans: calls and their order. All models use them once they know the direction of a transaction.
+"""Plans: a set of calls with the dependencies between them. Every model builds one for the direction, forward
+or back, that a transaction is going in.
 
-An operation with an empty URL is done without a call, but not before its turn.
+An operation with an empty URL is done without a call, but only after its dependencies.
 
-A transaction may have a thousand steps, and each of its turns makes several plans. So all of this takes time
-in proportion to the steps and to those that they wait for.
+A transaction may have a thousand steps, and every change of its state builds several plans. So all functions
+here are linear in the number of steps and dependencies.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from coordinator.models.orders import Orders, in_a_row
+from coordinator.models.orders import Orders, sequential
 from coordinator.transaction import Call, CallKey, CallStatus, Transaction
 
 PLANS_KEPT: Final = 64
@@ -20,7 +21,7 @@ PLANS_KEPT: Final = 64
 
 
 class Plan(NamedTuple):
-    """Never change it: transactions share it."""
+    """Treat it as immutable: plans are cached, and shared between transactions."""
 
     calls: dict[int, CallKey]
     """The calls by step. Each comes after those that it waits for."""
@@ -29,12 +30,12 @@ class Plan(NamedTuple):
 
 
 def at_once(transaction: Transaction, op: str) -> Plan:
-    """Return the plan to call `op` of all branches that have it, and to wait for none."""
+    """Return the plan that calls `op` concurrently on all branches that have it."""
     return _at_once(_branches_with(transaction, op), op)
 
 
 def one_by_one(transaction: Transaction, op: str) -> Plan:
-    """Return the plan to call `op` of one branch after the other."""
+    """Return the plan that calls `op` sequentially, in the order of the branches."""
     return _one_by_one(_branches_with(transaction, op), op)
 
 
@@ -49,7 +50,7 @@ def _at_once(branch_ids: tuple[str, ...], op: str) -> Plan:
 
 @lru_cache(PLANS_KEPT)
 def _one_by_one(branch_ids: tuple[str, ...], op: str) -> Plan:
-    return Plan(_at_once(branch_ids, op).calls, in_a_row(len(branch_ids)))
+    return Plan(_at_once(branch_ids, op).calls, sequential(len(branch_ids)))
 
 
 def ready(transaction: Transaction, plan: Plan) -> Sequence[CallKey]:

@@ -1,15 +1,15 @@
-"""A saga: steps, each with an action, and a compensation that undoes it; then calls that follow.
+"""A saga: steps that each have an action and a compensation, and optionally follow-up calls.
 
-    submitted -> succeed    every action is done, and every call that follows
-    submitted -> aborting   a participant refuses, or the time or the retries are used up
+    submitted -> succeed    every action and every follow-up call is done
+    submitted -> aborting   a participant refuses, the saga times out, or an action exceeds its retry limit
     aborting  -> failed     every action that was ever called is compensated, also the one that refused
 
 Steps run one after the other. Those of a concurrent saga run at once, except that a step waits for the steps
-that `orders` names. Compensations take the reverse order.
+that `orders` names. Compensations run in reverse order.
 
-When all actions are done, the saga is decided (`Transaction.is_decided`): nothing undoes it now. Then all
-calls that follow (`then`) are made at once, and each is repeated until it is done. If one has a substitute
-(`instead`), and refuses or fails a few times, the substitute is called in its place.
+When all actions are done, the saga is decided (`Transaction.is_decided`), and can no longer be rolled back.
+All follow-up calls (`then`) are then made concurrently, and each is retried until it succeeds. If one has a
+fallback (`instead`), and refuses or fails a few times, the fallback is called in its place.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from coordinator.models.plan import Plan, at_once, complete, one_by_one, ready
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 
 REFUSABLE_OPS: Final = frozenset({"action"})
-TRIES_BEFORE_SUBSTITUTE: Final = 3
-UNDER_WAY: Final = -1
-"""Stands for a step that is not done: a compensation waits for the end of its own action."""
+FAILURES_BEFORE_FALLBACK: Final = 3
+IN_FLIGHT: Final = -1
+"""A dependency that is never done. It holds a compensation back while its own action is in flight."""
 
 
 def advance(transaction: Transaction, now: int) -> None:
     if transaction.status is Status.SUBMITTED:
         if complete(transaction, _actions(transaction)):
-            is_followed = transaction.is_decided  # false if no call follows the steps
-            if not is_followed or _complete_what_follows(transaction):
+            is_followed = transaction.is_decided  # false if there are no follow-up calls
+            if not is_followed or _complete_follow_ups(transaction):
                 transaction.status = Status.SUCCEED
         elif reason := _reason_to_abort(transaction, now):
             transaction.status = Status.ABORTING
@@ -42,15 +42,15 @@ def advance(transaction: Transaction, now: int) -> None:
 
 def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
     if transaction.status is Status.SUBMITTED:
-        return ready(transaction, _actions(transaction)) or ready(transaction, _what_follows(transaction))
+        return ready(transaction, _actions(transaction)) or ready(transaction, _follow_ups(transaction))
     if transaction.status is Status.ABORTING:
         return ready(transaction, _compensations(transaction))
     return ()
 
 
 def opening(transaction: Transaction) -> Sequence[CallKey]:
-    """Return the first two calls of a new saga, if they are simply made one after the other; else none. The
-    other functions come to the same result, but need four plans for it."""
+    """Return the first two calls of a new saga if it is plainly sequential; otherwise none. This is a fast
+    path: the other functions reach the same result, but build four plans for it."""
     options, calls = transaction.options, []
     if options.concurrent or options.passes_results:
         return ()
@@ -89,7 +89,7 @@ def _actions(transaction: Transaction) -> Plan:
     return Plan({step: calls[step] for step in in_order(orders, len(calls))}, orders)
 
 
-def _what_follows(transaction: Transaction) -> Plan:
+def _follow_ups(transaction: Transaction) -> Plan:
     calls = {}
     for step, branch in enumerate(transaction.branches):
         if "then" in branch.urls:
@@ -99,15 +99,15 @@ def _what_follows(transaction: Transaction) -> Plan:
     return Plan(calls, {})
 
 
-def _complete_what_follows(transaction: Transaction) -> bool:
-    """Give up calls that have a substitute, and were refused or have failed too often. Return whether all
-    calls that follow are done."""
+def _complete_follow_ups(transaction: Transaction) -> bool:
+    """Give up follow-up calls that have a fallback, and were refused or have failed too often. Return whether
+    all follow-up calls are done."""
     for branch in transaction.branches:
         if "instead" in branch.urls:
             call = transaction.call(CallKey(branch.branch_id, "then"))
-            if call.last_result is Result.REFUSED or call.failures >= TRIES_BEFORE_SUBSTITUTE:
+            if call.last_result is Result.REFUSED or call.failures >= FAILURES_BEFORE_FALLBACK:
                 call.status = CallStatus.FAILED
-    return complete(transaction, _what_follows(transaction))
+    return complete(transaction, _follow_ups(transaction))
 
 
 def _compensations(transaction: Transaction) -> Plan:
@@ -120,11 +120,11 @@ def _compensations(transaction: Transaction) -> Plan:
         if _may_have_had_effect(call):
             calls[step] = CallKey(action.branch_id, "compensate")
             if call.is_running:
-                before.setdefault(step, []).append(UNDER_WAY)
+                before.setdefault(step, []).append(IN_FLIGHT)
             for earlier in actions.before.get(step, ()):
                 before.setdefault(earlier, []).append(step)
     return Plan(calls, before)
 
 
 def _may_have_had_effect(call: Call) -> bool:
-    return call.was_made or call.status is CallStatus.SUCCEED  # the latter alone: its URL is empty
+    return call.was_made or call.status is CallStatus.SUCCEED  # done without a call: an empty URL

@@ -1,16 +1,16 @@
-"""Two phases: each branch first promises that it can do its part. Then all are told to do it, or to undo it.
+"""TCC and XA. In phase one every branch prepares; in phase two all are told to commit, or all to roll back.
 
-    prepared  -> submitted  the initiator submits: every branch has promised
+    prepared  -> submitted  the initiator submits: every branch has prepared
     prepared  -> aborting   the initiator aborts, or has not decided in time
-    submitted -> succeed    every branch is told to go forward: `confirm` (TCC), `commit` (XA)
-    aborting  -> failed     every branch is told to go back: `cancel` (TCC), `rollback` (XA)
+    submitted -> succeed    every branch has committed: `confirm` (TCC), `commit` (XA)
+    aborting  -> failed     every branch has rolled back: `cancel` (TCC), `rollback` (XA)
 
 In TCC (try, confirm, cancel), a branch reserves something by an ordinary transaction of its database. In XA,
 its database prepares the transaction itself, and keeps its locks until the end.
 
-Each branch is registered before it promises anything. All branches are told at once, beginning with the last
-one, so that none waits for a participant that is down. A branch registered by another branch differs only in
-its longer id.
+Each branch is registered before it prepares. Phase two calls all branches concurrently, beginning with the
+last one, so that none waits for a participant that is down. A nested branch, which another branch registered,
+differs only in its longer id.
 """
 
 from __future__ import annotations
@@ -57,5 +57,5 @@ def _timeout_s(transaction: Transaction) -> int:
 
 
 def _each(transaction: Transaction, op: str) -> Plan:
-    """Return the plan to tell all branches, beginning with the last one."""
+    """Return the plan that calls `op` on all branches, beginning with the last one."""
     return Plan(dict(reversed(at_once(transaction, op).calls.items())), {})

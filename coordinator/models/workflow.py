@@ -1,12 +1,12 @@
-"""A workflow: a function of a service decides what is next, and the service makes all calls.
+"""A workflow: a function in a service decides what comes next, and the service makes all calls.
 
-The coordinator keeps the results (`coordinator.workflows`). Our own services also see to it that each
-workflow goes on. Those with a client of DTM leave that to the coordinator:
+The coordinator stores the results (`coordinator.workflows`). Workers that use our library resume interrupted
+workflows themselves. Services that use a DTM client rely on the coordinator for that:
 
-    prepared  -> succeed, failed   the service says so, at the end of its function
-    prepared                       if it does not in time, the coordinator calls it, until it has
+    prepared  -> succeed, failed   the service reports the outcome at the end of its function
+    prepared                       if it does not in time, the coordinator calls it back until it has
 
-A call runs the function again, and that ends the workflow. So the answer says nothing new.
+The callback replays the function, which then reports its own outcome. So the response adds nothing.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from coordinator.transaction import Call, CallKey, CallStatus, Status, Transacti
 
 REFUSABLE_OPS: Final[frozenset[str]] = frozenset()
 NEVER: Final = 10**13
-"""When the executor looks at a workflow for which it need not do anything: after 300 years of work."""
+"""The due time of a workflow that needs nothing from the executor: about 300 years on the clock."""
 DEFAULT_TIMEOUT_S: Final = 35
-"""How long the service has until it is called, as the sender of a message."""
+"""How long the service has before it is called back. The sender of a message has the same time."""
 CALLED: Final = "00"
-"""The branch of the call that runs the function again. Its operation is the name of the workflow."""
+"""The branch id of the callback that resumes the function. Its operation is the name of the workflow."""
 
 
 def advance(transaction: Transaction, now: int) -> None:
-    """Call the service again later, if its workflow has not ended with the last call."""
+    """Schedule another callback if the last one succeeded, but the workflow has not finished."""
     for key in _calls(transaction):
         call = transaction.call(key)
         if call.status is CallStatus.SUCCEED:
@@ -50,7 +50,7 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 
 def _calls(transaction: Transaction) -> Sequence[CallKey]:
-    """Return the call that makes the service go on, if there is one."""
+    """Return the callback that resumes the workflow, if it has one."""
     if transaction.status is not Status.PREPARED:
         return ()
     return [CallKey(CALLED, op) for branch in transaction.branches[:1] for op in branch.urls]
@@ -58,6 +58,6 @@ def _calls(transaction: Transaction) -> Sequence[CallKey]:
 
 def _waits_until(transaction: Transaction) -> int:
     options = transaction.options
-    # Services with a client of DTM set `retry_interval` for this.
+    # Services that use a DTM client set `retry_interval` for this.
     until_s = options.retry_interval_s or options.timeout_to_fail_s or DEFAULT_TIMEOUT_S
     return transaction.began + until_s * 1000

@@ -1,4 +1,4 @@
-"""Who is told of transactions that need somebody, and how often."""
+"""Who is notified of transactions that need attention, and how often."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from coordinator import alerts as module
-from coordinator.alerts import FORGOTTEN_MS, Alerts, Recipient
+from coordinator.alerts import RESOLVED_AFTER_MS, Alerts, Recipient
 from coordinator.storage import encoding, keys
 from coordinator.transaction import CallKey, Result
 from tests.coordinator.world import World, saga_at, virtually
@@ -16,117 +16,117 @@ OPERATORS = Recipient(0, "https://chat.example/")
 ENGINEERS = Recipient(3_600_000, "/bin/page")
 
 
-def alerts_of(world, told, answers=(), engineers=ENGINEERS):
+def alerts_of(world, sent, answers=(), engineers=ENGINEERS):
     node = world.nodes[0]
     answers = list(answers)
 
-    async def tell(recipient, notice):
-        told.append((recipient, notice))
+    async def notify(recipient, notice):
+        sent.append((recipient, notice))
         return answers.pop(0) if answers else True
 
-    return Alerts(node, node.coordinator, [OPERATORS, engineers], tell, node.tools.unix_ms)
+    return Alerts(node, node.coordinator, [OPERATORS, engineers], notify, node.tools.unix_ms)
 
 
-async def look_for(alerts, seconds):
+async def scan_for(alerts, seconds):
     for _ in range(seconds // 60):
-        await alerts.look()
+        await alerts.scan()
         await asyncio.sleep(60)
 
 
 @virtually
-async def test_operators_are_told_once_for_each_cause_and_engineers_later() -> None:
+async def test_operators_are_notified_once_for_each_cause_and_engineers_later() -> None:
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         for number in range(7):
             await world.client.submit(saga_at(f"pay-{number}", "pay.example"))
         await world.client.submit(saga_at("stock", "stock.example"))
-        told = []
+        sent = []
         engineers = Recipient(900_000, "/bin/page")
-        alerts = alerts_of(world, told, engineers=engineers)
-        await look_for(alerts, 200)
-        assert told == [], "nobody need act yet"
-        await look_for(alerts, 900)
-        causes = {notice.cause: notice for _, notice in told}
-        assert [recipient for recipient, _ in told] == [OPERATORS] * 2
+        alerts = alerts_of(world, sent, engineers=engineers)
+        await scan_for(alerts, 200)
+        assert sent == [], "nobody need act yet"
+        await scan_for(alerts, 900)
+        causes = {notice.cause: notice for _, notice in sent}
+        assert [recipient for recipient, _ in sent] == [OPERATORS] * 2
         assert sorted(causes) == ["http://pay.example:80/do", "http://stock.example:80/do"]
-        await look_for(alerts, 600)
-        assert [recipient for recipient, _ in told] == [OPERATORS] * 2 + [engineers] * 2
-        assert max(notice.count for _, notice in told) == 7
+        await scan_for(alerts, 600)
+        assert [recipient for recipient, _ in sent] == [OPERATORS] * 2 + [engineers] * 2
+        assert max(notice.count for _, notice in sent) == 7
 
 
 @virtually
-async def test_a_notice_that_did_not_arrive_is_repeated_with_its_id_also_by_another_node() -> None:
+async def test_a_notice_that_did_not_arrive_is_retried_with_its_id_also_by_another_node() -> None:
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
         await asyncio.sleep(1000)
-        told = []
-        await alerts_of(world, told, [False]).look()
-        await alerts_of(world, told).look()
-        await alerts_of(world, told).look()
-        [(_, first), (_, second)] = told
+        sent = []
+        await alerts_of(world, sent, [False]).scan()
+        await alerts_of(world, sent).scan()
+        await alerts_of(world, sent).scan()
+        [(_, first), (_, second)] = sent
         assert first.notice_id == second.notice_id
 
 
 @virtually
-async def test_a_cause_that_comes_back_is_told_again() -> None:
+async def test_a_cause_that_comes_back_is_notified_again() -> None:
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
         await asyncio.sleep(1000)
-        told = []
-        alerts = alerts_of(world, told)
-        await alerts.look()
+        sent = []
+        alerts = alerts_of(world, sent)
+        await alerts.scan()
         await world.client.stop("pay", "ada")
-        await asyncio.sleep(FORGOTTEN_MS / 1000)
-        await alerts.look()
+        await asyncio.sleep(RESOLVED_AFTER_MS / 1000)
+        await alerts.scan()
         await world.client.submit(saga_at("again", "pay.example"))
         await asyncio.sleep(1000)
-        await alerts.look()
-        assert [notice.examples for _, notice in told] == [("pay",), ("again",)]
+        await alerts.scan()
+        assert [notice.examples for _, notice in sent] == [("pay",), ("again",)]
 
 
 @virtually
-async def test_a_call_that_is_under_way_is_no_cause_of_its_own() -> None:
+async def test_a_call_in_flight_is_not_a_cause_of_its_own() -> None:
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
         await asyncio.sleep(1000)
-        told = []
-        alerts = alerts_of(world, told)
-        await alerts.look()
+        sent = []
+        alerts = alerts_of(world, sent)
+        await alerts.scan()
         answer, is_called = world.participants.answer, asyncio.Event()
         world.participants.answer = lambda request: is_called.set() or answer(request)
         await is_called.wait()
         assert (await world.client.get("pay")).call(CallKey("01", "action")).is_running
-        await alerts.look()
-        assert [notice.cause for _, notice in told] == ["http://pay.example:80/do"]
+        await alerts.scan()
+        assert [notice.cause for _, notice in sent] == ["http://pay.example:80/do"]
 
 
 @virtually
-async def test_who_is_told_before_a_crash_is_told_again_with_the_same_id() -> None:
+async def test_a_notice_sent_before_a_crash_is_sent_again_with_the_same_id() -> None:
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
         await asyncio.sleep(1000)
-        told = []
+        sent = []
         node = world.nodes[0]
 
         async def die(recipient, notice):
-            told.append((recipient, notice))
+            sent.append((recipient, notice))
             raise OSError
 
         with pytest.raises(OSError):
-            await Alerts(node, node.coordinator, [OPERATORS], die, node.tools.unix_ms).look()
+            await Alerts(node, node.coordinator, [OPERATORS], die, node.tools.unix_ms).scan()
         await asyncio.sleep(15)
-        await alerts_of(world, told).look()
-        [(_, first), (_, second)] = told
+        await alerts_of(world, sent).scan()
+        [(_, first), (_, second)] = sent
         assert first.notice_id == second.notice_id
 
 
 @virtually
 async def test_many_transactions_do_not_hide_an_older_cause(monkeypatch) -> None:
-    monkeypatch.setattr(module, "LOOKED_AT_MAX", 4)
+    monkeypatch.setattr(module, "SCANNED_MAX", 4)
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("stock", "stock.example"))
@@ -134,18 +134,18 @@ async def test_many_transactions_do_not_hide_an_older_cause(monkeypatch) -> None
         for number in range(5):
             await world.client.submit(saga_at(f"pay-{number}", "pay.example"))
         await asyncio.sleep(1000)
-        told = []
-        await alerts_of(world, told).look()
-        assert {notice.cause for _, notice in told} == {
+        sent = []
+        await alerts_of(world, sent).scan()
+        assert {notice.cause for _, notice in sent} == {
             "http://pay.example:80/do",
             "http://stock.example:80/do",
         }
 
 
 @virtually
-async def test_a_cause_among_many_transactions_is_found_and_told_once(monkeypatch) -> None:
-    """Even if a round through all of them takes longer than a cause is remembered."""
-    monkeypatch.setattr(module, "LOOKED_AT_MAX", 2)
+async def test_a_cause_among_many_transactions_is_found_and_notified_once(monkeypatch) -> None:
+    """Even if a pass over all of them takes longer than `RESOLVED_AFTER_MS`."""
+    monkeypatch.setattr(module, "SCANNED_MAX", 2)
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         for number in range(9):
@@ -153,14 +153,14 @@ async def test_a_cause_among_many_transactions_is_found_and_told_once(monkeypatc
             await world.client.submit(saga_at(f"order-{number}", address))
             await asyncio.sleep(1)
         await asyncio.sleep(1000)
-        told = []
-        alerts = alerts_of(world, told)
-        await look_for(alerts, 1200)
-        assert sorted(notice.cause for _, notice in told) == [
+        sent = []
+        alerts = alerts_of(world, sent)
+        await scan_for(alerts, 1200)
+        assert sorted(notice.cause for _, notice in sent) == [
             "http://pay.example:80/do",
             "http://stock.example:80/do",
         ]
         world.participants.answers.clear()
         await asyncio.sleep(1000)
-        await look_for(alerts, 180)
+        await scan_for(alerts, 180)
         assert not encoding.decode((await world.nodes[0].get(keys.ALERTS)).value)

@@ -1,4 +1,4 @@
-"""Which transactions need a person: those that wait for a participant that has failed for long, too."""
+"""Transactions that wait for a long-failing participant need attention, even if they have not failed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ async def urgent(node) -> list[str]:
 
 
 @virtually
-async def test_all_that_wait_for_a_participant_that_fails_for_long_need_a_person() -> None:
+async def test_all_that_wait_for_a_participant_that_fails_for_long_need_attention() -> None:
     async with World(3) as world:
         world.participants.answers["01/action"] = [Result.BAD_ANSWER]
         gids = sorted(f"g{number}" for number in range(40))
@@ -39,7 +39,9 @@ async def test_all_that_wait_for_a_participant_that_fails_for_long_need_a_person
             assert node.coordinator.state().attention == 41
         found = await world.client.get("late")
         assert found.attempts == 0
-        assert world.client.attention(found) == "http://broken:80/do has failed for 6 minutes: it says why"
+        assert (
+            world.client.attention(found) == "http://broken:80/do has been failing for 6 minutes: it says why"
+        )
 
         await world.client.stop("late", "ada")
         world.participants.answers.clear()
@@ -82,7 +84,7 @@ async def test_another_executor_knows_since_when_a_participant_fails() -> None:
 
 
 @virtually
-async def test_old_news_of_participants_do_not_count() -> None:
+async def test_old_reports_of_participants_do_not_count() -> None:
     async with World() as world:
         world.participants.answers["01/action"] = [Result.BAD_ANSWER]
         for number in range(10):
@@ -105,7 +107,7 @@ async def test_old_news_of_participants_do_not_count() -> None:
 
 
 @virtually
-async def test_a_transaction_that_ends_during_a_look_is_not_listed() -> None:
+async def test_a_transaction_that_ends_during_a_check_is_not_listed() -> None:
     unfinished = {"g0"}
     kv = stored([one(0, "saga", Status.SUBMITTED)])
     get = kv.get

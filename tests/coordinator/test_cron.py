@@ -79,12 +79,12 @@ def test_every_minute_of_a_year_is_due_or_not_as_its_clock_says() -> None:
 @pytest.mark.parametrize(
     ("cron", "zone", "problem"),
     [
-        ("* * * *", "UTC", "has no five fields"),
+        ("* * * *", "UTC", "does not have five fields"),
         ("60 * * * *", "UTC", "'60' in '60' is not a number from 0 to 59"),
         ("* * 0 * *", "UTC", "not a number from 1 to 31"),
-        ("*/0 * * * *", "UTC", "'[*]/0' means no number"),
-        ("5-1 * * * *", "UTC", "'5-1' means no number"),
-        ("0 0 30 2 *", "UTC", "never comes"),
+        ("*/0 * * * *", "UTC", "'[*]/0' matches no value"),
+        ("5-1 * * * *", "UTC", "'5-1' matches no value"),
+        ("0 0 30 2 *", "UTC", "matches no date"),
         ("@every 0s", "UTC", "at least one"),
         ("@every 367d", "UTC", "at most a year"),  # nobody could show when a much longer one is due
         ("@every often", "UTC", "is not a duration"),

@@ -66,10 +66,10 @@ def test_the_rest_of_a_payload_stays_as_it_is():
     ],
 )
 def test_what_cannot_be_passed_on_is_missing(reference, answer):
-    """An action is then refused. A compensation must go on, without the value."""
+    """An action is then refused. A compensation must run anyway, without the value."""
     with pytest.raises(MissingResult, match=f"the payload refers to {reference}, which "):
         fill_in_results(refer(reference), {"01": answer})
-    assert fill_in_results(refer(reference), {"01": answer}, is_undone=True) == "[null]"
+    assert fill_in_results(refer(reference), {"01": answer}, is_compensation=True) == "[null]"
 
 
 def test_what_is_wrong_elsewhere_in_an_answer_does_no_harm():
@@ -79,8 +79,8 @@ def test_what_is_wrong_elsewhere_in_an_answer_does_no_harm():
 def test_a_compensation_gets_the_answer_of_its_action():
     own, other = refer("02/id"), refer("01/id")
     assert fill_in_results(own, {}, own="02") == "[null]"
-    assert fill_in_results(own, {"02": '{"id": 4711}'}, own="02", is_undone=True) == "[4711]"
-    assert fill_in_results(own, {}, own="02", is_undone=True) == "[null]"
+    assert fill_in_results(own, {"02": '{"id": 4711}'}, own="02", is_compensation=True) == "[4711]"
+    assert fill_in_results(own, {}, own="02", is_compensation=True) == "[null]"
     with pytest.raises(MissingResult):
         fill_in_results(other, {}, own="02")
 
@@ -91,7 +91,7 @@ def test_results_that_are_repeated_many_times(monkeypatch):
     assert len(json.loads(fill_in_results(refer(*["01"] * 4), results))) == 4
     with pytest.raises(MissingResult, match="the results in the payload have more than 10 MiB"):
         fill_in_results(refer(*["01"] * 5), results)
-    assert json.loads(fill_in_results(refer(*["01"] * 5), results, is_undone=True))[3:] == [
+    assert json.loads(fill_in_results(refer(*["01"] * 5), results, is_compensation=True))[3:] == [
         "é" * (1 << 20),
         None,
     ]
@@ -110,7 +110,7 @@ def test_which_answers_are_needed():
         (["1", refer("03/x"), "1"], "the payload of step 02 refers to 03/x, and no earlier step has that id"),
         (["{"], "the payload of step 01 is not JSON"),
         ([DEEP], "the payload of step 01 is not JSON: it is nested too deeply"),
-        ([r'"\ud83d"'], "the payload of step 01 is not JSON: it has half a character"),
+        ([r'"\ud83d"'], "the payload of step 01 is not JSON: it has an unpaired surrogate"),
     ],
 )
 def test_what_is_refused_at_once(texts, said):
@@ -118,7 +118,7 @@ def test_what_is_refused_at_once(texts, said):
         check(saga(*texts))
 
 
-def test_only_a_step_that_is_undone_may_refer_to_itself():
+def test_only_a_step_with_a_compensation_may_refer_to_itself():
     check(saga(refer("01/id")))
     with pytest.raises(ValueError, match="refers to 01/id"):
         check(saga(refer("01/id"), undo=""))

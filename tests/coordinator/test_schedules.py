@@ -33,7 +33,7 @@ def names(world: World, began_s: int, *numbers: int, pause_s: int = 600) -> list
 async def live(
     world: World, seconds: int, processes: Sequence[str] = ("p1", "p2", "p3"), pause_s: int = 10
 ) -> None:
-    """Let processes of the service run for a while. Each asks another node."""
+    """Let workers of the service run for a while. Each sends its heartbeats to a different node."""
     for _ in range(0, seconds, pause_s):
         nodes = [node for node in world.nodes if not node.is_dead]
         asked = [
@@ -53,7 +53,7 @@ def now_s(world: World) -> int:
 
 
 @virtually
-async def test_each_time_begins_one_workflow_however_many_processes_run() -> None:
+async def test_each_due_time_starts_one_workflow_however_many_workers_run() -> None:
     async with World(3) as world:
         began, schedules = now_s(world), world.client.workflows.schedules
         await asyncio.gather(*(schedules.put("r", TENTH) for _ in range(3)))
@@ -116,11 +116,11 @@ async def test_an_operator_pauses_resumes_and_removes() -> None:
         for change in (schedules.remove("r"), schedules.resume("r"), schedules.pause("r", "ada")):
             with pytest.raises(NotFound):
                 await change
-        await schedules.remove("r", "shop")  # a program may repeat that
+        await schedules.remove("r", "shop")  # removing is idempotent
 
 
 @virtually
-async def test_somebody_has_begun_it_by_hand() -> None:
+async def test_a_workflow_that_was_started_by_hand_is_not_started_again() -> None:
     from coordinator.storage import workflows
 
     async with World(1) as world:
@@ -136,7 +136,7 @@ async def test_somebody_has_begun_it_by_hand() -> None:
 
 
 @virtually
-async def test_a_clock_that_was_wrong_silences_no_schedule() -> None:
+async def test_a_clock_that_was_wrong_blocks_no_schedule() -> None:
     async with World(1) as world:
         schedules = world.client.workflows.schedules
         await schedules.put("r", TENTH)
@@ -150,7 +150,7 @@ async def test_a_clock_that_was_wrong_silences_no_schedule() -> None:
 async def test_what_is_refused() -> None:
     async with World(1) as world:
         schedules = world.client.workflows.schedules
-        with pytest.raises(BadRequest, match="no five fields"):
+        with pytest.raises(BadRequest, match="does not have five fields"):
             await schedules.put("r", replace(TENTH, cron="often"))
         await schedules.put("r", TENTH)
         with pytest.raises(Conflict, match="shop has a schedule r already"):
@@ -171,7 +171,7 @@ async def test_a_node_that_starts_knows_the_schedules() -> None:
 
 
 @virtually
-async def test_many_due_schedules_keep_no_process_silent() -> None:
+async def test_many_due_schedules_do_not_delay_a_heartbeat() -> None:
     """It would lose its workflows."""
     async with World(1) as world:
         schedules, loop = world.client.workflows.schedules, asyncio.get_running_loop()
@@ -188,7 +188,7 @@ async def test_many_due_schedules_keep_no_process_silent() -> None:
 
 
 @virtually
-async def test_without_a_majority_the_caller_learns_that_he_can_repeat_it() -> None:
+async def test_without_a_majority_the_caller_learns_that_it_can_retry() -> None:
     async with World(1) as world:
         world.nodes[0].is_cut_off = True
         with pytest.raises(Unavailable):

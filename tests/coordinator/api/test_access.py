@@ -107,7 +107,7 @@ def test_files_that_are_refused(token_file, content, said) -> None:
     assert READER not in str(raised.value)
 
 
-def test_a_file_that_others_can_read_is_told_of(token_file, caplog) -> None:
+def test_a_file_that_others_can_read_logs_a_warning(token_file, caplog) -> None:
     read_tokens(token_file(f"{READER} read"))
     assert not caplog.records
     read_tokens(token_file(f"{READER} read", 0o644))

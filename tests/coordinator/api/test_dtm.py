@@ -71,7 +71,7 @@ async def test_the_answer_does_not_wait_for_what_follows_the_steps(call, coordin
     assert await call("submit", saga) == SUCCESS
 
 
-async def test_a_warning_of_a_step_that_nobody_could_undo(call) -> None:
+async def test_a_warning_of_a_step_without_a_compensation(call) -> None:
     steps = [{"action": URL}, {"action": URL, "compensate": URL}]
     status, answer = await call("submit", {**SAGA, "steps": steps, "payloads": None})
     assert (status, answer["dtm_result"]) == (200, "SUCCESS")
@@ -153,7 +153,7 @@ async def test_subscribers_count_against_the_size_of_a_message(call, coordinator
         ),
         (
             Status.ABORTING,
-            (425, {"dtm_result": "ONGOING", "message": "the transaction goes on: it is aborting"}),
+            (425, {"dtm_result": "ONGOING", "message": "the transaction is still running: it is aborting"}),
         ),
     ],
 )
@@ -175,8 +175,11 @@ async def test_who_waits_learns_what_fails(call, coordinator, monkeypatch) -> No
     failed = replace(done, result=Result.BAD_ANSWER, detail="HTTP 404: " + "x" * 999)
     coordinator.timelines["s"] = [done, failed]
     status, answer = await call("submit", {**SAGA, "wait_result": True})
-    again = f"will call {SAGA['steps'][0]['action']} again (bad answer: HTTP 404: {'x' * 90})"
-    assert (status, answer["message"]) == (425, f"the transaction goes on: it is submitted, and {again}")
+    again = f"will retry {SAGA['steps'][0]['action']} (bad answer: HTTP 404: {'x' * 90})"
+    assert (status, answer["message"]) == (
+        425,
+        f"the transaction is still running: it is submitted, and {again}",
+    )
 
 
 @pytest.mark.parametrize(("request_timeout", "longest_s"), [(0, 4.0), (8, 4.0), (2, 1.6)])

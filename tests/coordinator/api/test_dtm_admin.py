@@ -109,7 +109,7 @@ async def test_interfering(api, saga, coordinator) -> None:
     assert [entry.op for entry in coordinator.timelines["s"]] == ["retry", "stop"]
 
 
-async def test_after_an_outage_calls_with_long_pauses_are_retried(get, api, coordinator) -> None:
+async def test_after_an_outage_calls_in_a_long_backoff_are_retried(get, api, coordinator) -> None:
     for number, gid in enumerate("abcd"):
         await api.post("/api/dtmsvr/submit", json={**SAGA, "gid": gid})
         coordinator.transactions[gid].due += number * 100_000

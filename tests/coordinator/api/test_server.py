@@ -182,7 +182,7 @@ async def test_a_refusal_does_not_wait_for_the_body() -> None:
         await writer.drain()
 
 
-async def test_a_connection_goes_on_after_a_refusal_of_a_whole_request() -> None:
+async def test_a_connection_stays_open_after_a_refusal_of_a_whole_request() -> None:
     answers = await said_to(REFUSED + b"\r\nbody" + LAST)
     assert [answer[:3] for answer in answers] == ["400", "200"]
 
@@ -211,7 +211,7 @@ async def test_what_ends_the_connection(sent: bytes, status: int, reason: str, c
     assert not caplog.records
 
 
-async def test_bodies_under_way_share_a_limit(monkeypatch) -> None:
+async def test_bodies_in_flight_share_a_limit(monkeypatch) -> None:
     monkeypatch.setattr(http, "BODIES_BYTES_MAX", 6)
     arrived, go_on = asyncio.Event(), asyncio.Event()
 
@@ -232,7 +232,7 @@ async def test_bodies_under_way_share_a_limit(monkeypatch) -> None:
         assert b"200 OK" in await others_reader.readuntil(b"|")
 
 
-async def test_clients_that_are_silent(monkeypatch) -> None:
+async def test_idle_clients_time_out(monkeypatch) -> None:
     monkeypatch.setattr(http, "BODY_S_MAX", 0.01)
     (answer,) = await said_to(POST + b"\r\nbo")
     assert answer.startswith("400") and "did not arrive within" in answer
@@ -287,14 +287,14 @@ async def test_a_client_that_waits_for_its_answer_is_not_idle() -> None:
 # --- answers ------------------------------------------------------------------------------------------------
 
 
-async def test_a_fault_is_told_and_logged(caplog) -> None:
+async def test_an_internal_error_is_reported_and_logged(caplog) -> None:
     async def fail(_: Request) -> Response:
         raise KeyError("secret")
 
     (answer,) = await said_to(LAST, handler=fail)
     assert answer.startswith("500") and "secret" not in answer
     assert json.loads(ends([answer])[0])["applied"] == "unknown"
-    assert "GET /last met a fault" in caplog.text
+    assert "internal error while handling GET /last" in caplog.text
 
 
 async def test_a_long_answer_waits_for_its_reader() -> None:

@@ -1,4 +1,4 @@
-"""Workflows of a real process, which asks a real coordinator over HTTP."""
+"""Workflows of a real worker, which talks to a real coordinator over HTTP."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def test_a_schedule(url: str) -> None:
         return f"{city} {run.id}"
 
     async with flows, aiohttp.ClientSession(url) as session:
-        with pytest.raises(Rejected, match="400: 'soon' has no five fields"):
+        with pytest.raises(Rejected, match="400: 'soon' does not have five fields"):
             await report.schedule("r", Schedule("soon"), "Berlin")
         await report.schedule("r", Schedule("@every 1s"), "Berlin")
         first = await due.get()
@@ -118,7 +118,7 @@ async def test_limits(url: str) -> None:
 
 
 def dtm_base(data: bytes | None, **fields: str) -> dict[str, object]:
-    """Return what DTM's client in Go sends to begin a workflow, or to continue it."""
+    """Return what DTM's client in Go sends to begin a workflow, or to resume it."""
     encoded = None if data is None else b64encode(data).decode()
     base = {"gid": "w1", "trans_type": "workflow", "concurrent": False, "protocol": "http"}
     base["query_prepared"] = "http://127.0.0.1:1/w"
@@ -126,13 +126,13 @@ def dtm_base(data: bytes | None, **fields: str) -> dict[str, object]:
 
 
 def dtm_branch(data: str, branch: str = "01", op: str = "action", status: str = "succeed") -> dict[str, str]:
-    """Return how it says how a step has ended."""
+    """Return the request with which that client reports the outcome of a step."""
     step = {"gid": "w1", "trans_type": "workflow"}
     return step | {"data": data, "branch_id": branch, "op": op, "status": status}
 
 
 def dtm_end(**extra: str) -> dict[str, object]:
-    """Return how it says how a workflow has ended."""
+    """Return the request with which that client reports the outcome of a workflow."""
     said = {"status": "succeed", "rollback_reason": "", "result": ""} | extra
     return {"gid": "w1", "trans_type": "workflow", "req_extra": said}
 
@@ -191,7 +191,7 @@ async def test_the_data_of_a_workflow_of_dtm_may_be_no_text(post: Callable, url:
         assert (await answer.json())["transaction"]["status"] == "prepared"
 
 
-async def test_a_workflow_of_dtm_that_another_host_continues(post: Callable) -> None:
+async def test_a_workflow_of_dtm_that_another_host_resumes(post: Callable) -> None:
     """Its function has one step, and no data. That is null at first, and "" when the service was called."""
     assert (await post("prepareWorkflow", dtm_base(None)))[0] == 200
     assert (await post("registerBranch", dtm_branch("sold out", "", status="failed")))[0] == 200
@@ -204,8 +204,8 @@ async def test_a_workflow_of_dtm_that_another_host_continues(post: Callable) -> 
     assert found["transaction"]["rollback_reason"] == "sold out"
 
 
-async def test_a_refusal_does_not_end_the_process_of_a_client_of_dtm(post: Callable) -> None:
-    """It reads `transaction` without looking at the status, and only what is no object makes it stop."""
+async def test_an_error_response_does_not_crash_a_dtm_client(post: Callable) -> None:
+    """It reads `transaction` whatever the status, and reports an error only if that is not an object."""
     assert (await post("prepareWorkflow", dtm_base(b"1")))[0] == 200
     status, said = await post("prepareWorkflow", dtm_base(b"2"))
     assert (status, said["transaction"]) == (409, "there is another transaction with the id w1")
@@ -249,7 +249,7 @@ async def test_an_order(url: str, tmp_path: Path) -> None:
         assert await asyncio.gather(order.run("order-1", 3), order.run("order-1", 3)) == [["3 apples", 6]] * 2
 
 
-async def test_a_process_learns_that_another_one_has_its_workflow(url: str) -> None:
+async def test_a_worker_learns_that_another_one_has_its_workflow(url: str) -> None:
     nodes = nodes_at(LoopIo(), url, None, 10)
     first, second = (HttpJournal(nodes, nodes, "shop", process, 5) for process in ("p1", "p2"))
     for process in (first, second):

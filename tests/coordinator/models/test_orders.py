@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.models.orders import Circle, in_order, simplified, steps_before
+from coordinator.models.orders import Cycle, in_order, simplified, steps_before
 
 
 @st.composite
@@ -44,9 +44,9 @@ def test_steps_that_wait_for_all_earlier_ones_form_a_chain():
 
 
 @pytest.mark.parametrize(
-    ("orders", "circle"),
+    ("orders", "cycle"),
     [({0: [0]}, "0 after 0"), ({3: [2, 0], 1: [3], 2: [0, 1]}, "1 after 3 after 2 after 1")],
 )
-def test_a_circle_is_named(orders, circle):
-    with pytest.raises(Circle, match=f"^{circle}$"):
+def test_a_cycle_is_named(orders, cycle):
+    with pytest.raises(Cycle, match=f"^{cycle}$"):
         simplified(orders, 4)

@@ -32,7 +32,7 @@ def compensation(step):
 
 
 def followers(first, kinds):
-    """Return branches that follow the steps, with a substitute each: a URL, an empty one, or none."""
+    """Return follow-up calls, each with a fallback: a URL, an empty one, or none."""
     return [
         Branch(f"{first + place:02}", {"then": "http://service"} | ({} if url is None else {"instead": url}))
         for place, url in enumerate(kinds, 1)
@@ -90,7 +90,7 @@ class SagaMachine(TransactionMachine):
         }
         self.failures = Counter()
         self.replaced = set()
-        """Those that follow, and were given up for their substitutes."""
+        """The follow-up calls that were abandoned for their fallbacks."""
         self.reason = ""
         self.options = options
         self.pass_empty_actions()
@@ -105,7 +105,7 @@ class SagaMachine(TransactionMachine):
     def is_free(self, step):
         return all(action(earlier) in self.done for earlier in self.before[step])
 
-    def is_undone(self, step):
+    def is_compensated(self, step):
         """Whether a step needs no further compensation."""
         if compensation(step) in self.without_url:
             return action(step) not in self.running()
@@ -147,15 +147,15 @@ class SagaMachine(TransactionMachine):
             assert self.is_free(step)
         else:
             assert self.reason
-            assert not self.is_undone(step)
+            assert not self.is_compensated(step)
             assert action(step) not in self.running()
-            assert all(self.is_undone(later) for later in self.steps if step in self.before[later])
+            assert all(self.is_compensated(later) for later in self.steps if step in self.before[later])
 
     def check_end(self):
         assert self.transaction.rollback_reason == self.reason
         if self.reason:
             assert self.ended_as is Status.FAILED
-            assert all(self.is_undone(step) for step in self.steps)
+            assert all(self.is_compensated(step) for step in self.steps)
         else:
             assert self.ended_as is Status.SUCCEED
             assert all(action(step) in self.done for step in self.steps)
