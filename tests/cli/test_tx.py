@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api import Settings
+from coordinator.repairs import REPAIRS
 from coordinator.transaction import Branch, Status, Transaction
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx import top
@@ -90,8 +91,8 @@ order-4711 (saga)
 
   status     submitted: going forward, 1 of 2 steps done
   attention  02/action: 6 failures in a row, the last one: timeout
-  next       tries 02/action again in 48 s (at 03:12:48)
-  who acts   whoever runs 127.0.0.1:8082; once that works, `quorumlog tx retry` saves the wait
+  next       retries 02/action in 48 s (at 03:12:48)
+  who acts   whoever runs 127.0.0.1:8082; once that works, `quorumlog tx retry` skips the backoff
   begun      03:07:00, 5 min ago
   tags       customer=7
 
@@ -118,10 +119,10 @@ WAITING = """\
 order-4712 (saga)
 
   status     submitted: going forward, 0 of 1 steps done
-  attention  http://127.0.0.1:8082/ship has failed for 7 minutes: HTTP 404: no such page
+  attention  http://127.0.0.1:8082/ship has been failing for 7 minutes: HTTP 404: no such page
   failing    since 03:05:00, 7 min ago
-  next       goes on when that works; a call tries it in 12 s (at 03:12:12)
-  who acts   whoever runs 127.0.0.1:8082; once that works, `quorumlog tx retry` saves the wait
+  next       continues when the participant recovers; its circuit breaker allows a probe in 12 s (at 03:12:12)
+  who acts   whoever runs 127.0.0.1:8082; once that works, `quorumlog tx retry` skips the backoff
   begun      03:07:00, 5 min ago
 
 STEP       STATE           ATTEMPTS  URL
@@ -137,16 +138,16 @@ def test_show_says_for_whom_a_transaction_waits(run: Run, fake: FakeCoordinator)
     assert ok(run("show", "order-4712", at=fake)) == WAITING
     waiting["attention"] = ""
     shown = ok(run("show", "order-4712", at=fake))
-    assert "http://127.0.0.1:8082/ship, which has failed for 7 min: HTTP 404: no such page\n" in shown
+    assert "http://127.0.0.1:8082/ship, which has been failing for 7 min: HTTP 404: no such page\n" in shown
     assert "nobody yet: the coordinator continues by itself\n" in shown
     waiting["waits_for"] = participant("http://127.0.0.1:8082/ship", waiting=40)
     shown = ok(run("show", "order-4712", at=fake))
-    assert "http://127.0.0.1:8082/ship, which is busy: 40 wait for their turn\n" in shown
-    assert "goes on when its turn comes\n" in shown
-    assert "is busy: 40 wait for their turn\n" in ok(run("list", at=fake))
+    assert "http://127.0.0.1:8082/ship, which is at its concurrency limit, with 40 queued\n" in shown
+    assert "continues when the participant has a free slot\n" in shown
+    assert "is at its concurrency limit, with 40 queued\n" in ok(run("list", at=fake))
 
 
-def test_show_tells_why_a_substitute_is_called(run: Run, fake: FakeCoordinator) -> None:
+def test_show_tells_why_a_fallback_is_called(run: Run, fake: FakeCoordinator) -> None:
     calls = [
         call("01", "then", "http://127.0.0.1:1/a", attempts=3, status="failed", last_result="timeout"),
         call("01", "instead", "http://127.0.0.1:1/b", attempts=1, running=True),
@@ -158,10 +159,23 @@ def test_show_tells_why_a_substitute_is_called(run: Run, fake: FakeCoordinator) 
     assert re.search(r"^02/then +refused +1 ", shown, re.M)
 
 
+def test_show_lists_no_compensation_for_a_step_that_has_none(run: Run, fake: FakeCoordinator) -> None:
+    calls = [
+        call("01", "compensate", "http://127.0.0.1:1/put_back", attempts=1, running=True),
+        call("01", "action", "http://127.0.0.1:1/take", attempts=1, status="succeed"),
+        call("02", "compensate", "", status="succeed"),
+        call("02", "action", "http://127.0.0.1:1/pay", attempts=1, status="failed", last_result="refused"),
+    ]
+    fake.add(transaction("t", status="aborting", calls=calls))
+    shown = ok(run("show", "t", at=fake))
+    assert re.findall(r"^0\d/\w+", shown, re.M) == ["01/compensate", "01/action", "02/action"]
+    assert "being rolled back, 0 of 1 steps done" in shown
+
+
 PAUSED = {"is_paused": True}
 LEADERLESS = {"executor": None}
 TCC_CALLS = [call("01", "cancel", "http://127.0.0.1:1/c"), call("01", "confirm", "http://127.0.0.1:1/d")]
-UNDOING = [
+COMPENSATING = [
     call("01", "compensate", "http://127.0.0.1:1/u", attempts=1, running=True),
     call("01", "action", "http://127.0.0.1:1/a", attempts=1, status="succeed"),
     call("02", "compensate", "http://127.0.0.1:1/v", attempts=1, status="succeed"),
@@ -178,7 +192,7 @@ UNDOING = [
             ["waits for its initiator to submit or abort, until 03:12:20", "its initiator, the application"],
         ),
         (
-            {"status": "aborting", "rollback_reason": "no stock", "calls": UNDOING},
+            {"status": "aborting", "rollback_reason": "no stock", "calls": COMPENSATING},
             {},
             [
                 "rolled back, 1 of 2 steps done",
@@ -193,21 +207,25 @@ UNDOING = [
             ["paused after a restore, until `quorumlog tx resume`", "operator"],
         ),
         ({"next_attempt": at(11)}, LEADERLESS, ["no node executes transactions", "operator"]),
-        ({"next_attempt": at(11)}, {}, ["goes on now (due for 1 min)"]),
+        ({"next_attempt": at(11)}, {}, ["continues now (due for 1 min)"]),
         (
             {"status": "failed", "stopped": True, "finished": at(9)},
             PAUSED,
             ["an operator stopped it", "nothing: it is over", "03:09:00, 3 min ago, after 2 min"],
         ),
         (
-            {"type": "workflow", "runs_in": {"service": "shop", "process": "7-ab"}, "calls": UNDOING[:2]},
+            {
+                "type": "workflow",
+                "runs_in": {"service": "shop", "process": "7-ab"},
+                "calls": COMPENSATING[:2],
+            },
             {},
-            ["forward, 1 step done", "goes on in process 7-ab of shop", "nobody: the service continues"],
+            ["forward, 1 step done", "runs in worker 7-ab of shop", "nobody: the service continues"],
         ),
         (
             {"type": "workflow", "runs_in": {"service": "shop", "process": ""}},
             {},
-            ["goes on when a process of shop can run it", "whoever runs the service shop"],
+            ["resumes when a worker of shop can run it", "whoever runs the service shop"],
         ),
         (
             {"type": "workflow", "runs_in": {"service": "shop", "process": "", "waits_for": "operator"}},
@@ -217,12 +235,12 @@ UNDOING = [
         (
             {"type": "workflow", "runs_in": {"service": "shop", "process": "", "waits_for": "turn"}},
             {},
-            ["begins when its turn comes", "nobody: the service continues by itself"],
+            ["queued behind the concurrency or rate limit", "nobody: the service continues by itself"],
         ),
         (
             {"type": "workflow", "status": "prepared", "next_attempt": at(13)},
             {},
-            ["goes on in its service, which is called again in 1 min", "nobody: the service continues"],
+            ["runs in its service, which is called back in 1 min", "nobody: the service continues"],
         ),
         ({"status": "failed", "finished": at(9)}, {}, ["failed, and rolled back"]),
         ({"status": "succeed", "finished": at(9)}, {}, ["succeeded"]),
@@ -238,7 +256,7 @@ def test_show_says_what_happens_next_and_who_acts(
         assert part in shown, shown
 
 
-def test_list_has_a_line_for_each_and_says_how_to_go_on(run: Run, fake: FakeCoordinator) -> None:
+def test_list_has_a_line_for_each_and_says_how_to_get_the_next_page(run: Run, fake: FakeCoordinator) -> None:
     fake.add(
         stuck_saga(),
         transaction("b", type="tcc", status="prepared", next_attempt=at(12, 20)),
@@ -369,14 +387,14 @@ def test_retry_does_what_it_can(run: Run, fake: FakeCoordinator) -> None:
     fake.add(transaction("a"), transaction("b", next_attempt=at(12, 5)))
     outcome = run("retry", "a", "nobody", "b", at=fake)
     assert_one_line(outcome, 1, "there is no transaction nobody")
-    assert outcome.text == "a: goes on now\nb: goes on in 5 s (at 03:12:05)\n"
+    assert outcome.text == "a: continues now\nb: continues in 5 s (at 03:12:05)\n"
     assert [method for method, _ in fake.requests] == ["POST"] * 3
 
 
 def test_repairs_of_a_step(run: Run, fake: FakeCoordinator) -> None:
     fake.add(transaction("a"))
     why = ("--reason", "has moved")
-    assert ok(run("done", "a", "02/action", *why, at=fake)) == "a: goes on now\n"
+    assert ok(run("done", "a", "02/action", *why, at=fake)) == "a: continues now\n"
     ok(run("redirect", "a", "02/action", "http://b/do", *why, at=fake))
     done, redirect = [path.partition("?") for _, path in fake.requests]
     assert done == ("/v1/transactions/a/done", "?", "step=02%2Faction&reason=has+moved")
@@ -413,7 +431,7 @@ order-4711 will end as failed. Nothing more is called, and nothing compensated.
 This stays as it is, and somebody has to clean it up by hand:
   01/action  done                  http://127.0.0.1:8081/pay
   02/action  called, perhaps done  http://127.0.0.1:8082/ship
-Go on? [y/N] """
+Continue? [y/N] """
 
 
 @pytest.mark.parametrize("answer", ["y", "n"])
@@ -435,7 +453,7 @@ def test_stop_explains_and_asks(
 def test_stop_in_a_script(run: Run, fake: FakeCoordinator) -> None:
     fake.add(stuck_saga())
     outcome = run("stop", "order-4711", at=fake)
-    assert (outcome.status, outcome.text) == (2, STOP_WARNING.rpartition("Go on")[0])
+    assert (outcome.status, outcome.text) == (2, STOP_WARNING.rpartition("Continue?")[0])
     assert (
         outcome.stderr.count("\n") == 1
         and "nothing was changed" in outcome.stderr
@@ -448,8 +466,8 @@ def test_stop_in_a_script(run: Run, fake: FakeCoordinator) -> None:
 
 
 ROLLBACK_WARNING = """\
-order-4711 will end as failed, and what was done is undone.
-This is called:
+order-4711 will be rolled back, and will end as failed.
+These compensations are called:
   01/compensate  http://127.0.0.1:8081/refund
   02/compensate  http://127.0.0.1:8082/return
 """
@@ -489,7 +507,7 @@ def test_a_filter_first_shows_how_many_it_concerns(
     run: Run, many: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert cells(ok(run("rollback", "--attention", "--dry-run", at=many))) == [
-        ["4", "s1, s2, s3, ...", "saga: ends as failed, and every step that was called is undone"],
+        ["4", "s1, s2, s3, ...", "saga: ends as failed, and every step that was called is compensated"],
         ["1", "m", "nothing: it cannot be rolled back: it must be delivered"],
     ]
     found = ok(run("rollback", "--attention", "--dry-run", "-o", "json", at=many)).splitlines()
@@ -506,7 +524,7 @@ def test_a_filter_first_shows_how_many_it_concerns(
     assert changed(many) == []
 
 
-def test_a_filter_goes_on_after_single_failures(run: Run, many: FakeCoordinator) -> None:
+def test_a_filter_continues_after_single_failures(run: Run, many: FakeCoordinator) -> None:
     error = {"error": "transaction s2 is finished: succeed", "applied": "no", "retry": False}
     many.failures["/v1/transactions/s2/rollback"] = (409, error)
     outcome = run("rollback", "--attention", "--yes", at=many)
@@ -550,13 +568,13 @@ def test_a_filter_gives_up_if_no_node_can_serve(run: Run, fake: FakeCoordinator)
 def test_what_a_stop_leaves_behind() -> None:
     tcc = transaction("t", type="tcc", status="prepared", calls=TCC_CALLS)
     assert "  01/confirm  reserved  http://127.0.0.1:1/d" in list(stop_warning(tcc))
-    rolled_back = transaction("s", status="aborting", calls=UNDOING[2:])
+    rolled_back = transaction("s", status="aborting", calls=COMPENSATING[2:])
     assert "nothing to clean up" in list(stop_warning(rolled_back))[-1]
 
 
 def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_one_line(run("resume", at=fake), 2, "--yes")
-    assert ok(run("resume", "--yes", at=fake)) == "the coordinator continues; unfinished transactions: 12\n"
+    assert ok(run("resume", "--yes", at=fake)) == "the coordinator has resumed; unfinished transactions: 12\n"
     for typed, is_paused in (("n\n", True), ("yes\n", False)):
         fake.status = cluster_status(is_paused=True)
         terminal = Terminal(monkeypatch, typed)
@@ -583,10 +601,11 @@ def test_top_without_a_terminal_is_one_frame(run: Run, fake: FakeCoordinator) ->
     assert shown.startswith(f"03:12:00  node n1 at {fake.url.removeprefix('http://')}, executors: nobody\n")
     for part in (
         "12 unfinished, 1 of them in need of attention\n",
-        "0.0 begin a second (of the last 1: ",
+        "0.0 new per second (of the last 1: ",
         "!! nothing: the coordinator is paused after a restore",
         "\nUNFINISHED AFTER 10 S, the oldest first\n",
-        "\nhttp://127.0.0.1:8082  /ship  0 of 1   40       has failed for 7 min: HTTP 404: no such page; ",
+        "\nhttp://127.0.0.1:8082  /ship  0 of 1   40       "
+        "has been failing for 7 min: HTTP 404: no such page; next probe in ",
         "\nhttp://127.0.0.1:8081         3 of 64           works\n",
     ):
         assert part in shown, shown
@@ -594,7 +613,7 @@ def test_top_without_a_terminal_is_one_frame(run: Run, fake: FakeCoordinator) ->
     assert json.loads(ok(run("top", "-o", "json", at=fake)))["status"] == fake.status
 
 
-def test_top_goes_on_until_it_is_interrupted(
+def test_top_refreshes_until_it_is_interrupted(
     run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses = []
@@ -611,14 +630,14 @@ def test_top_goes_on_until_it_is_interrupted(
     shown = terminal.shown()
     assert pauses == [3.0, 3.0]
     assert shown.startswith("\x1b[?1049h") and shown.endswith("\x1b[?1049l")
-    assert shown.count("12 unfinished") == 2 and "no quorum (below: as it was)" in shown
+    assert shown.count("12 unfinished") == 2 and "no quorum (showing the last known state)" in shown
 
 
-async def test_a_change_of_unknown_outcome_is_not_repeated(run: Run, fake: FakeCoordinator) -> None:
+async def test_a_change_of_unknown_outcome_is_not_retried(run: Run, fake: FakeCoordinator) -> None:
     fake.add(transaction("a"))
     async with speaking_endpoint(b"") as dying:
         outcome = await asyncio.to_thread(run, "retry", "a", at=f"{dying},{fake.url}")
-        assert_one_line(outcome, 4, "outcome unknown", "before you repeat this")
+        assert_one_line(outcome, 4, "outcome unknown", "before you retry")
         assert fake.requests == []
         assert "a" in ok(await asyncio.to_thread(run, "list", at=f"{dying},{fake.url}"))
 
@@ -637,11 +656,12 @@ def test_exit_statuses(
 def test_another_node_is_asked_if_one_cannot_serve(run: Run, fake: FakeCoordinator) -> None:
     with FakeCoordinator() as cut_off:
         cut_off.failures["/v1/resume"] = (503, {"error": "no quorum", "applied": "no", "retry": True})
-        assert "continues" in ok(run("resume", "--yes", at=f"{cut_off.url},{fake.url}"))
+        assert "has resumed" in ok(run("resume", "--yes", at=f"{cut_off.url},{fake.url}"))
 
 
 @pytest.mark.parametrize(
-    "command", ["list", "show", "timeline", "retry", "rollback", "stop", "resume", "export", "top", ""]
+    "command",
+    ["list", "show", "timeline", "retry", "rollback", "stop", *REPAIRS, "resume", "export", "top", ""],
 )
 def test_help(run: Run, command: str) -> None:
     shown = ok(run(*filter(None, [command, "--help"])))
@@ -660,13 +680,13 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
             (["list", "--status", "submitted", "--stuck", "1s", "--since", "1d"], "a/b"),
             (["show", "a/b"], "01/action  not called yet  0         http://a.example/do"),
             (["timeline", "a/b"], ""),
-            (["retry", "a/b"], "a/b: goes on"),
-            (["rollback", "--status", "submitted", "--dry-run"], "a/b will end as failed"),
+            (["retry", "a/b"], "a/b: continues"),
+            (["rollback", "--status", "submitted", "--dry-run"], "a/b will be rolled back"),
             (["rollback", "a/b", "--yes"], "a/b: aborting"),
             (["top"], "executors: n2"),
             (["export", "a/b"], '"gid":"a/b"'),
             (["stop", "a/b", "--yes"], "a/b: failed"),
-            (["resume", "--yes"], "the coordinator continues"),
+            (["resume", "--yes"], "the coordinator has resumed"),
         ):
             assert part in ok(await asyncio.to_thread(run, *arguments, at=str(server.make_url("/"))))
         outcome = await asyncio.to_thread(run, "show", "nobody", at=str(server.make_url("/")))
@@ -679,7 +699,7 @@ TAKE = {"action": "http://a.example/take", "compensate": "http://a.example/put_b
 MAIL = "http://a.example/mail"
 
 
-def test_lint_is_silent_if_everything_can_be_undone(lint) -> None:
+def test_lint_is_silent_if_everything_can_be_compensated(lint) -> None:
     for steps in ([TAKE, {"action": MAIL}], [{"check": MAIL}, TAKE], [TAKE, TAKE, {"then": MAIL}]):
         assert lint(*steps) == Outcome(0, b"", "")
 

@@ -1,14 +1,14 @@
 // The page of a coordinator: a client of its /v1/ API.
 //
-// The address says what is shown: #tx=ID one transaction, anything else the overview with these filters.
-// Users' texts (ids, URLs, tags, reasons) become text nodes, and nothing else.
+// The URL fragment selects the view: #tx=ID shows one transaction, anything else the overview with those filters.
+// User data (ids, URLs, tags, reasons) is only ever inserted as text nodes.
 
 const REFRESH_MS = 5000;
 const ANSWER_MS_MAX = 15000;
 const PAGE = 50;
-const FEW = 10; // so that what follows is seen
+const FEW = 10; // keeps a list short enough that the sections below it stay visible
 
-const UNDOING = ["compensate", "cancel", "rollback"];
+const COMPENSATIONS = ["compensate", "cancel", "rollback"];
 
 const STATUSES = {
   prepared: ["…", "begun, and not decided yet"],
@@ -33,8 +33,8 @@ const LEGEND = {
   done: ["✓", "done"],
   refused: ["✕", "refused"],
   ongoing: ["…", "participant still busy"],
-  failing: ["!", "no good answer"],
-  lost: ["?", "outcome unknown: its node ended"],
+  failing: ["!", "timeout or error"],
+  lost: ["?", "outcome unknown: its node stopped"],
   next: ["↻", "next attempt"],
 };
 
@@ -48,7 +48,7 @@ function make(tag, attributes = {}, ...children) {
   return element;
 }
 
-/** Replace the children of an element, unless they are the same: who reads there, or has the focus, stays. */
+/** Replace the children of an element, unless they are the same: that keeps the selection and the focus. */
 function fill(id, ...children) {
   const old = $(id);
   const fresh = old.cloneNode(false);
@@ -72,7 +72,7 @@ let now = Date.now(); // the coordinator's time at its last answer
 
 class Declined extends Error {}
 
-/** Ask the API. Throws an Error with a text for people. */
+/** Ask the API. Throws an Error with a user-facing message. */
 async function ask(path, method = "GET") {
   for (;;) {
     const sent = token;
@@ -83,7 +83,7 @@ async function ask(path, method = "GET") {
       answer = await fetch(path, { method, headers, signal: AbortSignal.timeout(ANSWER_MS_MAX) });
       body = await answer.json();
     } catch {
-      throw new Error(`This node does not answer.${method === "GET" ? "" : " Check the transaction before you repeat this."}`);
+      throw new Error(`This node does not answer.${method === "GET" ? "" : " Check the transaction before you retry."}`);
     }
     now = Date.parse(answer.headers.get("Date")) || Date.now();
     if (answer.ok) return body;
@@ -94,21 +94,21 @@ async function ask(path, method = "GET") {
 
 /** Several requests may want a token at once; one question is enough. */
 function askToken(why) {
-  const asked = { title: "Token", text: [make("p", {}, why)], yes: "Go on", wantsToken: true };
+  const asked = { title: "Token", text: [make("p", {}, why)], yes: "Continue", wantsToken: true };
   tokenAsked ??= question(asked).finally(() => {
     tokenAsked = null;
   });
   return tokenAsked;
 }
 
-/** Settles when the answer to the last question was heard: that is some time after its dialog has closed. */
-let heard = Promise.resolve();
+/** Settles once the last dialog's close event has been handled, which is some time after it has closed. */
+let dialogSettled = Promise.resolve();
 
-/** Ask the person. Throws Declined if the answer is no. */
+/** Show a confirmation dialog. Throws Declined if the answer is no. */
 async function question({ title, text, yes, wantsToken = false }) {
   const dialog = $("question");
-  if (!dialog.open) await heard;
-  // Else whoever gives a token would confirm what was asked before.
+  if (!dialog.open) await dialogSettled;
+  // Otherwise, submitting a token would also confirm the question that was open before.
   if (dialog.open) throw new Error("Answer the other question first.");
   say("question-title", title);
   say("question-yes", yes);
@@ -127,7 +127,7 @@ async function question({ title, text, yes, wantsToken = false }) {
     };
     dialog.addEventListener("close", close, { once: true });
   });
-  heard = answer.catch(() => {});
+  dialogSettled = answer.catch(() => {});
   return answer;
 }
 
@@ -162,28 +162,30 @@ const isOver = (transaction) => ["succeed", "failed"].includes(transaction.statu
 const stepName = ({ branch, op }) => `${branch}/${op}`;
 
 /** Say what is wrong with a participant, or with a single route of it; "" if nothing is. */
-function trouble({ failing_since: since, reason, is_open: isOpen, running, limit: most }) {
-  if (since) return `has failed for ${duration(now - Date.parse(since))}: ${reason}`;
-  return isOpen && running >= most ? "is busy" : "";
+function problem({ failing_since: since, reason, is_open: isOpen, running, limit: most }) {
+  if (since) return `has been failing for ${duration(now - Date.parse(since))}: ${reason}`;
+  // `is_open` means "open for calls". It is false while the circuit breaker is open.
+  if (!isOpen) return "circuit breaker open";
+  return running >= most ? "at its concurrency limit" : "";
 }
 
 /** Say for which participant a transaction waits, and why; "" if it waits for none. */
 function holdUp({ waits_for: participant }) {
   if (!participant) return "";
-  const busy = `is busy: ${participant.waiting} wait for their turn`;
-  return `waits for ${participant.address}, which ${participant.failing_since ? trouble(participant) : busy}`;
+  const busy = `is at its concurrency limit, with ${participant.waiting} queued`;
+  return `waits for ${participant.address}, which ${participant.failing_since ? problem(participant) : busy}`;
 }
 
-/** Say what a person can do about a transaction that needs attention. */
-function whatToDo({ waits_for: participant, calls, runs_in: place }) {
-  if (place?.waits_for === "operator") return "“Retry now” repeats the step, and “Roll back” undoes the others.";
-  if (place) return `Repair the service ${place.service}. “Retry now” lets it try again at once.`;
+/** Say what an operator can do about a transaction that needs attention. */
+function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
+  if (runsIn?.waits_for === "operator") return "“Retry now” retries the step, and “Roll back” compensates the others.";
+  if (runsIn) return `Repair the service ${runsIn.service}. “Retry now” then retries at once.`;
   const failing = calls.filter((call) => call.failures).sort((a, b) => b.failures - a.failures);
   if (failing.some((call) => call.last_result === "forbidden")) {
     return `Start all nodes with a --participant-allow rule for ${baseOf(failing[0].url)}.`;
   }
   const url = participant?.failing_since ? participant.address : failing[0]?.url;
-  return `Repair ${url ? baseOf(url) : "the participant"}. Once it works, “Retry now” saves the wait.`;
+  return `Repair ${url ? baseOf(url) : "the participant"}. Once it works, “Retry now” skips the backoff.`;
 }
 
 /** Say what happens next. Works without `calls`, as in a list. */
@@ -191,9 +193,9 @@ function nextEvent(transaction) {
   if (isOver(transaction)) return `ended ${ago(transaction.finished)}`;
   if (transaction.runs_in) {
     const { service, process, waits_for: need } = transaction.runs_in;
-    if (need === "operator") return "waits for a person";
-    if (need === "turn") return "begins when its turn comes: its function has limits";
-    return process ? `goes on in process ${process} of ${service}` : `goes on when a process of ${service} can run it`;
+    if (need === "operator") return "waits for an operator";
+    if (need === "turn") return "queued behind the concurrency or rate limit of its function";
+    return process ? `runs in worker ${process} of ${service}` : `resumes when a worker of ${service} can run it`;
   }
   const open = (transaction.calls ?? []).filter((call) => call.status === "prepared");
   const running = open.filter((call) => call.running);
@@ -201,28 +203,28 @@ function nextEvent(transaction) {
   const waiting = open.filter((call) => call.next_attempt);
   const participant = transaction.waits_for;
   if (participant && !waiting.some((call) => Date.parse(call.next_attempt) > now)) {
-    if (!participant.failing_since) return "goes on when its turn comes";
-    return `goes on when that works; a call tries it ${until(participant.paused_until)}`;
+    if (!participant.failing_since) return "continues when the participant has a free slot";
+    return `continues when the participant recovers; its circuit breaker allows a probe ${until(participant.paused_until)}`;
   }
   if (waiting.length) {
     const first = waiting.reduce((a, b) => (Date.parse(b.next_attempt) < Date.parse(a.next_attempt) ? b : a));
-    return `tries ${stepName(first)}${first.attempts ? " again" : ""} ${until(first.next_attempt)}`;
+    return `${first.attempts ? "retries" : "calls"} ${stepName(first)} ${until(first.next_attempt)}`;
   }
   if (transaction.type === "workflow") {
-    const again = transaction.next_attempt ? `, which is called again ${until(transaction.next_attempt)}` : "";
-    return `goes on in its service${again}`;
+    const again = transaction.next_attempt ? `, which is called back ${until(transaction.next_attempt)}` : "";
+    return `runs in its service${again}`;
   }
   if (transaction.status === "prepared") {
     const limit = transaction.next_attempt ? `, until ${clock(transaction.next_attempt)}` : "";
     return `waits for its initiator to submit or abort${limit}`;
   }
-  return `goes on ${transaction.next_attempt ? until(transaction.next_attempt) : "now"}`;
+  return `continues ${transaction.next_attempt ? until(transaction.next_attempt) : "now"}`;
 }
 
 /** Say what is known of one step. */
 function stepState(call, transaction) {
   if (call.status === "succeed") return "done";
-  // After other failures, a substitute is called in its place.
+  // It was refused, or abandoned for its fallback.
   if (call.status === "failed") return call.last_result === "refused" ? "refused" : `given up: ${call.last_result}`;
   if (call.running) return "called, no answer yet";
   if (!call.attempts) return isOver(transaction) ? "never called" : "not called yet";
@@ -230,12 +232,13 @@ function stepState(call, transaction) {
   return call.failures ? `${call.last_result}, ${call.failures} in a row` : call.last_result;
 }
 
-/** Leave out the calls that were not made and, as things stand, will not be. */
+/** Omit the calls that were not made and, as things stand, never will be, and the empty compensation of a
+ * step that has none. */
 function relevantCalls(transaction) {
   const goesBack = ["aborting", "failed"].includes(transaction.status);
-  return transaction.calls.filter(
-    (call) => call.attempts || call.status !== "prepared" || UNDOING.includes(call.op) === goesBack,
-  );
+  return transaction.calls
+    .filter((call) => call.attempts || call.status !== "prepared" || COMPENSATIONS.includes(call.op) === goesBack)
+    .filter((call) => call.url || !COMPENSATIONS.includes(call.op));
 }
 
 // --- the overview ------------------------------------------------------------------------------------------
@@ -270,9 +273,9 @@ function participantItem(participant) {
   const { address, running, limit: most, waiting, failing_since: since, paused_until: pausedUntil } = participant;
   const base = baseOf(address);
   const path = address.slice(base.length); // of a single route
-  const facts = [trouble(participant) || "works", `${running} of ${most} calls at a time`];
-  if (since) facts[1] = `tried again ${until(pausedUntil)}`;
-  if (waiting) facts.push(`${waiting} transactions wait`);
+  const facts = [problem(participant) || "works", `${running} of ${most} concurrent calls`];
+  if (since) facts[1] = `next probe ${until(pausedUntil)}`;
+  if (waiting) facts.push(`${waiting} transactions queued`);
   const name = path ? [make("strong", {}, path), ` of ${base}`] : [base];
   return make("li", {}, make("span", {}, ...name), make("span", { class: since ? "urgent" : "minor" }, facts.join(", ")));
 }
@@ -288,7 +291,7 @@ function fillList(id, items, otherwise) {
   fill(id, ...(items.length ? items : [make("li", { class: "minor" }, otherwise)]));
 }
 
-/** Workflows that begin by themselves. The link leads to those that have begun. */
+/** Return the list item of a schedule. Its link leads to the workflows that it has started. */
 function scheduleItem({ name, service, workflow, cron, zone, next, paused_by: by }) {
   const change = (how, text, attributes = {}) => {
     const button = make("button", { type: "button", "aria-label": `${text} ${name}`, ...attributes }, text);
@@ -300,18 +303,18 @@ function scheduleItem({ name, service, workflow, cron, zone, next, paused_by: by
     {},
     make("a", { href: `#${new URLSearchParams({ tag: name })}` }, name),
     make("span", { class: "minor" }, `${workflow} of ${service}, ${cron} (${zone})`),
-    make("span", { class: next ? "" : "urgent" }, next ? `begins ${until(next)}` : `paused by ${by}`),
+    make("span", { class: next ? "" : "urgent" }, next ? `starts ${until(next)}` : `paused by ${by}`),
     make("span", { class: "actions" }, next ? change("pause", "Pause") : change("resume", "Resume"), change("remove", "Remove", { class: "danger" })),
   );
 }
 
 async function changeSchedule(name, how) {
   if (how === "remove") {
-    const meaning = "It begins no more workflows. A program that still has it creates it again when it starts.";
+    const meaning = "It starts no more workflows. A service whose code still defines it creates it again when it starts.";
     await question({ title: `Remove the schedule ${name}?`, text: [make("p", {}, meaning)], yes: "Remove" });
   }
   showSchedules(await ask(`/v1/schedules/${encodeURIComponent(name)}/${how}`, "POST"));
-  return { pause: `${name} is paused.`, resume: `${name} goes on.`, remove: `${name} was removed.` }[how];
+  return { pause: `${name} is paused.`, resume: `${name} was resumed.`, remove: `${name} was removed.` }[how];
 }
 
 function showSchedules({ schedules }) {
@@ -319,7 +322,7 @@ function showSchedules({ schedules }) {
   fill("schedules", ...schedules.map(scheduleItem));
 }
 
-/** Return what shows it. */
+/** Fetch the overview, and return a function that renders it. */
 async function loadOverview() {
   const query = new URLSearchParams({ limit });
   for (const { name } of filterFields()) if (given().get(name)) query.set(name, given().get(name));
@@ -345,19 +348,19 @@ async function loadOverview() {
 
 function showCluster({ node, executors, unfinished, attention, is_paused: isPaused }) {
   const parts = [`${unfinished} unfinished`, `${attention} in need of attention`, `this is node ${node}`];
-  if (executors.length) parts.push(`${executors.join(", ")} execute`);
+  if (executors.length) parts.push(`executors: ${executors.join(", ")}`);
   say("cluster", parts.join(" · "));
-  let trouble = "";
-  if (isPaused) trouble = "Paused after a restore. To continue, run `quorumlog tx resume`.";
-  else if (!executors.length && unfinished) trouble = "No node executes transactions. One will when the cluster has a leader.";
-  say("trouble", trouble);
+  let warning = "";
+  if (isPaused) warning = "Paused after a restore. To continue, run `quorumlog tx resume`.";
+  else if (!executors.length && unfinished) warning = "No node executes transactions. One will when the cluster has a leader.";
+  say("warning", warning);
 }
 
 // --- one transaction ---------------------------------------------------------------------------------------
 
 const pathOf = (gid) => `/v1/transactions/${encodeURIComponent(gid)}`;
 
-/** Return what shows it. */
+/** Fetch a transaction, and return a function that renders it. */
 async function loadTransaction(gid) {
   const [transaction, cluster] = await Promise.all([ask(pathOf(gid)), ask("/v1/status")]);
   return () => {
@@ -385,7 +388,7 @@ function showTransaction(transaction) {
 
 function showSummary(transaction) {
   const { status, stopped, attention, rollback_reason: reason, type, created, finished, tags } = transaction;
-  const meaning = stopped ? "stopped by an operator, nothing was undone" : STATUSES[status]?.[1];
+  const meaning = stopped ? "stopped by an operator, nothing was compensated" : STATUSES[status]?.[1];
   const facts = [
     ["Status", make("span", {}, statusBadge(transaction), `: ${meaning}`)],
     ["Attention", attention && make("span", { class: "urgent" }, attention)],
@@ -402,7 +405,7 @@ function showSummary(transaction) {
   fill("summary", ...known.flatMap(([name, value]) => [make("dt", {}, name), make("dd", {}, value)]));
 }
 
-/** The roles keep it a table where the style sheet makes something else of it. */
+/** The ARIA roles keep it a table for screen readers when the style sheet changes its layout. */
 function fillTable(id, names, rows) {
   const row = (tag, role, texts) => {
     const cells = texts.map((text) => make(tag, { role }, text));
@@ -432,7 +435,7 @@ function showActions(transaction) {
   $("stop").onclick = () => act(() => stop(transaction));
 }
 
-/** Carry out what a button stands for, and say how it ended. */
+/** Run the action of a button, and show its result or its error. */
 async function act(action) {
   say("notice", "");
   try {
@@ -451,14 +454,14 @@ async function intervene({ gid }, name, { title, text, yes }) {
 
 async function retry(transaction) {
   const { gid } = transaction;
-  const meaning = "Failed calls are repeated now, without waiting for their next attempt.";
+  const meaning = "Failed calls are retried now, without waiting for their backoff.";
   await intervene(transaction, "retry", { title: `Retry ${gid}?`, text: [make("p", {}, meaning)], yes: "Retry now" });
   return `${gid} is being retried.`;
 }
 
 const REPAIRS = {
-  done: "it was done by hand: go on",
-  skip: "it is not needed: go on without it",
+  done: "mark it as done by hand; a rollback compensates it",
+  skip: "skip it as not needed; a rollback does not compensate it",
   redirect: "send it to another URL",
 };
 
@@ -486,33 +489,33 @@ async function repair(transaction) {
   return `${step.value}: ${REPAIRS[how.value]}.`;
 }
 
-/** Return the calls that would undo what was done, or may have been. */
-function undoingCalls({ type, calls }) {
-  const begun = calls.filter((call) => !UNDOING.includes(call.op) && (call.attempts || call.status === "succeed"));
+/** Return the compensations of the steps that may have taken effect. */
+function compensations({ type, calls }) {
+  const begun = calls.filter((call) => !COMPENSATIONS.includes(call.op) && (call.attempts || call.status === "succeed"));
   const branches = new Set(begun.map((call) => call.branch));
-  return calls.filter((call) => UNDOING.includes(call.op) && (["tcc", "xa"].includes(type) || branches.has(call.branch)));
+  return calls.filter((call) => COMPENSATIONS.includes(call.op) && (["tcc", "xa"].includes(type) || branches.has(call.branch)));
 }
 
 async function rollBack(transaction) {
   const { gid, irreversible } = transaction;
   if (irreversible) return `${gid} cannot be rolled back: ${irreversible}.`;
-  const calls = undoingCalls(transaction);
-  const meaning = calls.length ? "It is undone now, and ends as failed. This is called:" : "It ends as failed. Nothing has to be undone.";
-  const items = calls.map((call) => make("li", {}, `${stepName(call)}: ${call.url || "nothing, it has no URL"}`));
+  const calls = compensations(transaction);
+  const meaning = calls.length ? "It is rolled back now, and ends as failed. These compensations are called:" : "It ends as failed. There is nothing to compensate.";
+  const items = calls.map((call) => make("li", {}, `${stepName(call)}: ${call.url || "none, this step has no compensation"}`));
   const text = [make("p", {}, meaning), make("ul", {}, ...items)];
   await intervene(transaction, "rollback", { title: `Roll back ${gid}?`, text, yes: "Roll back" });
   return `${gid} is being rolled back.`;
 }
 
 async function stop(transaction) {
-  const { gid, calls } = transaction;
+  const { gid } = transaction;
   const meaning =
     "It ends as failed. Nothing more is called, and nothing is compensated: " +
     "what was done stays as it is, and somebody has to clean it up by hand.";
-  const done = calls.filter((call) => call.status === "succeed");
+  const done = relevantCalls(transaction).filter((call) => call.status === "succeed");
   const items = done.map((call) => make("li", {}, `${stepName(call)} was done: ${call.url}`));
   const text = [make("p", {}, meaning), make("ul", {}, ...items)];
-  await intervene(transaction, "stop", { title: `Stop ${gid} for good?`, text, yes: "Stop for good" });
+  await intervene(transaction, "stop", { title: `Stop ${gid} permanently?`, text, yes: "Force stop" });
   return `${gid} was stopped.`;
 }
 
@@ -520,11 +523,11 @@ async function stop(transaction) {
 
 const FLAG_PX = 120;
 
-/** Return everything in the picture: lane, time, look and words. */
+/** Return the marks of the chart, each with its lane, time, style and text. */
 function makeMarks(transaction) {
   const { timeline, calls } = transaction;
   const marks = [];
-  // A moment earlier: the text then takes its room from the pause before, and not from a call.
+  // Placed a moment earlier, so that the label widens the gap before a call, and not the call's bar.
   const flag = (time, text) => {
     marks.push({ lane: "", start: time - 1, end: time - 1, kind: "flag", text, title: text });
   };
@@ -550,29 +553,29 @@ function makeMarks(transaction) {
   return marks;
 }
 
-/** Return where each time is, in pixels. Both milliseconds and hours must be seen, so a stretch of time is as
- * wide as the logarithm of its length. */
+/** Map each time to a position in pixels. Both milliseconds and hours must be visible, so the width of an
+ * interval is logarithmic in its length. */
 function makeScale(marks) {
   const flags = new Set(marks.filter((mark) => mark.kind === "flag").map((mark) => mark.start));
   const times = [...new Set(marks.flatMap((mark) => [mark.start, mark.end]))].sort((a, b) => a - b);
-  const places = new Map();
-  let place = 0;
+  const positions = new Map();
+  let position = 0;
   times.forEach((time, i) => {
-    places.set(time, place);
+    positions.set(time, position);
     const length = (times[i + 1] ?? time) - time;
-    place += Math.max(18 + 12 * Math.log10(1 + length), flags.has(time) ? FLAG_PX : 0);
+    position += Math.max(18 + 12 * Math.log10(1 + length), flags.has(time) ? FLAG_PX : 0);
   });
-  return { places, width: place };
+  return { positions, width: position };
 }
 
 function showLanes(transaction) {
   const marks = makeMarks(transaction);
-  const { places, width } = makeScale(marks);
+  const { positions, width } = makeScale(marks);
   const lanes = new Map(relevantCalls(transaction).map((call) => [stepName(call), []]));
   for (const mark of marks) {
     const bar = make("span", { class: `bar ${mark.kind}`, title: mark.title }, mark.text);
-    bar.style.left = `${places.get(mark.start)}px`;
-    if (mark.end > mark.start) bar.style.width = `${places.get(mark.end) - places.get(mark.start) - 2}px`;
+    bar.style.left = `${positions.get(mark.start)}px`;
+    if (mark.end > mark.start) bar.style.width = `${positions.get(mark.end) - positions.get(mark.start) - 2}px`;
     if (!lanes.has(mark.lane)) lanes.set(mark.lane, []);
     lanes.get(mark.lane).push(bar);
   }
@@ -599,7 +602,7 @@ let timer = 0;
 let refreshes = 0;
 let shownHash = null;
 
-/** Load and show what the address says; again after a while. */
+/** Load and render the view that the URL fragment selects, and schedule the next refresh. */
 async function refresh() {
   clearTimeout(timer);
   refreshes += 1;
@@ -611,17 +614,17 @@ async function refresh() {
     show = await (gid === null ? loadOverview() : loadTransaction(gid));
   } catch (error) {
     if (number !== refreshes) return;
-    say("trouble", error.message);
+    say("warning", error.message);
     if (error instanceof Declined) return;
   }
-  if (number !== refreshes) return; // a later one shows what is wanted now
+  if (number !== refreshes) return; // a later refresh has superseded this one
   show?.();
   if (show && hash !== shownHash) enter(gid);
   if (show) shownHash = hash;
   timer = setTimeout(() => document.hidden || refresh(), REFRESH_MS);
 }
 
-/** Come to another view: at its beginning, and at the end of a timeline. */
+/** Switch to another view, and scroll its timeline to the end. */
 function enter(gid) {
   $("overview").hidden = gid !== null;
   $("transaction").hidden = gid === null;

@@ -1,4 +1,4 @@
-"""Writes a transaction as a test in Python, which runs it with all faults (`quorumlog.testing`)."""
+"""Exports a transaction as a Python test, which reruns it under injected faults (`quorumlog.testing`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Json = Mapping[str, Any]
 
 
 class NotTestable(Exception):
-    """The text says why."""
+    """The transaction cannot be exported as a test. The message says why."""
 
 
 def as_test(transaction: Json) -> Iterator[str]:
@@ -19,7 +19,7 @@ def as_test(transaction: Json) -> Iterator[str]:
         known = json.loads(transaction["custom_data"])
         function, (positional, named) = known["name"], json.loads(known["arguments"])
         if named:
-            raise NotTestable(f"{transaction['gid']} was begun with arguments by name")
+            raise NotTestable(f"{transaction['gid']} was started with keyword arguments")
         arguments = "".join(f", {argument!r}" for argument in positional)
         yield from _head(transaction, "testing")
         yield f"from {_module(known['service'])} import {function}  # or wherever it is"
@@ -30,11 +30,11 @@ def as_test(transaction: Json) -> Iterator[str]:
         yield from (*_parts(), "    saga = Saga()")
         for branch, calls in _branches(transaction).items():
             if "action" not in calls:
-                raise NotTestable(f"{transaction['gid']} has calls that follow its steps, such as {branch}")
-            undo = calls.get("compensate", {}).get("url", "")
+                raise NotTestable(f"{transaction['gid']} has follow-up calls (`then`), such as {branch}")
+            url = calls.get("compensate", {}).get("url", "")
             payload = json.loads(calls["action"]["payload"] or "null")
-            undone = f", compensate={undo!r}" if undo else ""
-            yield f"    saga.step({calls['action']['url']!r}{undone}, payload={payload!r})"
+            compensate = f", compensate={url!r}" if url else ""
+            yield f"    saga.step({calls['action']['url']!r}{compensate}, payload={payload!r})"
         yield "    testing.everywhere(saga, fresh=fresh, check=check, services=SERVICES)"
     else:
         kind = transaction["type"]
@@ -42,7 +42,7 @@ def as_test(transaction: Json) -> Iterator[str]:
 
 
 def _head(transaction: Json, names: str) -> Iterator[str]:
-    """Begin with what happened, as comments: texts of users stay texts."""
+    """Yield the timeline as comments, and the import. User data is quoted, so it can never become code."""
     yield f"# {transaction['gid']!r}: {transaction['status']} {transaction['rollback_reason']!r}"
     called = {f"{call['branch']}/{call['op']}": call["url"] for call in transaction["calls"]}
     for attempt in transaction["timeline"]:
@@ -56,7 +56,7 @@ def _parts() -> Iterator[str]:
     yield "SERVICES = {}  # by URL: functools.partial(answer_call, connect, work)"
     yield from ("", "")
     yield "def fresh():"
-    yield "    ...  # make the data new"
+    yield "    ...  # reset the data before each run"
     yield from ("", "")
     yield "def check(outcome):"
     yield "    ...  # assert what must hold, whether outcome.rolled_back or not"

@@ -57,8 +57,8 @@ class CoordinatorClient:
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._timeout_s = timeout_s
         self.now = datetime.now().astimezone()
-        """The coordinator's time at its last answer. With it, ages are right even if the local clock is
-        wrong."""
+        """The coordinator's time in its last response. Ages computed from it are right even if the local
+        clock is wrong."""
 
     @property
     def address(self) -> str:
@@ -83,7 +83,7 @@ class CoordinatorClient:
         return self._ask("POST", f"{_path(gid)}/{name}{query}", wants="gid")
 
     def repair(self, gid: str, how: str, **parameters: str) -> Json:
-        """Skip a call of a transaction, note that it was done, or redirect it. Raises AskError."""
+        """Skip a call of a transaction, mark it as done, or redirect it. Raises AskError."""
         return self._ask("POST", f"{_path(gid)}/{how}?{urlencode(parameters)}", wants="gid")
 
     def resume(self) -> Json:
@@ -95,7 +95,7 @@ class CoordinatorClient:
         return self._ask("GET", "/v1/schedules", wants="schedules")
 
     def change_schedule(self, name: str, how: str) -> Json:
-        """Pause, resume or remove a schedule, and return those that there are. Raises AskError."""
+        """Pause, resume or remove a schedule, and return all schedules. Raises AskError."""
         return self._ask("POST", f"/v1/schedules/{quote(name, safe='')}/{how}", wants="schedules")
 
     def export(self, query: Query) -> Iterator[Json]:
@@ -112,7 +112,7 @@ class CoordinatorClient:
             return self._read(response, method, wants=wants)
 
     def _open(self, method: str, path: str) -> HTTPResponse:
-        """Return the first good answer, with its body unread. Each address gets a share of the time."""
+        """Return the first 200 response, with its body unread. Each address gets a share of the timeout."""
         deadline = time.monotonic() + self._timeout_s
         failures = []
         refusal = None
@@ -145,7 +145,7 @@ class CoordinatorClient:
             connection.connect()
         except OSError as error:
             raise _NoAnswer(_reason(error, share_s), was_sent=False) from None
-        # A request with an effect goes to one address only, which may use all the time that is left.
+        # A request that changes something goes to one address only, which may use all the time that is left.
         answer_s = share_s if method == "GET" else left_s
         with closing(connection.sock) as sock:  # the response keeps the socket open until it is closed
             sock.settimeout(answer_s)
@@ -250,7 +250,7 @@ def _reason(error: Exception, timeout_s: float = 0) -> str:
 
 
 def _outcome_unknown(text: str) -> AskError:
-    return AskError(f"outcome unknown: {text}; check the transaction before you repeat this", Exit.UNKNOWN)
+    return AskError(f"outcome unknown: {text}; check the transaction before you retry", Exit.UNKNOWN)
 
 
 def _no_coordinator(address: tuple[str, int]) -> AskError:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from quorumlog_cli.commands.tx.client import CoordinatorClient
 
 _HELP = """\
-Follow distributed transactions, and intervene: see the state of each, what happens next, and who has to act.
+Inspect distributed transactions and intervene: see the state of each, what happens next, and who has to act.
 """
 
 _EPILOG = """\
@@ -47,7 +47,7 @@ List transactions, newest first.
 
 _LIST_EXAMPLES = """\
 examples:
-  quorumlog tx list --attention                those that need an operator
+  quorumlog tx list --attention                those that need an operator's intervention
   quorumlog tx list --stuck 5m                 unfinished after five minutes
   quorumlog tx list --tag customer=7 --since 2h
 """
@@ -63,8 +63,9 @@ example:
 """
 
 _LINT_HELP = """\
-Check requests for transactions, as JSON for /api/dtmsvr/submit, without sending them: are they valid, and can
-everything be undone if a step refuses? "-" reads standard input. Exit status 1 if there is something to say.
+Check transaction requests (the JSON for /api/dtmsvr/submit) without sending them: are they valid, and can
+every step be compensated if another one refuses? "-" reads standard input. The exit status is 1 if there is
+an error or a warning.
 """
 
 _LINT_EXAMPLES = """\
@@ -82,13 +83,14 @@ example:
 """
 
 _MANY_HELP = """\
-Name transactions, or select unfinished ones with the filters of `tx list`. The command then says how many it
-concerns and what will happen, asks for confirmation, and acts on no others. Single failures do not end it.
-Without a terminal it needs --yes; otherwise it only says what it would do."""
+Name transactions by id, or select unfinished ones with the filters of `tx list`. The command says how many
+are affected and what will happen, asks for confirmation, and acts on only those. If it fails for one, it
+continues with the others. Without a terminal it needs --yes; otherwise it only says what it would do."""
 
 _RETRY_HELP = f"""\
-Repeat failed calls now, instead of waiting for their next attempt. Use it when a participant works again.
-It does no harm, however often you run it, so it asks only if you select by filters.
+Retry failed calls now, without waiting for their backoff or for an open circuit breaker. Use it when a
+participant works again. It is safe to run any number of times, so it asks for confirmation only if you select
+by filters.
 
 {_MANY_HELP}
 """
@@ -100,9 +102,9 @@ examples:
 """
 
 _ROLLBACK_HELP = f"""\
-Undo an unfinished transaction now: the steps of a saga that were called are compensated, and a TCC or XA
-transaction that its initiator has not decided is cancelled. Use it if a step keeps failing and nobody wants
-to wait. A message cannot be rolled back, and neither can a TCC or XA transaction that is being confirmed.
+Roll back unfinished transactions now: the steps of a saga that were called are compensated, and a TCC or XA
+transaction that its initiator has not decided is cancelled. Use it if a step keeps failing and you do not
+want to wait. A message cannot be rolled back, and neither can a TCC or XA transaction that is committing.
 
 {_MANY_HELP}
 """
@@ -114,8 +116,13 @@ examples:
 """
 
 _STOP_HELP = f"""\
-End transactions as failed, without compensation: nothing more is called, and finished steps stay as they
-are. Use it only if a participant will never answer again; otherwise `retry`, `rollback` or wait.
+End transactions as failed, without rolling them back. The coordinator makes no further call for them:
+completed steps are not compensated, TCC reservations are not cancelled, and prepared XA branches keep their
+locks (`tx orphans` finds them). A call that is already in flight may still take effect. You have to clean up
+by hand; --dry-run lists what is left behind.
+
+This is final: a stopped transaction can be neither retried nor rolled back. Use it only if a participant will
+never answer again. Otherwise wait, or use `retry`, `rollback`, `skip`, `done` or `redirect`.
 
 {_MANY_HELP}
 """
@@ -126,23 +133,47 @@ examples:
   quorumlog tx stop order-4711 --yes     for scripts: no confirmation
 """
 
-_SKIP_HELP = """\
-Let a transaction go on without a call for which it waits. If it is rolled back later, nothing undoes this
-step. The timeline shows who did that, and why.
+_REPAIR_HELP = """\
+STEP names a call as `tx show` lists it: the number of the step and its operation, such as 02/action or
+01/compensate. The transaction must be waiting for that call, and no attempt may be in flight. The steps of
+workflows cannot be repaired this way. The command does not ask for confirmation. It is idempotent, and the
+timeline records who ran it, with the reason."""
+
+_SKIP_HELP = f"""\
+Let a transaction continue without a call that keeps failing, because the call is not needed. The coordinator
+stops retrying it. Skipping an action also skips its compensation: `tx show` lists both as done, and a later
+rollback does not compensate this step.
+
+An attempt that timed out may have taken effect, so check at the participant first. If the work was done, use
+`tx done`. The check-back of a message (00/msg), which asks whether its sender has committed, cannot be
+skipped.
+
+{_REPAIR_HELP}
 """
 
-_DONE_HELP = """\
-Say that somebody has done by hand what a call asks for, so that the transaction goes on. If it is rolled back
-later, the step is undone. The timeline shows who said that, and why.
+_DONE_HELP = f"""\
+Mark a call as done, because you have done its work by hand, or have verified that the participant did it. The
+coordinator stops retrying the call, and the transaction continues as if it had succeeded. Unlike after
+`tx skip`, a later rollback compensates this step.
+
+The call has no response, so a later step whose payload needs its result ($result) counts as refused.
+
+{_REPAIR_HELP}
 """
 
-_REDIRECT_HELP = """\
-Send a call to another URL from now on, and try it at once. If the old address also says what became of the
-call, the new one is asked instead. The timeline shows who did that, and why.
+_REDIRECT_HELP = f"""\
+Send a call to another URL from now on, and retry it at once. Use it if a participant has moved, or if the URL
+was wrong. A --participant-allow rule must cover the new URL.
+
+Only this call of this transaction changes: the compensation of a redirected action keeps its own URL. If the
+step has a check-back (a URL that reports the outcome of earlier attempts) at the old host and port, the same
+path is queried at the new ones.
+
+{_REPAIR_HELP}
 """
 
 _RESUME_HELP = """\
-Let the coordinator continue after a restore from a backup, which pauses it. It then repeats the calls of
+Resume the coordinator after a restore from a backup, which pauses it. It then makes the remaining calls of
 all transactions that were unfinished in the backup, even if they have ended since. Never do this in a copy
 of a cluster that is still running: it would repeat payments, for example. The command asks for
 confirmation.
@@ -150,7 +181,7 @@ confirmation.
 
 _RESUME_EXAMPLES = """\
 example:
-  quorumlog tx list --stuck 1s           those that will continue
+  quorumlog tx list --stuck 1s           those that will resume
   quorumlog tx resume
 """
 
@@ -166,10 +197,10 @@ example:
 """
 
 _ORPHANS_HELP = """\
-Find transactions that a database has prepared for XA, and that the coordinator will never end: how old they
-are, and what they lock. There are none unless an operator has stopped a transaction or skipped a call, the
-coordinator has lost its state, or another program prepares transactions, too. Ask the coordinator that your
-services use.
+Find orphaned XA branches: transactions that a database has prepared, and that the coordinator will never
+commit or roll back. The list shows their age and their locks. There are none unless an operator has stopped a
+transaction or skipped a call, the coordinator has lost its state, or another program prepares transactions,
+too. Point the command at the coordinator that your services use.
 
 SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
 """
@@ -180,20 +211,20 @@ example:
 """
 
 _SCHEDULES_HELP = """\
-List the schedules by which workflows begin. Or name one that you want to pause, resume or remove: what it has
-begun goes on. A program that still has the schedule creates a removed one again when it starts.
+List the schedules that start workflows, or pause, resume or remove one. Workflows that it has already started
+keep running. A service whose code still defines a removed schedule creates it again when it starts.
 """
 
 _SCHEDULES_EXAMPLES = """\
 examples:
   quorumlog tx schedules
   quorumlog tx schedules pause nightly-report
-  quorumlog tx list --tag nightly-report       what it has begun
+  quorumlog tx list --tag nightly-report       the workflows that it has started
 """
 
 _TOP_HELP = """\
-Show transactions that need attention or take long, how many begin, and the state of the participants. The
-display is updated until Ctrl-C; without a terminal it is printed once.
+Show transactions that need attention or are slow, the rate of new ones, and the state of the participants.
+The display is updated until Ctrl-C; without a terminal it is printed once.
 """
 
 _TOP_EXAMPLES = """\
@@ -207,7 +238,7 @@ Action = Callable[["CoordinatorClient", Output], Exit]
 def add_arguments(subparsers: Any) -> None:
     """Register tx and its commands."""
     tx = subparsers.add_parser(
-        "tx", help="follow distributed transactions, and intervene", description=_HELP, epilog=_EPILOG
+        "tx", help="inspect distributed transactions and intervene", description=_HELP, epilog=_EPILOG
     )
     commands = tx.add_subparsers(title="commands", dest="tx_command", metavar="COMMAND", required=True)
 
@@ -218,7 +249,7 @@ def add_arguments(subparsers: Any) -> None:
     )
     listing.add_argument("--cursor", metavar="TEXT", default="", help="continue after the previous page")
 
-    show = _command(commands, "show", run_show, "show everything about one", _SHOW_HELP, _SHOW_EXAMPLES)
+    show = _command(commands, "show", run_show, "show one in detail", _SHOW_HELP, _SHOW_EXAMPLES)
     show.add_argument("gid", metavar="ID", type=transaction_id)
 
     timeline = _command(
@@ -226,24 +257,24 @@ def add_arguments(subparsers: Any) -> None:
     )
     timeline.add_argument("gid", metavar="ID", type=transaction_id)
 
-    lint = _command(commands, "lint", run_lint, "check requests", _LINT_HELP, _LINT_EXAMPLES)
+    lint = _command(commands, "lint", run_lint, "check requests for mistakes", _LINT_HELP, _LINT_EXAMPLES)
     lint.add_argument("files", metavar="FILE", nargs="+")
 
     for name, summary, description, examples in (
-        ("retry", "repeat failed calls now", _RETRY_HELP, _RETRY_EXAMPLES),
-        ("rollback", "undo what was done", _ROLLBACK_HELP, _ROLLBACK_EXAMPLES),
-        ("stop", "end by force, as it is", _STOP_HELP, _STOP_EXAMPLES),
+        ("retry", "retry failed calls now", _RETRY_HELP, _RETRY_EXAMPLES),
+        ("rollback", "roll back, and compensate what was done", _ROLLBACK_HELP, _ROLLBACK_EXAMPLES),
+        ("stop", "end as failed, without compensation", _STOP_HELP, _STOP_EXAMPLES),
     ):
         parser = _command(commands, name, run_intervention, summary, description, examples)
         add_filters(parser)
         parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
         parser.add_argument("--dry-run", action="store_true", help="only say what would happen")
-        parser.add_argument("--reason", metavar="TEXT", default="", help="why, for those who ask later")
+        parser.add_argument("--reason", metavar="TEXT", default="", help="why; recorded in the timeline")
 
     _add_repairs(commands)
 
     resume = _command(
-        commands, "resume", run_resume, "continue after a restore", _RESUME_HELP, _RESUME_EXAMPLES
+        commands, "resume", run_resume, "resume after a restore", _RESUME_HELP, _RESUME_EXAMPLES
     )
     resume.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
@@ -254,12 +285,12 @@ def add_arguments(subparsers: Any) -> None:
     )
 
     orphans = _command(
-        commands, "orphans", run_orphans, "find forgotten locks", _ORPHANS_HELP, _ORPHANS_EXAMPLES
+        commands, "orphans", run_orphans, "find orphaned XA branches", _ORPHANS_HELP, _ORPHANS_EXAMPLES
     )
     orphans.add_argument("source", metavar="SOURCE")
 
     schedules = _command(
-        commands, "schedules", run_schedules, "when workflows begin", _SCHEDULES_HELP, _SCHEDULES_EXAMPLES
+        commands, "schedules", run_schedules, "list or change schedules", _SCHEDULES_HELP, _SCHEDULES_EXAMPLES
     )
     schedules.add_argument(
         "how", metavar="CHANGE", nargs="?", choices=("pause", "resume", "remove"), help="%(choices)s"
@@ -278,18 +309,18 @@ def add_arguments(subparsers: Any) -> None:
 
 def _add_repairs(commands: Any) -> None:
     for name, summary, description in (
-        ("skip", "go on without a call", _SKIP_HELP),
-        ("done", "say that a call was done by hand", _DONE_HELP),
+        ("skip", "continue without a failing call", _SKIP_HELP),
+        ("done", "mark a call as done by hand", _DONE_HELP),
         ("redirect", "send a call to another URL", _REDIRECT_HELP),
     ):
         example = f"example:\n  quorumlog tx {name} order-4711 02/action"
         example += " http://pay2/take" * (name == "redirect") + " --reason 'as agreed with the bank'\n"
         parser = _command(commands, name, run_repair, summary, description, example)
-        parser.add_argument("gid", metavar="ID", type=transaction_id)
-        parser.add_argument("step", metavar="STEP", help="as `tx show` names it, such as 02/action")
+        parser.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
+        parser.add_argument("step", metavar="STEP", help="the call, as `tx show` names it: e.g. 02/action")
         if name == "redirect":
-            parser.add_argument("url", metavar="URL")
-        parser.add_argument("--reason", metavar="TEXT", required=True, help="why, for those who ask later")
+            parser.add_argument("url", metavar="URL", help="the new URL of the call")
+        parser.add_argument("--reason", metavar="TEXT", required=True, help="why; recorded in the timeline")
 
 
 def _command(
@@ -424,7 +455,7 @@ def run_resume(args: argparse.Namespace) -> Exit:
         if output.is_json:
             output.json(cluster)
         else:
-            output.line(f"the coordinator continues; unfinished transactions: {cluster['unfinished']}")
+            output.line(f"the coordinator has resumed; unfinished transactions: {cluster['unfinished']}")
         return Exit.OK
 
     check_confirmation(args)
@@ -472,7 +503,7 @@ def run_orphans(args: argparse.Namespace) -> Exit:
             output.json(found)
         else:
             rows = orphans.rows(found)
-            for line in columns([orphans.HEADER, *rows]) if rows else ["Nothing is forgotten."]:
+            for line in columns([orphans.HEADER, *rows]) if rows else ["There is no orphaned branch."]:
                 output.line(line)
         return Exit.OK
 
@@ -503,11 +534,11 @@ def run_top(args: argparse.Namespace) -> Exit:
         from quorumlog_cli.commands.tx import top
 
         if output.is_json:
-            output.json(top.look(client))
+            output.json(top.snapshot(client))
         elif output.is_terminal:
             top.watch(client, output, args.interval)
         else:
-            for line in top.frame(top.look(client), client.address, client.now):
+            for line in top.frame(top.snapshot(client), client.address, client.now):
                 output.line(line)
         return Exit.OK
 

@@ -1,6 +1,6 @@
-"""tx retry, rollback and stop: say which transactions they concern and what will happen, ask, act, report.
+"""tx retry, rollback and stop: list the affected transactions, ask for confirmation, act, and report.
 
-They never act on more transactions than they have announced, even if others match by now.
+These commands never act on more transactions than they have listed, even if others match by now.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
 from quorumlog_cli.commands.tx.format import columns, short
 from quorumlog_cli.commands.tx.options import filters
 
-AT_ONCE: Final = 8
-"""Requests at a time. One after the other, thousands would take minutes; more would delay the participants'
-own work."""
-UNAVAILABLE_MAX: Final = 2 * AT_ONCE
-"""After so many failures in a row because no node can serve, the rest would only fail as well."""
+CONCURRENT_REQUESTS: Final = 8
+"""Sent one by one, thousands of requests would take minutes. More at once would delay the participants' own
+work."""
+UNAVAILABLE_MAX: Final = 2 * CONCURRENT_REQUESTS
+"""Give up after this many consecutive requests that no node could serve: the rest would fail as well."""
 
 _PAGE: Final = 1_000
 _IDS_IN_URL: Final = 50
 _FIELDS: Final = ("gid", "type", "status", "irreversible")
-"""What is kept of each transaction: there may be 100,000."""
+"""The fields to keep of each transaction. There may be 100,000 of them."""
 _EXAMPLES: Final = 3
 
 
@@ -43,12 +43,12 @@ class Intervention:
     name: str
     """Its name, also in the coordinator's API."""
     statuses: Sequence[str]
-    """It leaves transactions with any other status alone. These are in the order in which a transaction
-    passes them, so a search for one after the other misses none."""
+    """The statuses that it applies to. They are in the order in which a transaction passes through them, so
+    searching for one after the other misses no transaction."""
     effect: Callable[[Json], str]
-    """Says in a few words what happens to a transaction."""
+    """Summarizes what happens to a transaction."""
     warning: Callable[[Json], Iterator[str]]
-    """Says the same step by step."""
+    """Describes what happens to each step of a transaction."""
     result: str
     asks: bool = True
     """Whether it asks before it changes transactions that the user has named."""
@@ -118,7 +118,7 @@ class Intervening:
         return [*found.values()]
 
     def _named(self, gids: Sequence[str]) -> list[Json]:
-        """Return the transactions with these ids, whatever their status is. Unknown ones have none."""
+        """Return the transactions with these ids, in any status. An unknown id gets an empty status."""
         found: dict[str, Json] = {gid: {"gid": gid, "status": ""} for gid in gids}
         for start in range(0, len(gids), _IDS_IN_URL):
             answer = self._client.transactions([("id", gid) for gid in gids[start : start + _IDS_IN_URL]])
@@ -162,7 +162,7 @@ class Intervening:
         return Exit.OK if is_done or not self._args.gids else Exit.REFUSED
 
     def _only_say(self, found: Sequence[Json], concerned: Sequence[Json]) -> Exit:
-        """Print what would happen. Unless the user wanted just that, it is a failure."""
+        """Print what would happen. Without --dry-run, the missing confirmation is a usage error."""
         if self._output.is_json:
             for transaction in concerned:
                 self._output.json(transaction)
@@ -188,10 +188,10 @@ class Intervening:
             except AskError as error:
                 return gid, error
 
-        pool = ThreadPoolExecutor(AT_ONCE)
+        pool = ThreadPoolExecutor(CONCURRENT_REQUESTS)
         try:
             yield from pool.map(attempt, gids)
-        finally:  # perhaps early
+        finally:  # the caller may stop early
             pool.shutdown(cancel_futures=True)
 
     def _act_on_named(self, gids: Sequence[str]) -> Exit:
@@ -210,7 +210,7 @@ class Intervening:
         return status
 
     def _act_on_all(self, gids: Sequence[str]) -> Exit:
-        """Print what became of how many transactions."""
+        """Act on the transactions that a filter selected, and print how many had each result."""
         groups = _Groups("RESULT")
         status, done, unavailable, why_early = Exit.OK, 0, 0, ""
         try:
@@ -229,7 +229,7 @@ class Intervening:
                     if self._output.is_json:
                         self._output.json(now)
                     if unavailable >= UNAVAILABLE_MAX:
-                        why_early = "given up, because no node can serve"
+                        why_early = "gave up, because no node can serve"
                         break
         except KeyboardInterrupt:
             status, why_early = Exit.INTERRUPTED, "interrupted"
@@ -238,7 +238,7 @@ class Intervening:
                 self._output.line(line)
         if why_early and done < len(gids):
             self._output.flush()
-            rest = f"{len(gids) - done} more were left alone, except perhaps the next {AT_ONCE}"
+            rest = f"{len(gids) - done} more were left alone, except perhaps the next {CONCURRENT_REQUESTS}"
             complain(self._command, f"{why_early}: {rest}")
         return status
 

@@ -71,9 +71,11 @@ def token(args: argparse.Namespace) -> str:
 
 
 def add_filters(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("gids", metavar="ID", nargs="*", type=transaction_id)
-    parser.add_argument("--status", type=_status, choices=_STATUSES)
-    parser.add_argument("--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"))
+    parser.add_argument("gids", metavar="ID", nargs="*", type=transaction_id, help="ids of transactions")
+    parser.add_argument("--status", type=_status, choices=_STATUSES, help="only those with this status")
+    parser.add_argument(
+        "--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"), help="only those of this type"
+    )
     parser.add_argument("--tag", metavar="TEXT", help="only those with exactly this tag")
     parser.add_argument(
         "--since", metavar="TIME", type=_time, help="only those that began at this time or later"
@@ -85,12 +87,14 @@ def add_filters(parser: argparse.ArgumentParser) -> None:
         type=_span_s,
         help="only those still unfinished after this time, e.g. 5m",
     )
-    parser.add_argument("--attention", action="store_true", help="only those that need an operator")
+    parser.add_argument(
+        "--attention", action="store_true", help="only those that need an operator's intervention"
+    )
 
 
 def _status(text: str) -> str:
     status = word(text)
-    return "succeed" if status == "succeeded" else status  # DTM's word is not the one that people remember
+    return "succeed" if status == "succeeded" else status  # DTM's spelling is easily mistyped
 
 
 def _span_s(text: str) -> int:

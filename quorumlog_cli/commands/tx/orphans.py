@@ -1,4 +1,4 @@
-"""Finds transactions that a database has prepared, and that no coordinator will end."""
+"""Finds orphaned XA branches: prepared in a database, and never to be finished by the coordinator."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import inspect
 from typing import Any, Final
 
 from quorumlog.databases import Source, use
-from quorumlog.databases.prepared import Waiting, list_prepared
+from quorumlog.databases.prepared import InDoubt, list_prepared
 from quorumlog_cli.commands.exits import Exit
 from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json, UnknownTransaction
 from quorumlog_cli.commands.tx.format import duration, short
@@ -19,9 +19,9 @@ HEADER: Final = ("PREPARED", "AGE", "DATABASE", "WHY", "LOCKS")
 def find(source: Source, client: CoordinatorClient) -> list[Json]:
     """Return the orphans as JSON. Raises AskError.
 
-    Each branch is registered before it is prepared. So if the coordinator is asked after the database, it
-    knows those that are just being prepared. Those that end meanwhile are gone when the database is asked
-    again.
+    A branch is registered with the coordinator before it is prepared. So the coordinator, asked after the
+    database, knows every branch that is still in progress. Querying the database a second time filters out
+    the branches that finished in between.
     """
     reasons = {waiting.name: _reason(waiting.name, client) for waiting in _prepared(source)}
     if not any(reasons.values()):
@@ -30,18 +30,18 @@ def find(source: Source, client: CoordinatorClient) -> list[Json]:
     return [waiting._asdict() | {"why": reasons[waiting.name]} for waiting in still]
 
 
-def _prepared(source: Source) -> list[Waiting]:
+def _prepared(source: Source) -> list[InDoubt]:
     """Raises AskError."""
 
-    async def look() -> Any:
+    async def query() -> Any:
         found = use(source, list_prepared)
         return await found if inspect.isawaitable(found) else found
 
     try:
-        found: list[Waiting] = asyncio.run(look())
-    except Exception as error:  # of any driver
+        found: list[InDoubt] = asyncio.run(query())
+    except Exception as error:  # every driver has its own exceptions
         text = str(error) or type(error).__name__
-        raise AskError(f"the database refuses: {text}", Exit.REFUSED) from None
+        raise AskError(f"cannot query the database: {text}", Exit.REFUSED) from None
     return found
 
 

@@ -1,4 +1,4 @@
-"""Describes the services that take part in transactions: whether they are called, and why not."""
+"""Describes the state of participants: their concurrency limits, wait queues and circuit breakers."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from quorumlog_cli.commands.tx.format import duration, parse_time, short, until
 PARTICIPANTS_HEADER: Final = ("PARTICIPANT", "ROUTE", "CALLS", "WAITING", "STATE")
 
 
-def trouble(participant: Json, now: datetime) -> str:
-    """Say why a participant gets no calls at the moment, or no more."""
+def why_blocked(participant: Json, now: datetime) -> str:
+    """Say why calls to a participant have to wait: it is failing, or it is at its concurrency limit."""
     if participant["failing_since"]:
         since = parse_time(participant["failing_since"])
-        return f"has failed for {duration((now - since).total_seconds())}: {short(participant['reason'])}"
-    return f"is busy: {participant['waiting']} wait for their turn"
+        failing_for = duration((now - since).total_seconds())
+        return f"has been failing for {failing_for}: {short(participant['reason'])}"
+    return f"is at its concurrency limit, with {participant['waiting']} queued"
 
 
 def participant_rows(participants: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
-    """Describe participants, and single routes of them."""
+    """Yield a row for each address, and for each route that is failing or has a queue."""
     failing = {each["address"] for each in participants if each.get("failing_since")}
     partly_failing = {_split(address)[0] for address in failing}
     for each in participants:
@@ -49,7 +50,7 @@ def _problem(participant: Json, now: datetime) -> str:
     """Say what is wrong with a participant; "" if nothing is."""
     if participant.get("failing_since"):
         again = until(parse_time(participant["paused_until"]), now)
-        return f"{trouble(participant, now)}; tried again {again}"
-    if not participant["is_open"]:
-        return "gets no calls: it has failed"
-    return "busy" if participant["running"] >= participant["limit"] else ""
+        return f"{why_blocked(participant, now)}; next probe {again}"
+    if not participant["is_open"]:  # the field means "open for calls"
+        return "circuit breaker open"
+    return "at its concurrency limit" if participant["running"] >= participant["limit"] else ""

@@ -1,4 +1,4 @@
-"""Describes when workflows begin by themselves."""
+"""Formats the schedules of workflows as a table."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from kvstore.printable import printable
 from quorumlog_cli.commands.tx.client import Json
 from quorumlog_cli.commands.tx.format import ago, clock, columns, duration, parse_time, short, until
-from quorumlog_cli.commands.tx.participants import trouble
+from quorumlog_cli.commands.tx.participants import why_blocked
 
 Row = Sequence[str]
 
@@ -21,11 +21,11 @@ LIST_HEADER: Final = ("ID", "TYPE", "STATUS", "BEGUN", "NEXT")
 _STEPS_HEADER: Final = ("STEP", "STATE", "ATTEMPTS", "URL")
 TIMELINE_HEADER: Final = ("TIME", "TOOK", "STEP", "RESULT", "NODE", "DETAIL")
 
-_UNDOING: Final = ("compensate", "cancel", "rollback")
-"""Operations that undo another one. All others go forward."""
+_COMPENSATIONS: Final = ("compensate", "cancel", "rollback")
+"""The operations that roll a step back. All others go forward."""
 
-_FOLLOWING: Final = ("then", "instead")
-"""Calls that follow the steps of a saga."""
+_FOLLOW_UPS: Final = ("then", "instead")
+"""The follow-up calls of a saga, and their fallbacks."""
 
 _FAILED: Final = {
     "saga": "failed, and rolled back",
@@ -44,7 +44,7 @@ def is_over(transaction: Json) -> bool:
 
 
 def list_rows(transactions: Iterable[Json], cluster: Json | None, now: datetime) -> list[Row]:
-    """`cluster`: /v1/status, if any of them is unfinished."""
+    """Return a row for each transaction. `cluster` is /v1/status; None if all of them are finished."""
     return [
         (
             printable(transaction["gid"]),
@@ -67,8 +67,8 @@ def _remark(transaction: Json, cluster: Json | None, now: datetime) -> str:
 
 
 def describe(transaction: Json, cluster: Json | None, now: datetime) -> Iterator[str]:
-    """Describe the whole transaction, beginning with what matters now. `cluster`: /v1/status, while
-    unfinished."""
+    """Describe the whole transaction, beginning with what matters now. `cluster` is /v1/status; None if the
+    transaction is finished."""
     yield f"{printable(transaction['gid'])} ({printable(transaction['type'])})"
     yield ""
     yield from columns([(f"  {label}", text) for label, text in _summary(transaction, cluster, now)])
@@ -84,7 +84,7 @@ def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator
         yield "attention", short(transaction["attention"])
     if participant := transaction.get("waits_for"):
         if participant["address"] not in transaction["attention"]:
-            yield "waits for", f"{short(participant['address'])}, which {trouble(participant, now)}"
+            yield "waits for", f"{short(participant['address'])}, which {why_blocked(participant, now)}"
         if participant["failing_since"]:
             since = parse_time(participant["failing_since"])
             yield "failing", f"since {clock(since, now)}, {ago(since, now)}"
@@ -106,7 +106,7 @@ def describe_state(transaction: Json) -> str:
     """Describe the state of a transaction."""
     status = transaction["status"]
     if transaction["stopped"]:
-        return "failed: an operator stopped it, and what was done was not undone"
+        return "failed: an operator stopped it, and its completed steps were not compensated"
     if status == "succeed":
         return "succeeded"
     if status == "failed":
@@ -114,29 +114,29 @@ def describe_state(transaction: Json) -> str:
     if status == "prepared":
         return "prepared: begun, and not decided yet"
     is_forward = status == "submitted"
-    calls = [call for call in _relevant(transaction) if (call["op"] in _UNDOING) != is_forward]
-    calls = [call for call in calls if call["op"] not in _FOLLOWING] or calls
+    calls = [call for call in _relevant(transaction) if (call["op"] in _COMPENSATIONS) != is_forward]
+    calls = [call for call in calls if call["op"] not in _FOLLOW_UPS] or calls
     done = sum(call["status"] == "succeed" for call in calls)
-    if is_forward and transaction["type"] == "workflow":  # nobody knows how many will follow
+    if is_forward and transaction["type"] == "workflow":  # its number of steps is not known in advance
         return f"submitted: going forward, {done} step{'s' * (done != 1)} done"
     direction = "submitted: going forward" if is_forward else "aborting: being rolled back"
     if is_forward and done == len(calls):
-        return f"submitted: decided, all {done} steps are done, and the calls that follow are made"
+        return f"submitted: decided, all {done} steps are done, and follow-up calls are in progress"
     return f"{direction}, {done} of {len(calls)} steps done"
 
 
 def next_event(transaction: Json, now: datetime) -> str:
-    """Say what the coordinator does next, and when. Lists have no "calls", and need none here."""
+    """Say what the coordinator does next, and when. Also works for list entries, which have no "calls"."""
     if is_over(transaction):
         return "nothing: it is over"
-    if place := transaction.get("runs_in"):
-        if place.get("waits_for") == "operator":  # older nodes do not say that
+    if runs_in := transaction.get("runs_in"):
+        if runs_in.get("waits_for") == "operator":  # older nodes do not say that
             return "waits for `quorumlog tx retry` or `tx rollback`"
-        if place.get("waits_for") == "turn":
-            return "begins when its turn comes: its function has limits"
-        if not place["process"]:
-            return f"goes on when a process of {short(place['service'])} can run it"
-        return f"goes on in process {short(place['process'])} of {short(place['service'])}"
+        if runs_in.get("waits_for") == "turn":
+            return "queued behind the concurrency or rate limit of its function"
+        if not runs_in["process"]:
+            return f"resumes when a worker of {short(runs_in['service'])} can run it"
+        return f"runs in worker {short(runs_in['process'])} of {short(runs_in['service'])}"
     open_calls = [call for call in transaction.get("calls", ()) if call["status"] == "prepared"]
     running = [_name(call) for call in open_calls if call["running"]]
     if running:
@@ -145,20 +145,20 @@ def next_event(transaction: Json, now: datetime) -> str:
     participant = transaction.get("waits_for")
     if participant and not any(parse_time(call["next_attempt"]) > now for call in waiting):
         if not participant["paused_until"]:
-            return "goes on when its turn comes"
+            return "continues when the participant has a free slot"
         again = until(parse_time(participant["paused_until"]), now)
-        return f"goes on when that works; a call tries it {again}"
+        return f"continues when the participant recovers; its circuit breaker allows a probe {again}"
     if waiting:
         first = min(waiting, key=lambda call: parse_time(call["next_attempt"]))
-        again = " again" if first["attempts"] else ""
-        return f"tries {_name(first)}{again} {until(parse_time(first['next_attempt']), now)}"
+        verb = "retries" if first["attempts"] else "calls"
+        return f"{verb} {_name(first)} {until(parse_time(first['next_attempt']), now)}"
     due = parse_time(transaction["next_attempt"]) if transaction["next_attempt"] else None
-    if transaction["type"] == "workflow":  # of a client of DTM: others have a place where they run
-        return f"goes on in its service{f', which is called again {until(due, now)}' if due else ''}"
+    if transaction["type"] == "workflow":  # it uses a DTM client, since ours would have "runs_in"
+        return f"runs in its service{f', which is called back {until(due, now)}' if due else ''}"
     if transaction["status"] == "prepared":
         limit = f", until {clock(due, now)}" if due else ""
         return f"waits for its initiator to submit or abort{limit}"
-    return f"goes on {until(due, now)}" if due else "goes on now"
+    return f"continues {until(due, now)}" if due else "continues now"
 
 
 def who_acts(transaction: Json, cluster: Json | None) -> str:
@@ -167,17 +167,17 @@ def who_acts(transaction: Json, cluster: Json | None) -> str:
         return "nobody"
     if obstacle(cluster):
         return "an operator of the cluster"
-    if place := transaction.get("runs_in"):
-        if place.get("waits_for") == "operator":
-            return "an operator, after a look at what the service has done"
-        if transaction["attention"] or not (place["process"] or place.get("waits_for")):
-            return f"whoever runs the service {short(place['service'])}"
+    if runs_in := transaction.get("runs_in"):
+        if runs_in.get("waits_for") == "operator":
+            return "an operator, after checking what the service has done"
+        if transaction["attention"] or not (runs_in["process"] or runs_in.get("waits_for")):
+            return f"whoever runs the service {short(runs_in['service'])}"
         return "nobody: the service continues by itself"
     if transaction["attention"]:
         host = short(_host(_failing_url(transaction)))
         if any(call["last_result"] == "forbidden" for call in _failing_calls(transaction)):
             return f"an operator of the cluster: no --participant-allow rule covers {host}"
-        return f"whoever runs {host}; once that works, `quorumlog tx retry` saves the wait"
+        return f"whoever runs {host}; once that works, `quorumlog tx retry` skips the backoff"
     if transaction["type"] == "workflow":
         return "nobody: the service continues by itself"
     if transaction["status"] == "prepared":
@@ -194,7 +194,7 @@ def _failing_calls(transaction: Json) -> list[Json]:
 
 
 def _failing_url(transaction: Json) -> str:
-    """Return the address of the participant that needs a person."""
+    """Return the URL of the participant that an operator has to fix."""
     participant = transaction.get("waits_for")
     urls = [participant["address"]] if participant and participant["failing_since"] else []
     urls += [call["url"] for call in _failing_calls(transaction)]
@@ -206,7 +206,7 @@ def _hold_up(transaction: Json, now: datetime) -> str:
     participant = transaction.get("waits_for")
     if not participant:
         return ""
-    return f"waits for {short(participant['address'])}, which {trouble(participant, now)}"
+    return f"waits for {short(participant['address'])}, which {why_blocked(participant, now)}"
 
 
 def obstacle(cluster: Json | None) -> str:
@@ -221,12 +221,14 @@ def obstacle(cluster: Json | None) -> str:
 
 
 def _relevant(transaction: Json) -> list[Json]:
-    """Omit calls that were not made and, as things stand, never will be."""
+    """Return the calls worth showing. Omit those that were not made and, as things stand, never will be, and
+    the empty compensation of a step that has none."""
     goes_back = transaction["status"] in ("aborting", "failed")
     return [
         call
         for call in transaction["calls"]
-        if call["attempts"] or call["status"] != "prepared" or (call["op"] in _UNDOING) == goes_back
+        if call["attempts"] or call["status"] != "prepared" or (call["op"] in _COMPENSATIONS) == goes_back
+        if call["url"] or call["op"] not in _COMPENSATIONS
     ]
 
 
@@ -238,7 +240,7 @@ def _steps(transaction: Json, now: datetime) -> Iterator[Row]:
 def _state(call: Json, transaction: Json, now: datetime) -> str:
     if call["status"] == "succeed":
         return "done"
-    if call["status"] == "failed":  # after other failures, a substitute is called in its place
+    if call["status"] == "failed":  # refused, or abandoned for its fallback
         return "refused" if call["last_result"] == "refused" else f"given up: {call['last_result']}"
     if call["running"]:
         return "called, no answer yet"
@@ -252,7 +254,7 @@ def _state(call: Json, transaction: Json, now: datetime) -> str:
 def timeline(transaction: Json, now: datetime) -> Iterator[str]:
     """List every attempt, and which node took over."""
     rows = list(timeline_rows(transaction, now))
-    is_workflow = transaction["type"] == "workflow"  # its service tells of a step when that has ended
+    is_workflow = transaction["type"] == "workflow"  # a worker reports a step only once it has ended
     none = "No step has ended yet." if is_workflow else "Nothing has been called yet."
     yield from columns([TIMELINE_HEADER, *rows]) if rows else [none]
 
@@ -295,14 +297,14 @@ def _timeline_row(entry: Json, started: datetime) -> Row:
 
 def retry_effect(transaction: Json) -> str:
     """Say in a few words what a retry does."""
-    return "failed calls are repeated now"
+    return "failed calls are retried now"
 
 
 def retry_warning(transaction: Json) -> Iterator[str]:
-    """Say which calls a retry repeats."""
+    """Say which calls a retry makes."""
     waiting = [call for call in transaction["calls"] if call["status"] == "prepared" and call["next_attempt"]]
     if waiting:
-        yield f"{short(transaction['gid'])} does not wait any longer, and repeats:"
+        yield f"{short(transaction['gid'])} skips its backoff, and retries:"
         yield from columns([(f"  {_name(call)}", short(call["url"])) for call in waiting])
     else:
         yield f"{short(transaction['gid'])} has no call that waits for its next attempt."
@@ -310,31 +312,34 @@ def retry_warning(transaction: Json) -> Iterator[str]:
 
 def rollback_effect(transaction: Json) -> str:
     """Say in a few words what a rollback does."""
-    undone = {"tcc": "reservation is cancelled", "xa": "database rolls back"}
-    return f"ends as failed, and every {undone.get(transaction['type'], 'step that was called is undone')}"
+    each = {"tcc": "reservation is cancelled", "xa": "database rolls back"}
+    return f"ends as failed, and every {each.get(transaction['type'], 'step that was called is compensated')}"
 
 
 def rollback_warning(transaction: Json) -> Iterator[str]:
-    """Say which calls undo an unfinished transaction."""
-    yield f"{short(transaction['gid'])} will end as failed, and what was done is undone."
-    branches = {step.partition("/")[0] for step, *_ in _not_undone(transaction)}
-    calls = [call for call in transaction["calls"] if call["op"] in _UNDOING and call["branch"] in branches]
+    """Say which compensations a rollback calls."""
+    yield f"{short(transaction['gid'])} will be rolled back, and will end as failed."
+    branches = {step.partition("/")[0] for step, *_ in _uncompensated(transaction)}
+    calls = [
+        call for call in transaction["calls"] if call["op"] in _COMPENSATIONS and call["branch"] in branches
+    ]
     if calls:
-        yield "This is called:"
-        yield from columns([(f"  {_name(call)}", short(call["url"]) or "nothing") for call in calls])
+        yield "These compensations are called:"
+        none = "none: this step has no compensation"
+        yield from columns([(f"  {_name(call)}", short(call["url"]) or none) for call in calls])
     else:
-        yield "No step has been called, so there is nothing to undo."
+        yield "No step has been called, so there is nothing to compensate."
 
 
 def stop_effect(transaction: Json) -> str:
     """Say in a few words what a stop does."""
-    return "ends as failed: nothing more is called, and nothing is undone"
+    return "ends as failed: nothing more is called, and nothing is compensated"
 
 
 def stop_warning(transaction: Json) -> Iterator[str]:
     """Explain the consequences of ending an unfinished transaction by force."""
     yield f"{short(transaction['gid'])} will end as failed. Nothing more is called, and nothing compensated."
-    left = _not_undone(transaction)
+    left = _uncompensated(transaction)
     if left:
         yield "This stays as it is, and somebody has to clean it up by hand:"
         yield from columns([(f"  {step}", *rest) for step, *rest in left])
@@ -343,19 +348,21 @@ def stop_warning(transaction: Json) -> Iterator[str]:
 
 
 def resume_warning(cluster: Json) -> Iterator[str]:
-    """Explain the consequences of continuing after a restore."""
+    """Explain the consequences of resuming after a restore."""
     yield f"The state was restored from a backup. {cluster['unfinished']} transactions in it are unfinished."
-    yield "Their participants will be called, also where that was done after the backup was made."
+    yield "Their participants will be called, even if they were already called after the backup was made."
     yield "If the cluster that the backup comes from still runs, everything is done twice."
 
 
-def _not_undone(transaction: Json) -> list[Row]:
-    """Return the steps that nobody would undo if the transaction ended now: name, what is known, and URL."""
+def _uncompensated(transaction: Json) -> list[Row]:
+    """Return the steps that would stay uncompensated if the transaction ended now: name, state and URL."""
     calls = transaction["calls"]
-    undone = {call["branch"] for call in calls if call["op"] in _UNDOING and call["status"] == "succeed"}
+    compensated = {
+        call["branch"] for call in calls if call["op"] in _COMPENSATIONS and call["status"] == "succeed"
+    }
     rows: list[Row] = []
     for call in calls:
-        if call["op"] in _UNDOING or call["branch"] in undone:
+        if call["op"] in _COMPENSATIONS or call["branch"] in compensated:
             continue
         if call["status"] == "succeed":
             rows.append((_name(call), "done", short(call["url"])))

@@ -25,7 +25,7 @@ _SLOW_S: Final = 10
 _RATE_WINDOW_S: Final = 60
 
 
-def look(client: CoordinatorClient) -> Json:
+def snapshot(client: CoordinatorClient) -> Json:
     """Fetch everything that a screen shows. Raises AskError."""
     first = [("order", "oldest"), ("limit", str(_ROWS_MAX))]
     return {
@@ -38,15 +38,15 @@ def look(client: CoordinatorClient) -> Json:
 
 def watch(client: CoordinatorClient, output: Output, interval_s: float) -> None:
     """Update the screen until Ctrl-C. Raises AskError if the first request fails."""
-    lines = list(frame(look(client), client.address, client.now))
+    lines = list(frame(snapshot(client), client.address, client.now))
     with whole_screen(output) as show, suppress(KeyboardInterrupt):
         while True:
             show(lines)
             time.sleep(interval_s)
             try:
-                lines = list(frame(look(client), client.address, client.now))
+                lines = list(frame(snapshot(client), client.address, client.now))
             except AskError as error:
-                lines[0] = printable(f"{error} (below: as it was)")
+                lines[0] = printable(f"{error} (showing the last known state)")
 
 
 def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
@@ -85,4 +85,4 @@ def _rate(newest: list[Json], now: datetime) -> str:
         return "none begun in the last minute"
     window_s = _RATE_WINDOW_S if len(recent) < 100 else max(ages_s[-1] - ages_s[0], 0.001)
     ended = f"{recent.count('succeed')} succeeded, {recent.count('failed')} failed"
-    return f"{len(recent) / window_s:.1f} begin a second (of the last {len(recent)}: {ended})"
+    return f"{len(recent) / window_s:.1f} new per second (of the last {len(recent)}: {ended})"

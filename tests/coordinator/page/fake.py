@@ -106,11 +106,11 @@ def transaction(gid: str, **fields: Any) -> dict[str, Any]:
 
 
 def waiting_saga(gid: str = "order-4712") -> dict[str, Any]:
-    """Return a saga that was never called, because its participant has failed for long."""
+    """Return a saga that was never called, because its participant has been failing for long."""
     url = "http://127.0.0.1:8082/ship"
     return transaction(
         gid,
-        attention=f"{url} has failed for 7 minutes: HTTP 404: no such page",
+        attention=f"{url} has been failing for 7 minutes: HTTP 404: no such page",
         waits_for=participant(url, **FAILING),
         next_attempt=at(7),
         calls=[call("01", "compensate", "http://127.0.0.1:8082/return"), call("01", "action", url)],

@@ -128,6 +128,19 @@ async def test_an_operator_repairs_a_step(browser: Browser) -> None:
         assert ("POST", "/v1/transactions/order-4711/redirect?" + REDIRECT) in fake.requests
 
 
+async def test_no_compensation_is_listed_for_a_step_that_has_none(browser: Browser) -> None:
+    calls = [
+        call("01", "compensate", "", status="succeed"),
+        call("01", "action", "http://127.0.0.1:1/pay", attempts=1, status="failed", last_result="refused"),
+    ]
+    with FakeCoordinator() as fake:
+        fake.add(transaction("t", status="failed", finished=at(9), calls=calls))
+        await browser.open(f"{fake.url}/#tx=t")
+        await browser.wait("document.getElementById('gid').textContent === 't'")
+        names = "[...document.querySelectorAll('#steps td:first-child')].map((cell) => cell.textContent)"
+        assert await browser.run(names) == ["01/action"]
+
+
 async def test_who_must_be_repaired(browser: Browser) -> None:
     with FakeCoordinator() as fake:
         fake.add(waiting_saga(), transaction("well"))
@@ -137,9 +150,9 @@ async def test_who_must_be_repaired(browser: Browser) -> None:
         participants = await browser.run("document.getElementById('participants').innerText")
         assert participants.split("\n") == [
             "/ship of http://127.0.0.1:8082",
-            "has failed for 7 min: HTTP 404: no such page, tried again in 12 s, 40 transactions wait",
+            "has been failing for 7 min: HTTP 404: no such page, next probe in 12 s, 40 transactions queued",
             "http://127.0.0.1:8081",
-            "works, 3 of 64 calls at a time",
+            "works, 3 of 64 concurrent calls",
         ]
         assert await browser.run("document.querySelectorAll('#found a').length") == 2
         assert (await browser.run("document.getElementById('attention').innerText")).endswith("and 30 more")
@@ -148,20 +161,22 @@ async def test_who_must_be_repaired(browser: Browser) -> None:
         await browser.run("location.hash = 'tx=order-4712'")
         await browser.wait("document.getElementById('gid').textContent === 'order-4712'")
         summary = await browser.run("document.getElementById('summary').innerText")
-        assert "has failed for 7 minutes: HTTP 404" in summary
+        assert "has been failing for 7 minutes: HTTP 404" in summary
         assert "Repair http://127.0.0.1:8082. Once it works" in summary
-        assert "goes on when that works; a call tries it in 12 s" in summary
+        assert (
+            "continues when the participant recovers; its circuit breaker allows a probe in 12 s" in summary
+        )
         fake.add(transaction("w", attention="no disk", runs_in={"service": "shop", "process": "7-ab"}))
         await browser.run("location.hash = 'tx=w'")
         await browser.wait("document.getElementById('gid').textContent === 'w'")
         summary = await browser.run("document.getElementById('summary').innerText")
         assert "Repair the service shop." in summary
-        assert "goes on in process 7-ab of shop" in summary
+        assert "runs in worker 7-ab of shop" in summary
         fake.add(transaction("d", type="workflow", status="prepared", next_attempt=at(13)))
         await browser.run("location.hash = 'tx=d'")
         await browser.wait("document.getElementById('gid').textContent === 'd'")
         summary = await browser.run("document.getElementById('summary').innerText")
-        assert "goes on in its service, which is called again in 1 min" in summary
+        assert "runs in its service, which is called back in 1 min" in summary
         assert browser.console == []
 
 
