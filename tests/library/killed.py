@@ -4,7 +4,7 @@
 
 The process dies before the first statement, then before the second, and so on, until a call finishes. For
 each death, this program prints the statement, the balance, the number of rows of the barrier, the result
-of the repeated call, and the balance after it.
+of the retry, and the balance after it.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python -m tests.library.killed_reservations DATABASE
 
 For each call, this program prints what was free and reserved after each death, in the order of the
-statements, and then after the repeated call.
+statements, and then after the retry.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ def test_table_of_cases(bank: Bank, case: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize(("kind", "op"), [("tcc", "confirm"), ("msg", "action")])
-def test_calls_that_cannot_be_refused_are_repeated_until_they_succeed(bank: Bank, kind: str, op: str) -> None:
+def test_calls_that_cannot_be_refused_are_retried_until_they_succeed(bank: Bank, kind: str, op: str) -> None:
     before = bank.balance()
     ends = run(bank, f"{op} refuses, {op} fails", kind=kind)
     assert (ends, bank.balance(), bank.rows()) == (["no: 1", "fails"], before, set())
@@ -97,7 +97,7 @@ def barrier(op: str = "action") -> Barrier:
 
 
 def test_a_request_may_have_several_pieces_of_work(bank: Bank) -> None:
-    """The first succeeds and the second fails. A repeated request returns the first answer and runs the
+    """The first succeeds and the second fails. A retry returns the first answer and runs the
     second work."""
     first = barrier()
     assert call(bank.connect, first, lambda cursor: "one") == "one"
@@ -110,7 +110,7 @@ def test_a_request_may_have_several_pieces_of_work(bank: Bank) -> None:
     assert [call(bank.connect, undo, lambda cursor: "undone") for _ in range(4)] == ["undone"] * 3 + [None]
 
 
-def test_the_first_answer_is_what_a_repeated_one_will_be(bank: Bank) -> None:
+def test_the_first_answer_is_what_a_retry_will_get(bank: Bank) -> None:
     answer = {"seats": (1, 2), 3: "ü 😀 \0 % ? 'quoted' \\"}
     first = call(bank.connect, barrier(), lambda cursor: answer)
     assert first == {"seats": [1, 2], "3": answer[3]}
@@ -118,7 +118,7 @@ def test_the_first_answer_is_what_a_repeated_one_will_be(bank: Bank) -> None:
 
 
 @pytest.mark.parametrize("answer", [object(), float("nan"), "x" * ANSWER_BYTES_MAX])
-def test_an_answer_that_cannot_be_kept_undoes_the_work(bank: Bank, answer: object) -> None:
+def test_an_answer_that_cannot_be_kept_rolls_the_work_back(bank: Bank, answer: object) -> None:
     def work(cursor: Any) -> object:
         cursor.execute("UPDATE account SET balance = 0")
         return answer
@@ -176,7 +176,7 @@ def test_calls_that_change_the_same_row_wait_for_each_other(bank: Bank) -> None:
 
 
 @pytest.mark.parametrize(("how", "undone"), [("works", "answers 2"), ("fails", "answers None")])
-def test_a_compensation_waits_for_an_action_that_is_under_way(bank: Bank, how: str, undone: str) -> None:
+def test_a_compensation_waits_for_an_action_that_is_in_flight(bank: Bank, how: str, undone: str) -> None:
     is_working, is_undoing = threading.Event(), threading.Event()
 
     def action(cursor: Any) -> None:

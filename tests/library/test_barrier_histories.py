@@ -113,7 +113,7 @@ def test_a_participant_is_killed_between_any_two_statements(tmp_path: Path) -> N
     command = [sys.executable, "-m", "tests.library.killed", str(tmp_path / "bank.db")]
     killed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
     assert killed == [
-        # The next statement; the balance and the rows of the barrier; the repeated call and the balance
+        # The next statement; the balance and the rows of the barrier; the retry and the balance
         # after it.
         "BEGIN 100 0 answers 1 70",
         "SELECT 100 0 answers 1 70",

@@ -210,18 +210,18 @@ def shop(new_shop: Shop) -> Shop:
     return new_shop
 
 
-def test_a_repeated_call_gets_the_first_answer(shop: Shop) -> None:
+def test_a_retry_gets_the_first_answer(shop: Shop) -> None:
     assert [shop.call("action"), shop.call("action"), shop.sold()] == [1, 1, 1]
 
 
-def test_what_was_refused_is_undone_and_stays_refused(shop: Shop) -> None:
+def test_what_was_refused_is_rolled_back_and_stays_refused(shop: Shop) -> None:
     for reason in ("sold out", "something else"):
         with pytest.raises(Refused, match="sold out"):
             shop.call("action", Refused(reason))
     assert (shop.runs, shop.sold(), shop.call("compensate")) == (1, 0, None)
 
 
-def test_what_fails_is_undone_and_may_be_repeated(shop: Shop) -> None:
+def test_what_fails_is_rolled_back_and_may_be_retried(shop: Shop) -> None:
     with pytest.raises(ZeroDivisionError):
         shop.call("action", ZeroDivisionError())
     assert (shop.sold(), shop.call("action"), shop.sold()) == (0, 2, 1)
@@ -307,7 +307,7 @@ def test_what_is_no_database(source: Any, problem: str) -> None:
 def test_one_connection_for_all_requests() -> None:
     with (
         closing(sqlite3.connect(":memory:")) as connection,
-        pytest.raises(TypeError, match="each request needs a connection of its own"),
+        pytest.raises(TypeError, match="each request needs its own connection"),
     ):
         check_source(connection)
 

@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from quorumlog import Barrier, create_table, databases
-from quorumlog.databases import RowExists
+from quorumlog import Barrier, create_table
+from quorumlog.databases.base import RowExists
+from quorumlog.databases.conflicts import ATTEMPTS_MAX
 from tests.library.bank import START, Bank
 
 TO_SQLITE = {
@@ -107,7 +108,7 @@ def test_a_call_that_another_one_overtakes_begins_again(sqlite_bank: Bank, path:
     assert (sqlite_bank.runs, sqlite_bank.balance()) == (1, START - 30)
 
 
-def test_a_compensation_overtaken_by_its_action_undoes_it(sqlite_bank: Bank, path: Path) -> None:
+def test_a_compensation_overtaken_by_its_action_compensates_it(sqlite_bank: Bank, path: Path) -> None:
     overtake = iter([lambda: sqlite_bank.call("action", gid="it's")])
     connection = Connection(path, lambda: next(overtake, int)())
     assert call(connection, "compensate") == "done"
@@ -165,7 +166,7 @@ def test_conflicts_without_end(sqlite_bank: Bank, path: Path, pauses: list[float
 
     with closing(Connection(path)) as connection, pytest.raises(Conflict):
         Barrier("g", "saga", "01", "action").call(connection, work)
-    assert len(pauses) == databases.TRIES_MAX - 1 and sum(pauses) < 3
+    assert len(pauses) == ATTEMPTS_MAX - 1 and sum(pauses) < 3
     assert sqlite_bank.rows() == set()
 
 
@@ -223,7 +224,7 @@ def test_mysql_distinguishes_ids_by_case(driver: ModuleType, monkeypatch: pytest
 def test_a_connection_that_commits_each_statement_is_refused(path: Path, attribute: dict[str, Any]) -> None:
     connection = Connection(path)
     connection.__dict__.update(attribute)
-    with pytest.raises(ValueError, match="switch its autocommit off"):
+    with pytest.raises(ValueError, match="is in autocommit mode: turn that off"):
         call(connection)
 
 
@@ -243,7 +244,7 @@ if sys.version_info >= (3, 12):
 @pytest.mark.parametrize("mode", MODES)
 def test_a_locked_database(sqlite_bank: Bank, path: Path, mode: dict[str, Any], lock: str) -> None:
     """A writer elsewhere blocks the whole call, and a reader only its commit. Nothing has then changed,
-    and the call can be repeated on the same connection."""
+    and the call can be retried on the same connection."""
     sqlite_bank.call("action", gid="one")
     sqlite_bank.call("action", gid="two")
     with closing(sqlite3.connect(path, timeout=0, **mode)) as connection:

@@ -15,7 +15,7 @@ import pytest
 
 from quorumlog import http, io
 from quorumlog.http import HttpClient, Reply
-from quorumlog.io import BlockingIo, LoopIo, run, run_alone
+from quorumlog.io import BlockingIo, LoopIo, run, run_outside_loop
 from tests.certificates import make_authority, make_certificate
 from tests.ports import free_port
 
@@ -211,5 +211,5 @@ def test_an_error_without_an_event_loop_has_no_other_one_before_it() -> None:
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError) as caught:
-        run_alone(refuse())
+        run_outside_loop(refuse())
     assert caught.value.__context__ is None

@@ -141,10 +141,10 @@ async def test_a_saga_that_is_rolled_back(
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-async def test_a_saga_that_is_still_being_undone(
+async def test_a_saga_that_is_still_being_rolled_back(
     fake: FakeCoordinator, coordinator: Coordinator, is_old: bool
 ) -> None:
-    """The coordinator says so only in its answer to the repeated request."""
+    """The coordinator says so only in its answer to the retry."""
     fake.is_old = is_old
     fake.refusal, fake.ongoing, fake.status_of_ongoing = "not enough money", 1, "aborting"
     order = saga()
@@ -163,7 +163,7 @@ async def test_what_the_coordinator_does_not_accept(fake: FakeCoordinator, coord
     await coordinator.submit(saga(gid="same"))
     with pytest.raises(Rejected, match="there is another transaction with this id"):
         await coordinator.submit(Saga(gid="same").step("http://b"))
-    assert fake.requests == ["0 submit"] * 3, "none was repeated"
+    assert fake.requests == ["0 submit"] * 3, "none was retried"
 
 
 async def test_a_coordinator_that_is_paused_takes_the_request_later(
@@ -190,8 +190,8 @@ async def test_no_node_can_be_reached(
 async def test_a_request_does_not_wait_long_if_no_coordinator_runs(
     dead_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nodes, "UNREACHED_S_MAX", 0.3)
-    monkeypatch.setattr(nodes, "PAUSE_S_MAX", 0.02)
+    monkeypatch.setattr(nodes, "UNREACHABLE_S_MAX", 0.3)
+    monkeypatch.setattr(nodes, "BACKOFF_S_MAX", 0.02)
     pauses = []
     async with Coordinator(dead_url) as nobody:
         sleep = nobody._io.sleep
@@ -397,7 +397,7 @@ async def test_a_lost_abort_does_not_hide_the_error(fake: FakeCoordinator, coord
     with pytest.raises(KeyError) as caught:
         async with coordinator.tcc():
             raise KeyError
-    assert "rolls back by itself" in caught.value.__notes__[0]
+    assert "rolls back after its timeout" in caught.value.__notes__[0]
 
 
 # --- messages with a local transaction ----------------------------------------------------------------------

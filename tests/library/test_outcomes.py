@@ -41,7 +41,7 @@ def test_a_check_back_answers_as_the_call_did(database) -> None:
     call(database, "g", "03", "compensate")
     assert ask(database, "01", "action") == (200, {"seat": 7})
     assert ask(database, "02", "action") == (409, {"message": "sold out"})
-    assert ask(database, "03", "action") == (409, {"message": "undone before it came"})
+    assert ask(database, "03", "action") == (409, {"message": "compensated before it arrived"})
     assert ask(database, "03", "compensate") == (200, None)
 
 

@@ -85,7 +85,7 @@ def test_a_request_that_is_not_the_coordinators(ask: Callable[..., Any], bank: B
 
 @pytest.mark.parametrize("payload", ["{", "[" * 100_000, b"\xff"])
 def test_a_payload_that_nobody_can_read_is_refused(ask: Callable[..., Any], bank: Bank, payload: Any) -> None:
-    """Its compensation has the same payload, and finds nothing to undo."""
+    """Its compensation has the same payload, and finds nothing to compensate."""
     status, text = ask(payload)
     assert (status, "the payload is not JSON" in text) == (409, True)
     assert ask(payload, QUERY.replace("op=action", "op=compensate")) == (200, "null")

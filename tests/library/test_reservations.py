@@ -130,7 +130,7 @@ def test_many_at_the_same_moment(shelf: Shelf) -> None:
         ({"amount": -1}, "the payload needs an amount"),
         ({"amount": 1.5}, "the payload needs an amount"),
         ({"amount": "1"}, "the payload needs an amount"),
-        ({"name": 1}, "the name of the reservation must be a text"),
+        ({"name": 1}, "the name of the reservation must be a string"),
         ({"name": "a b"}, "reservation is longer than 128 characters, or has spaces"),
         ({"key": "' OR 1 = 1 --"}, "not enough left"),
     ],
@@ -226,7 +226,7 @@ def test_a_service_is_killed_between_any_two_statements(tmp_path: Path) -> None:
     program = "tests.library.killed_reservations"
     command = [sys.executable, "-m", program, str(tmp_path / "shelf.db")]
     killed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
-    # What was free and reserved after each death, the last one after the commit, and after the repeated call.
+    # What was free and reserved after each death, the last one after the commit, and after the retry.
     assert killed == [
         f"reserve: {'10+0 ' * 7}6+4, then 6+4",
         f"try: {'6+4 ' * 13}6+4, then 6+4",

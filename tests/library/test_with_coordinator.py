@@ -114,13 +114,13 @@ async def test_a_saga_that_succeeds(town: Town) -> None:
     )
 
 
-async def test_a_saga_that_is_undone(town: Town) -> None:
+async def test_a_saga_that_is_rolled_back(town: Town) -> None:
     with pytest.raises(RolledBack, match="rolled back: not enough money") as caught:
         await asyncio.to_thread(town.client.run, town.saga(30, START + 1))
     assert (type(caught.value), town.bank.balance()) == (RolledBack, START)
 
 
-async def test_a_saga_that_is_still_being_undone(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_saga_that_is_still_being_rolled_back(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dtm, "WAIT_S", 0.1)
     town.is_closed = True
     with pytest.raises(RollingBack, match="being rolled back: not enough money"):

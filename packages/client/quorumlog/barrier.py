@@ -1,37 +1,41 @@
-# Makes repeated, needless and late calls to a participant harmless.
-#
-# The coordinator calls again whenever it is not sure of an answer. So a participant may be asked to do a
-# thing twice, to undo what it never did, or to do what has been undone. A barrier is a row in the
-# participant's own database, written in the same transaction as the work: either both are there, or neither.
-#
-#   call                 finds                         does                         leaves
-#   -------------------  ----------------------------  ---------------------------  -------------------------
-#   action, try          nothing                       works, answers               done, with its answer
-#                        nothing, and work refuses     undoes the work, refuses     refused, with the reason
-#                        nothing, and work fails       undoes everything, fails     nothing: call again
-#                        done                          answers as the first time
-#                        refused                       refuses as the first time
-#                        undone, done or not           refuses: too late
-#   compensate, cancel   action done                   works, answers               done, with its answer
-#                        action refused                answers                      done
-#                        no action                     answers                      done; action undone
-#                        done                          answers as the first time
-#                        work refuses or fails         undoes everything, fails     nothing: call again
-#   confirm, and the     nothing                       works, answers               done, with its answer
-#   steps of a message   done                          answers as the first time
-#                        work refuses or fails         undoes everything, fails     nothing: call again
-#   local transaction    as for an action              as for an action             as for an action
-#   of a message
-#   check-back           transaction done              yes
-#                        transaction refused, undone   no
-#                        nothing                       no                           transaction undone
-#
-# A crash before the commit leaves nothing, and the call is a first one when it is repeated. A crash after it
-# loses the answer only. Of two calls at the same moment one waits, for the other's row or for SQLite's lock.
-# If it waits too long, the driver raises an error, nothing has changed, and the call is repeated. After a
-# deadlock or another conflict the work runs again at once, in a new transaction.
-#
-# It was tried on SQLite, PostgreSQL 15 and MariaDB 10.11, not on MySQL itself.
+"""The barrier, which makes a participant's calls idempotent and safe against reordering.
+
+The coordinator retries a call whenever its outcome is unknown, and the network may delay any call. So a
+participant can get a duplicate, a compensation for an action that never ran (a null compensation), or an
+action after its compensation. A *barrier*, DTM's "sub-transaction barrier", handles all three. It is a row in
+the participant's own database that records the call, and is written in the same transaction as the work: both
+commit, or neither does.
+
+    call                finds                       does                            records
+    ------------------  --------------------------  ------------------------------  --------------------------
+    action, try         nothing                     runs the work                   done, with its result
+                        nothing; the work refuses   rolls the work back, refuses    refused, with the reason
+                        nothing; the work fails     rolls back, fails               nothing: retry
+                        done                        returns the recorded result
+                        refused                     refuses as before
+                        compensated, done or not    refuses: too late
+    compensate, cancel  action done                 runs the work                   done, with its result
+                        action refused              succeeds without the work       done
+                        no action                   succeeds without the work       done; action blocked
+                        done                        returns the recorded result
+                        the work refuses or fails   rolls back, fails               nothing: retry
+    confirm, and the    nothing                     runs the work                   done, with its result
+    steps of a message  done                        returns the recorded result
+                        the work refuses or fails   rolls back, fails               nothing: retry
+    local transaction   as for an action            as for an action                as for an action
+    of a message
+    check-back          transaction done            says yes
+                        refused or blocked          says no
+                        nothing                     says no                         transaction blocked
+
+A crash before the commit leaves nothing, so the retry counts as the first call. A crash after it loses only
+the response. Of two concurrent calls, one waits for the other's row or for SQLite's write lock. If that times
+out, the driver raises an error, nothing has changed, and the call is retried. After a deadlock or
+serialization failure, the work is retried at once in a new transaction.
+
+This has been tested on SQLite, PostgreSQL 15 and MariaDB 10.11, with psycopg2, psycopg 3, PyMySQL and MySQL
+Connector, but not on MySQL itself.
+"""
 
 from __future__ import annotations
 
@@ -49,15 +53,15 @@ Json: TypeAlias = Any
 """Any JSON value: None, bool, int, float, str, and lists and dicts of them."""
 
 ANSWER_BYTES_MAX: Final = 65_535
-"""Size limit of an answer as JSON: that of a TEXT column in MySQL."""
+"""The size limit of a result as JSON: that of a TEXT column in MySQL."""
 
 KEEP_S: Final = 90 * 24 * 3600
 
-_UNDOES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
+_COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
 _REFUSED: Final = "refused"
 _UNFINISHED: Final = "unfinished"
 _FORGET_ROWS: Final = 500
-"""Rows to remove in one transaction, so that calls need not wait long."""
+"""Rows to delete per transaction, so that calls do not wait long for its locks."""
 
 _TABLE: Final = """
 CREATE TABLE IF NOT EXISTS dtm_barrier (
@@ -71,57 +75,95 @@ CREATE TABLE IF NOT EXISTS dtm_barrier (
     created_unix_s BIGINT NOT NULL,
     PRIMARY KEY (gid, branch_id, op, barrier_id)
 )"""
-"""The table must have no other unique index. When MySQL finds a duplicate in one, it locks the gap beside
-it, and unrelated transactions end in deadlocks."""
+"""The table must have no other unique index. When MySQL finds a duplicate in one, it takes a gap lock, and
+unrelated transactions deadlock."""
 
 
 class _Row(NamedTuple):
-    # The outcome of an operation.
+    """The recorded outcome of an operation."""
 
     reason: str
-    """The operation itself if it was done. Another operation if that came first and prevents it. `refused`
-    if it was refused. `unfinished` while the work is running, which only its own transaction can see."""
+    """The operation itself if it succeeded, or the operation that arrived first and blocks it. `refused` if
+    it was refused. `unfinished` while the work runs, which only its own transaction can see."""
     answer: str = "null"
-    """JSON; for a refusal, its text."""
+    """The result as JSON, or the reason for a refusal."""
 
 
 class Barrier:
-    """Protects the work of one request.
+    """Makes one request to a participant idempotent, by recording it in the same transaction as its work.
 
-    A request may use it several times, e.g. for two databases. The calls are distinguished by their order,
-    so a compensation must make its calls in the same order as the action.
+    * A duplicate returns the recorded result, and does not run the work again.
+    * A compensation whose action never ran succeeds, and does not run its work.
+    * An action that arrives after its compensation is refused.
+
+    The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
+    Decorators such as `flask_participant` use a barrier for you. To use one directly:
+
+        result = Barrier.from_query(request.args).call(connect, work)
+
+    A request may use `call` several times, for example on two databases. The uses are identified by their
+    order, so a compensation must keep the same order as its action.
     """
 
     def __init__(self, gid: str, trans_type: str, branch_id: str, op: str) -> None:
-        """Raises ValueError for names that cannot be stored exactly."""
+        """Create the barrier of one request.
+
+        Args:
+            gid: The id of the distributed transaction, up to 128 characters.
+            trans_type: Its kind, such as "saga", "tcc" or "msg", up to 45 characters.
+            branch_id: The id of the step within it, such as "01", up to 128 characters.
+            op: The operation, such as "action", "compensate", "try", "confirm" or "cancel", up to 45
+                characters.
+
+        Raises:
+            ValueError: An argument is empty or too long, or contains spaces or control characters.
+        """
         self._gid = check_name("gid", gid, 128)
         self._trans_type = check_name("trans_type", trans_type, 45)
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._calls = 0
-        """The number of finished calls. A failed one may be repeated."""
+        """The number of successful uses. A failed one may be retried under the same number."""
 
     @classmethod
     def from_query(cls, query: Mapping[str, Any]) -> Barrier:
-        """Read the parameters that the coordinator adds to the URL. Raises ValueError.
+        """Return the barrier for a request, from the query parameters that the coordinator adds to the URL.
 
-        `query` is what your framework gives, or `urllib.parse.parse_qs`: it may have lists of values.
+        Args:
+            query: Your framework's query mapping, or the result of `urllib.parse.parse_qs`. It must have
+                `gid`, `trans_type`, `branch_id` and `op`.
+
+        Raises:
+            ValueError: A parameter is missing or invalid, or has conflicting values.
         """
         return cls(*(parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")))
 
     def call(self, connection: Source, work: Work) -> Json:
-        """Run `work` if it is its turn, commit, and return its answer, or that of the first call. If the
-        connection is asynchronous, await it.
+        """Run `work` in a new database transaction and commit, unless the barrier says to skip it.
 
-        The connection must not have an open transaction. Raises Refused. Respond to any other exception
-        with 500: the coordinator calls again, and nothing is done twice.
+        Args:
+            connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
+                engine or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous,
+                await the result. It must not be in a transaction.
+            work: Called with a cursor, connection or session. It returns a JSON value of up to 65,535 bytes,
+                and must neither commit nor roll back. After a deadlock it is rolled back and runs again.
+
+        Returns:
+            The result of `work`, the recorded result for a duplicate, or None for a compensation that has
+            nothing to reverse.
+
+        Raises:
+            Refused: `work` refused, now or the first time, or the compensation arrived first. Respond with
+                409.
+            Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
+                retries, and nothing takes effect twice.
         """
 
         return use(connection, lambda database: self.call_on(database, work))
 
     async def call_on(self, database: Database, work: Work) -> Json:
-        # Do what `call` does, for code that has a `Database`.
-        row = await transact(database, lambda database: self._settle(database, work))
+        """Internal: `call` on an open `Database`."""
+        row = await transact(database, lambda database: self._apply(database, work))
         if row.reason == _REFUSED:
             raise Refused(json.loads(row.answer))
         if row.reason != self._op:
@@ -134,16 +176,21 @@ class Barrier:
     @overload
     def was_committed(self, connection: Source) -> bool: ...
     def was_committed(self, connection: Source) -> bool | Awaitable[bool]:
-        """Answer the check-back of the coordinator: was the local transaction of this message committed?
+        """Return whether the local transaction of the message with this `gid` has committed.
 
-        After the answer no it can no longer commit, even if it is open at this moment. If the connection is
-        asynchronous, await it.
+        This answers the coordinator's check-back. False is final: the transaction can no longer commit, even
+        if it is running at this moment.
+
+        Args:
+            connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
+                engine or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous,
+                await the result.
         """
         answer: bool | Awaitable[bool] = use(connection, self.was_committed_on)
         return answer
 
     async def was_committed_on(self, database: Database) -> bool:
-        # Do what `was_committed` does, for code that has a `Database`.
+        """Internal: `was_committed` on an open `Database`."""
 
         async def look(database: Database) -> bool:
             message = Barrier(self._gid, "msg", "00", "msg")
@@ -154,18 +201,18 @@ class Barrier:
 
         return await transact(database, look)
 
-    # What a branch of XA needs, whose work is not a function (xa.py).
+    # For XA branches, whose work is a `with` block instead of a function (xa.py).
 
     async def find(self, database: Database, op: str) -> _Row | None:
-        # Return how an operation of this branch has ended; None if it has not.
+        """Internal: return the recorded outcome of an operation of this branch, or None."""
         return (await self._rows(database)).get(op)
 
     async def begin(self, database: Database) -> None:
-        # Write the row that the work belongs to.
+        """Internal: insert the row of this operation, marked as unfinished."""
         await self._insert(database, self._op, _Row(_UNFINISHED))
 
     async def end(self, database: Database, row: _Row | None = None) -> None:
-        # Note how the work has ended: well, unless `row` says otherwise.
+        """Internal: record the outcome of this operation, which is success unless `row` says otherwise."""
         await database.execute(
             "UPDATE dtm_barrier SET reason = ?, answer = ?"
             " WHERE gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?",
@@ -173,17 +220,17 @@ class Barrier:
             *self._key(self._op),
         )
 
-    async def _settle(self, database: Database, work: Work) -> _Row:
+    async def _apply(self, database: Database, work: Work) -> _Row:
         rows = await self._rows(database)
         if self._op in rows:
-            undoing = next((op for op in rows if _UNDOES.get(op) == self._op), None)
-            return _Row(undoing) if undoing else rows[self._op]
-        await database.begin_again()  # if one of these rows appears meanwhile, it cannot be inserted
-        await database.limit_waiting()
-        undone = _UNDOES.get(self._op)
-        if undone is not None and (undone not in rows or rows[undone].reason != undone):
-            if undone not in rows:
-                await self._insert(database, undone, _Row(self._op))
+            compensation = next((op for op in rows if _COMPENSATES.get(op) == self._op), None)
+            return _Row(compensation) if compensation else rows[self._op]
+        await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
+        await database.limit_lock_waits()
+        action = _COMPENSATES.get(self._op)
+        if action is not None and (action not in rows or rows[action].reason != action):
+            if action not in rows:
+                await self._insert(database, action, _Row(self._op))
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
@@ -198,14 +245,14 @@ class Barrier:
         except Refused as refusal:
             if not self._may_refuse:
                 raise
-            await database.return_to_savepoint()
-            # It counts whatever it says. As JSON, a character has up to twelve bytes.
+            await database.roll_back_to_savepoint()
+            # Any refusal must be storable. In JSON, a character takes up to twelve bytes.
             reason = str(refusal)[: ANSWER_BYTES_MAX // 12].encode(errors="replace").decode()
             return _Row(_REFUSED, _to_json(reason))
         try:
             await database.release_savepoint()
         except Exception as error:
-            if "savepoint" not in str(database.error_of_driver(error) or error).lower():
+            if "savepoint" not in str(database.driver_error(error) or error).lower():
                 raise
             raise WrongUse(
                 "the work has ended its transaction. It must neither commit nor roll back, and MySQL also"
@@ -215,7 +262,7 @@ class Barrier:
 
     @property
     def _may_refuse(self) -> bool:
-        # Whether a refusal is final. The coordinator repeats all other operations until they are done.
+        """Whether a refusal is final. The coordinator retries all other operations until they succeed."""
         return self._op in ("try", "msg") or (self._op == "action" and self._trans_type != "msg")
 
     def _key(self, op: str) -> tuple[str, str, str, str]:
@@ -240,7 +287,7 @@ class Barrier:
             if row.reason == _UNFINISHED:
                 raise RuntimeError(
                     f"{gid}, branch {branch_id}: the work of {op} has committed by itself, and then failed."
-                    " A person must look how far it came"
+                    " An operator must check which of its changes were applied"
                 )
         return rows
 
@@ -254,7 +301,7 @@ class Barrier:
 
 
 def lacks_table(error: Exception) -> bool:
-    # Return whether a table may be missing, perhaps that of the barrier.
+    """Return whether the error may mean that a table is missing, perhaps the barrier's."""
     return re.search("no such table|exist", str(error)) is not None
 
 
@@ -263,15 +310,23 @@ def create_table(connection: AsyncSource) -> Awaitable[None]: ...
 @overload
 def create_table(connection: Source) -> None: ...
 def create_table(connection: Source) -> Awaitable[None] | None:
-    """Create the table of the barrier, `dtm_barrier`, if it does not exist. Its columns mean the same as in
-    DTM. If the connection is asynchronous, await it."""
+    """Create the barrier's table, `dtm_barrier`, if it does not exist. Call it when the service starts.
+
+    Participants and senders of messages need it. Its columns mean the same as in DTM, but it has additional
+    ones, so a table that DTM's client created does not work.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+    """
     created: Awaitable[None] | None = use(connection, lambda database: transact(database, create_table_on))
     return created
 
 
 async def create_table_on(database: Database) -> None:
-    # Do what `create_table` does, in a transaction that is open.
-    # Only MySQL would treat ids as equal that differ in upper and lower case.
+    """Create the barrier's table in a transaction that is already open."""
+    # Only MySQL compares text case-insensitively by default.
     await database.execute(_TABLE + (" COLLATE utf8mb4_bin" if database.is_mysql else ""))
 
 
@@ -280,10 +335,19 @@ def forget(connection: AsyncSource, older_than_s: float = KEEP_S) -> Awaitable[i
 @overload
 def forget(connection: Source, older_than_s: float = KEEP_S) -> int: ...
 def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[int]:
-    """Remove old rows, and return their number. Call it from time to time.
+    """Delete old rows of the barrier's table, and return how many were deleted. Call it periodically.
 
-    A call that arrives after its row was removed counts as the first. So keep rows for longer than any
+    A duplicate that arrives after its row was deleted runs again. So keep rows for longer than any
     transaction can take, including one that waits for an operator.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+        older_than_s: The minimum age of the rows in seconds. Defaults to 90 days.
+
+    Raises:
+        ValueError: `older_than_s` is negative.
     """
     if older_than_s < 0:
         raise ValueError("older_than_s is negative")
@@ -312,18 +376,20 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
 
 
 def parameter(query: Mapping[str, Any], name: str) -> str:
-    # Return a parameter. Raises ValueError if the URL has another one of the same name: nobody can say which
-    # of them names the call.
+    """Return a query parameter, or "". Raises ValueError if it has conflicting values."""
     get_all = getattr(query, "getall", None) or getattr(query, "getlist", None)
     found = get_all(name) if get_all is not None and name in query else query.get(name, "")
     values = {found} if isinstance(found, str) else {*found}
     if len(values) > 1:
-        raise ValueError(f"the URL has different values for {name}: call its own parameter something else")
+        raise ValueError(f"the URL has different values for {name}: rename your own parameter")
     return values.pop() if values else ""
 
 
 def check_name(what: str, text: str, length_max: int) -> str:
-    # Check a part of the key. Some databases ignore a space at its end, or truncate long names.
+    """Return `text` if it is valid as a part of a key, or raise ValueError.
+
+    Some databases ignore trailing spaces or truncate long values, which would make different keys equal.
+    """
     if not text:
         raise ValueError(f"{what} is missing")
     if len(text) > length_max or not text.isprintable() or " " in text:

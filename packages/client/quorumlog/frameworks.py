@@ -1,7 +1,7 @@
-# Views for web frameworks, out of functions that do the work of a participant.
-#
-# Whatever the function returns is the answer, also None. After any exception but Refused, the framework
-# answers 500, and the coordinator calls again.
+"""Request handlers for aiohttp, Django, FastAPI and Flask: participants, check-backs and reservations.
+
+Each is a thin adapter around `quorumlog.responses`. A framework is imported only when it is used.
+"""
 
 from __future__ import annotations
 
@@ -34,74 +34,276 @@ FlaskView: TypeAlias = Callable[[], "flask.Response"]
 View = TypeVar("View", bound=Callable[..., Any])
 
 Answer: TypeAlias = Callable[[Mapping[str, Any], bytes], Any]
-"""Takes the query and the body of a request. Returns a Response, or what becomes one with `await`."""
+"""Takes the query and body of a request, and returns a `Response` or an awaitable of one."""
 
 
 def aiohttp_participant(connect: Source) -> Callable[[Participant], AiohttpView]:
-    """Make a handler for aiohttp. `connect` is a `Source` of connections: see databases/."""
+    """Return a decorator that turns a function into the aiohttp handler of a participant.
+
+        @routes.post("/take")
+        @aiohttp_participant(connect)
+        def take(cursor, count): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the JSON payload, as a
+    pydantic model if it is annotated with one. Its result, any JSON value or None, is the response. It must
+    neither commit nor roll back. It may raise `Refused` to reject the work (409); after any other exception
+    the coordinator retries. A `Barrier` makes it idempotent, and needs the table of `create_table`.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`. With an asynchronous one, define the function with `async def`; otherwise
+            it runs in a thread.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection, or the route was registered below
+            this decorator instead of above it.
+    """
     return _participant(connect, _for_aiohttp)
 
 
 def aiohttp_check_back(connect: Source) -> AiohttpView:
-    """Make a handler that says whether the local transaction of a message was committed."""
+    """Return an aiohttp handler that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
     return _check_back(connect, _for_aiohttp)
 
 
 def aiohttp_reservations(
     connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
 ) -> AiohttpView:
-    """Make a handler for aiohttp that reserves amounts from a column: see reservations.py."""
+    """Return an aiohttp handler for a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
     return _reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _for_aiohttp)
 
 
 def django_participant(connect: Source) -> Callable[[Participant], DjangoView]:
-    """Make a view for Django. With `django.db.connection` for `connect`, the function can use models."""
+    """Return a decorator that turns a function into the Django view of a participant.
+
+        @django_participant(django.db.connection)
+        def take(cursor, count): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the JSON payload, as a
+    pydantic model if it is annotated with one. Its result, any JSON value or None, is the response. It must
+    neither commit nor roll back. It may raise `Refused` to reject the work (409); after any other exception
+    the coordinator retries. A `Barrier` makes it idempotent, and needs the table of `create_table`.
+
+    The view is exempt from CSRF protection and from ATOMIC_REQUESTS.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`. With the last, the function can use models.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
     return _participant(connect, _for_django)
 
 
 def django_check_back(connect: Source) -> DjangoView:
-    """See `aiohttp_check_back`."""
+    """Return a Django view that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
     return _check_back(connect, _for_django)
 
 
 def django_reservations(
     connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
 ) -> DjangoView:
-    """See `aiohttp_reservations`."""
+    """Return a Django view for a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
     return _reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _for_django)
 
 
 def fastapi_participant(connect: Source) -> Callable[[Participant], FastapiView]:
-    """Make an endpoint for FastAPI or Starlette."""
+    """Return a decorator that turns a function into the FastAPI or Starlette endpoint of a participant.
+
+        @app.post("/take")
+        @fastapi_participant(engine)
+        def take(connection, count): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the JSON payload, as a
+    pydantic model if it is annotated with one. Its result, any JSON value or None, is the response. It must
+    neither commit nor roll back. It may raise `Refused` to reject the work (409); after any other exception
+    the coordinator retries. A `Barrier` makes it idempotent, and needs the table of `create_table`.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`. A dependency that yields a session works too. With an asynchronous one,
+            define the function with `async def`; otherwise it runs in a thread.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection, or the route was registered below
+            this decorator instead of above it.
+    """
     return _participant(connect, _for_fastapi)
 
 
 def fastapi_check_back(connect: Source) -> FastapiView:
-    """See `aiohttp_check_back`."""
+    """Return a FastAPI or Starlette endpoint that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
     return _check_back(connect, _for_fastapi)
 
 
 def fastapi_reservations(
     connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
 ) -> FastapiView:
-    """See `aiohttp_reservations`."""
+    """Return a FastAPI or Starlette endpoint: a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
     return _reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _for_fastapi)
 
 
 def flask_participant(connect: Source) -> Callable[[Participant], FlaskView]:
-    """Make a view for Flask."""
+    """Return a decorator that turns a function into the Flask view of a participant.
+
+        @app.post("/take")
+        @flask_participant(connect)
+        def take(cursor, count): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the JSON payload, as a
+    pydantic model if it is annotated with one. Its result, any JSON value or None, is the response. It must
+    neither commit nor roll back. It may raise `Refused` to reject the work (409); after any other exception
+    the coordinator retries. A `Barrier` makes it idempotent, and needs the table of `create_table`.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection, or the route was registered below
+            this decorator instead of above it.
+    """
     return _participant(connect, _for_flask)
 
 
 def flask_check_back(connect: Source) -> FlaskView:
-    """See `aiohttp_check_back`."""
+    """Return a Flask view that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
     return _check_back(connect, _for_flask)
 
 
 def flask_reservations(
     connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
 ) -> FlaskView:
-    """See `aiohttp_reservations`."""
+    """Return a Flask view for a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
     return _reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _for_flask)
 
 
@@ -122,8 +324,10 @@ def _participant(connect: Source, adapt: Callable[[Answer], View]) -> Callable[[
 
 
 def _with_model(work: Participant) -> Participant:
-    # If the payload is annotated with a model of pydantic, convert it, as FastAPI does. Refuse one that does
-    # not fit: it is the same when the call is repeated.
+    """Wrap `work` so that it gets its payload as the pydantic model in its annotation, if any, as in FastAPI.
+
+    An invalid payload is refused, since a retry would send the same one.
+    """
     try:
         _, payload, *_ = inspect.signature(work, eval_str=True).parameters.values()
     except (NameError, TypeError, ValueError):  # it has no annotations, or none that exist at run time
@@ -161,7 +365,10 @@ def _reservations(connect: Source, column: Column, adapt: Callable[[Answer], Vie
 
 
 async def _on_loop(answer: Answer, query: Mapping[str, Any], body: bytes) -> Response:
-    # All other threads may wait for rows that are locked until this decision of an XA transaction arrives.
+    """Handle a request in a thread, so that the event loop does not block.
+
+    An XA decision gets its own thread, because all pooled ones may be waiting for the locks that it releases.
+    """
     threads = ThreadPoolExecutor(1) if query.get("op") in ("commit", "rollback") else None
     response: Response = await LoopIo().call(lambda: answer(query, body), threads)
     return response
@@ -191,8 +398,7 @@ def _for_django(answer: Answer) -> DjangoView:
         status, text, content_type = _blocking(answer, request.GET, request.body)
         return HttpResponse(text, status=status, content_type=content_type)
 
-    # The coordinator has no cookies, and so no token against forged requests. And the barrier has a
-    # transaction of its own.
+    # The coordinator has no cookies, and so no CSRF token. The barrier manages its own transaction.
     view: DjangoView = non_atomic_requests(csrf_exempt(check_back))
     return view
 

@@ -1,4 +1,4 @@
-# A small HTTP client, with or without an event loop. Connections stay open for further requests.
+"""A small HTTP/1.1 client with keep-alive connections. It works with or without an event loop."""
 
 from __future__ import annotations
 
@@ -15,37 +15,38 @@ from .io import Io, Stream
 
 CONNECT_TIMEOUT_S: Final = 2.0
 ANSWER_BYTES_MAX: Final = 16 << 20
-"""So a server cannot fill the memory. The largest answers are a transaction with its payloads, of 1 MiB."""
+"""Keeps a server from exhausting memory. The largest regular response, a transaction with its payloads, has
+about 1 MiB."""
 IDLE_MAX: Final = 64
-"""Idle connections to one server, each of which takes a file descriptor."""
+"""Idle connections per server. Each holds a file descriptor."""
 
 _URL_CHARACTERS: Final = "/%:@!$&'()*+,;=~?"
 
 
 class Reply(NamedTuple):
-    """The answer of a server."""
+    """A server's response, or the reason why there is none."""
 
     status: int
-    """0 if there was no answer; then the text says why."""
+    """0 if there was no response; `text` then says why."""
     text: str
     was_sent: bool = True
     """Whether the request may have had an effect."""
-    is_unreached: bool = False
-    """Whether there was no connection to the server."""
+    is_unreachable: bool = False
+    """Whether no connection to the server could be established."""
 
 
 class _Connection:
-    # One connection, and where it is in the protocol.
+    """One connection and its protocol state."""
 
     def __init__(self, stream: Stream, owner: object) -> None:
         self.stream = stream
         self.owner = owner
         self.protocol = h11.Connection(h11.CLIENT)
         self.has_answered = False
-        """Whether the server has said anything since the last request."""
+        """Whether any bytes have arrived since the last request was sent."""
 
     async def exchange(self, request: h11.Request, body: bytes, deadline: float) -> Reply:
-        # Send a request, and return the answer. Raises OSError and h11.RemoteProtocolError.
+        """Send a request and return the response. Raises OSError or h11.RemoteProtocolError."""
         self.has_answered = False
         parts = (request, h11.Data(data=body), h11.EndOfMessage())
         await self.stream.send(b"".join(self.protocol.send(part) or b"" for part in parts), deadline)
@@ -65,8 +66,8 @@ class _Connection:
             elif isinstance(event, h11.EndOfMessage):
                 return Reply(status, text.decode(errors="replace"))
 
-    def can_continue(self) -> bool:
-        # Whether the connection can take another request.
+    def is_reusable(self) -> bool:
+        """Prepare the connection for another request, and return whether it can be reused."""
         if self.protocol.our_state is self.protocol.their_state is h11.DONE:
             self.protocol.start_next_cycle()
             return True
@@ -74,7 +75,7 @@ class _Connection:
 
 
 class HttpClient:
-    # Sends requests to any server. It follows no redirects. Close it at the end.
+    """A pool of connections to any number of servers. It does not follow redirects. Close it after use."""
 
     def __init__(self, io: Io) -> None:
         self._io = io
@@ -95,15 +96,18 @@ class HttpClient:
         headers: Mapping[str, str] | None = None,
         body: str = "",
     ) -> Reply:
-        # Send a request and return the answer. `params` are added to the query of the URL. Raises ValueError
-        # for a URL that nobody can call.
+        """Send a request, with `params` added to the URL's query, and return the response.
+
+        Network errors and timeouts are returned as a reply with status 0. Raises ValueError for an invalid
+        URL.
+        """
         deadline = self._io.now() + timeout_s
         parts = split_url(url)
         server = _server(parts)
         content = body.encode()
         message = _message(method, parts, params or {}, headers or {}, content)
         try:
-            async with self._io.place(deadline):
+            async with self._io.request_slot(deadline):
                 return await self._exchange(server, message, content, deadline)
         except TimeoutError:
             return Reply(0, f"too many other requests for {timeout_s:.1f} seconds", was_sent=False)
@@ -111,7 +115,7 @@ class HttpClient:
     async def _exchange(
         self, server: tuple[str, str, int], message: h11.Request, body: bytes, deadline: float
     ) -> Reply:
-        # Send a request, and return the answer or what went wrong.
+        """Send a request on a pooled or new connection, and return the response or the error."""
         was_sent = False
         try:
             while True:
@@ -121,7 +125,7 @@ class HttpClient:
                     reply = await connection.exchange(message, body, deadline)
                 except (OSError, h11.RemoteProtocolError) as error:
                     await connection.stream.close()
-                    # The server had closed the idle connection, and has not read the request.
+                    # Retry only if the server had closed an idle connection without reading the request.
                     if is_new or connection.has_answered or isinstance(error, TimeoutError):
                         raise
                     continue
@@ -131,12 +135,12 @@ class HttpClient:
                 await self._keep(server, connection)
                 return reply
         except TimeoutError:
-            return Reply(0, "no answer in time", was_sent, is_unreached=not was_sent)
+            return Reply(0, "no answer in time", was_sent, is_unreachable=not was_sent)
         except (OSError, h11.RemoteProtocolError) as error:
-            return Reply(0, str(error) or type(error).__name__, was_sent, is_unreached=not was_sent)
+            return Reply(0, str(error) or type(error).__name__, was_sent, is_unreachable=not was_sent)
 
     async def _take(self, server: tuple[str, str, int], deadline: float) -> tuple[_Connection, bool]:
-        # Return a connection, and whether it is new.
+        """Return a connection, and whether it is new."""
         owner = self._io.owner()
         idle = self._idle.setdefault(server, [])
         with suppress(IndexError):  # other threads take connections, too
@@ -151,7 +155,7 @@ class HttpClient:
         return _Connection(await self._io.connect(host, port, tls, until), owner), True
 
     async def _keep(self, server: tuple[str, str, int], connection: _Connection) -> None:
-        if connection.can_continue() and len(self._idle[server]) < IDLE_MAX:
+        if connection.is_reusable() and len(self._idle[server]) < IDLE_MAX:
             self._idle[server].append(connection)
         else:
             await connection.stream.close()
@@ -163,10 +167,12 @@ def _trusted() -> ssl.SSLContext:
 
 
 def split_url(url: str) -> SplitResult:
-    # Return the parts of a URL that can be called. Raises ValueError.
+    """Split an HTTP or HTTPS URL. Raises ValueError for any other URL, and for one with credentials."""
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
-        raise ValueError("this must be a URL like http://127.0.0.1:8081/take")  # this one may have a password
+        raise ValueError(
+            "this must be a URL like http://127.0.0.1:8081/take"
+        )  # the URL may contain a password
     return parts
 
 

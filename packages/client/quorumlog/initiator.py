@@ -1,6 +1,7 @@
-# Begins transactions, and learns how they end.
-#
-# `SyncCoordinator` does the same without an event loop.
+"""The client with which a service, the initiator, begins transactions and learns their outcome.
+
+`Coordinator` is for asyncio, and `SyncCoordinator` for all other programs.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from .errors import (
     TransactionError,
     Unavailable,
 )
-from .io import BlockingIo, Io, LoopIo, run, run_alone
+from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
@@ -39,25 +40,37 @@ DEFAULT_URLS: Final = "http://127.0.0.1:36789,http://127.0.0.1:36799,http://127.
 TIMEOUT_S: Final = 30.0
 
 _DECISION: Final = re.compile(r"current status '(\w+)'(?: \((.*)\))?, transaction \S+ cannot be", re.S)
-"""What older nodes answer to a request that comes after the transaction was rolled back. Newer ones also have
-the fields `status` and `rollback_reason`."""
+"""How older nodes respond to a request for a transaction that has been rolled back. Newer ones also send the
+fields `status` and `rollback_reason`."""
 _GOES_BACK: Final = {"aborting": RollingBack, "failed": RolledBack}
 
 logger = logging.getLogger("quorumlog.client")
 
 
 class Found(NamedTuple):
-    """The state of a transaction."""
+    """The state of a transaction, as `Coordinator.find` returns it.
+
+    Attributes:
+        status: "prepared" (not decided yet), "submitted" (running), "aborting" (being rolled back), "succeed"
+            (finished) or "failed" (rolled back, or stopped by an operator).
+        rollback_reason: Why it was rolled back, or "".
+    """
 
     status: str
-    """One of prepared, submitted, aborting, succeed and failed."""
     rollback_reason: str
 
 
 class Coordinator:
-    """A client of the coordinator. Its methods raise the errors of `quorumlog.errors`.
+    """An asyncio client of the coordinator, the service that drives distributed transactions to their end.
 
-    All requests of a service can share it. Close it at the end, or use it with `async with`.
+        async with Coordinator("http://127.0.0.1:36789,http://127.0.0.1:36799") as coordinator:
+            saga = Saga(tags=["order-1"])
+            saga.step(f"{BANK_A}/take", compensate=f"{BANK_A}/give", payload={"sum": 30})
+            saga.step(f"{BANK_B}/give", compensate=f"{BANK_B}/take", payload={"sum": 30})
+            await coordinator.run(saga)
+
+    Requests are idempotent, and are retried with backoff on all nodes. Share one client in a service, and
+    close it at the end or use `async with`. All its errors derive from `TransactionError`.
     """
 
     _io: ClassVar[Io] = LoopIo()
@@ -69,11 +82,18 @@ class Coordinator:
         token: str | None = None,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
-        """`urls` are the addresses of its nodes, as a list or separated by commas. Missing values come from
-        the environment variables QUORUMLOG_COORDINATOR and QUORUMLOG_COORDINATOR_TOKEN.
+        """Create a client. It connects on first use.
 
-        `timeout_s` is the time for each request, including all its repetitions. If no node runs, requests
-        fail after five seconds, and then at once. Raises ValueError.
+        Args:
+            urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
+                environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
+            token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
+                is set.
+            timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
+                node accepts connections, requests fail after five seconds, and later ones fail at once.
+
+        Raises:
+            ValueError: A URL is malformed, or `timeout_s` is not positive.
         """
         self._nodes = nodes_at(self._io, urls, token, timeout_s)
 
@@ -88,21 +108,54 @@ class Coordinator:
         await self._nodes.close()
 
     async def submit(self, saga: Saga) -> None:
-        """Submit a saga without waiting for its end. The coordinator will finish it."""
+        """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
+
+        Raises:
+            RolledBack: The same saga was submitted before, and has failed.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
+        """
         await self._post("submit", saga.to_wire())
 
     async def run(self, saga: Saga | Message) -> None:
-        """Submit a saga, and wait until all its steps are done. Raises RolledBack if a step was refused, or
-        RollingBack if that takes longer to undo than a few seconds. `saga` may also be a message that depends
-        on no transaction of yours."""
+        """Submit a saga, and wait until all its steps have succeeded.
+
+        Args:
+            saga: The saga, or a `Message` that does not depend on a local transaction.
+
+        Raises:
+            RolledBack: The saga failed, and is compensated. The subclass `RollingBack` means that
+                compensations are still running after a few seconds, and `Stopped` that an operator stopped
+                it.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
+        """
         await self._post("submit", saga.to_wire() | {"wait_result": True})
 
     @asynccontextmanager
     async def tcc(self, transaction: Tcc | None = None) -> AsyncIterator[Tries]:
-        """Confirm at the end of the block what was tried in it; cancel it if the block raises anything.
+        """Run a try-confirm-cancel transaction as an `async with` block.
 
-        async with coordinator.tcc() as tries:
-            seat = await tries.call(reserve_url, book_url, release_url, {"flight": "LH1"})
+            async with coordinator.tcc() as tries:
+                seat = await tries.call(try_url, confirm_url, cancel_url, {"flight": "LH1"})
+
+        When the block ends, the coordinator confirms all branches in the background. If the block raises, or
+        a try has not succeeded, it cancels them all.
+
+        Args:
+            transaction: The id and options. Defaults to `Tcc()`.
+
+        Raises:
+            RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
+                `RollingBack`.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
         """
         transaction = transaction or Tcc()
         async with self._decided(transaction, Tries(transaction, self._nodes, self.register)) as tries:
@@ -110,11 +163,24 @@ class Coordinator:
 
     @asynccontextmanager
     async def xa(self, transaction: Xa | None = None) -> AsyncIterator[Branches]:
-        """Commit at the end of the block what databases have prepared in it; roll it back if the block raises
-        anything.
+        """Run an XA transaction (two-phase commit) as an `async with` block.
 
-        async with coordinator.xa() as branches:
-            await branches.call("http://127.0.0.1:8081/take", {"count": 3})
+            async with coordinator.xa() as branches:
+                await branches.call("http://127.0.0.1:8081/take", {"count": 3})
+
+        When the block ends, the coordinator commits all branches in the background. If the block raises, or a
+        branch is not prepared, it rolls them all back.
+
+        Args:
+            transaction: The id and options. Defaults to `Xa()`.
+
+        Raises:
+            RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
+                `RollingBack`.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
         """
         transaction = transaction or Xa()
         async with self._decided(transaction, Branches(transaction, self._nodes)) as branches:
@@ -122,27 +188,51 @@ class Coordinator:
 
     @asynccontextmanager
     async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
-        # Submit a transaction if all participants promise their part in the block; else abort it.
+        """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
         await self._post("prepare", transaction.to_wire())
         try:
             yield phase
-            if phase.open:  # the block did not wait for an answer, or did not care
-                raise RollingBack(transaction.gid, ", ".join(one.reason for one in phase.open.values()))
+            if phase.pending:  # the block did not await a call, or swallowed its error
+                raise RollingBack(transaction.gid, ", ".join(one.reason for one in phase.pending.values()))
         except BaseException as error:
-            await self._abort(transaction, error, ", ".join(one.for_operators for one in phase.open.values()))
+            await self._abort(
+                transaction, error, ", ".join(one.for_operators for one in phase.pending.values())
+            )
             raise
         await self._post("submit", transaction.to_wire())
 
     async def register(self, branch: Mapping[str, str]) -> None:
-        """Tell the coordinator about a branch of a TCC or an XA transaction."""
+        """Register a branch of a TCC or XA transaction. The library normally does this for you.
+
+        Args:
+            branch: The body of DTM's `registerBranch`: `gid`, `trans_type` and `branch_id`, with `confirm`,
+                `cancel` and `data` for TCC, or `url` for XA.
+
+        Raises:
+            RolledBack: The transaction has been rolled back.
+            TransactionError: The request failed, as for `submit`.
+        """
         await self._post("registerBranch", branch)
 
     async def send(self, message: Message, connect: Source, work: Work) -> Json:
-        """Run `work` in a transaction of your own database, and deliver `message` if that commits.
+        """Run `work` in a local database transaction, and have `message` delivered if that commits.
 
-        Returns the answer of `work`. If this raises, nothing was committed, and nothing will be delivered.
-        There is one exception: if the database does not answer, or you are cancelled, the coordinator has
-        to check back.
+        Args:
+            message: The calls to make. They are made in the background.
+            connect: The service's database: a function that opens a connection, such as `lambda:
+                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+                `django.db.connection`. It needs the table of `create_table`.
+            work: Called with a cursor, connection or session. It returns a JSON value, and must neither
+                commit nor roll back. It takes effect at most once for each message id.
+
+        Returns:
+            The result of `work`.
+
+        Raises:
+            TransactionError: The coordinator did not accept the message. Usually `work` has not run.
+            Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
+                delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
+                open until the coordinator checks back.
         """
         await self._post("prepare", message.to_wire())
 
@@ -167,7 +257,12 @@ class Coordinator:
         return answer
 
     async def find(self, gid: str) -> Found | None:
-        """Return the state of a transaction; None if the coordinator does not know it."""
+        """Return the state of the transaction with the id `gid`; None if the coordinator does not know it.
+
+        Raises:
+            Rejected: The request is invalid or not authorized.
+            Unavailable, OutcomeUnknown: No node answered within `timeout_s`. It is safe to retry.
+        """
         reply = await self._nodes.get("query", gid)
         if reply.status != 200:
             raise Rejected(gid, f"{reply.status}: {message_of(reply)}")
@@ -196,8 +291,8 @@ class Coordinator:
         raise Rejected(body["gid"], f"{reply.status}: {text}")
 
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> None:
-        # Roll a prepared transaction back because of `error`, which the caller raises afterwards.
-        reason = type(error).__name__  # the text may have values in it that not everybody should see
+        """Roll a prepared transaction back because of `error`, which the caller then raises."""
+        reason = type(error).__name__  # the message may contain sensitive values
         if isinstance(error, RolledBack):
             reason = refusals or error.reason
         elif isinstance(error, Refused):
@@ -206,17 +301,24 @@ class Coordinator:
         try:
             await self._post("abort", body)
         except TransactionError as problem:
-            error.add_note(f"The coordinator rolls back by itself, after its time-out. Telling it: {problem}")
+            error.add_note(
+                f"The coordinator rolls back after its timeout. The abort request failed: {problem}"
+            )
 
 
 class BlockingCoordinator(Coordinator):
-    """Its coroutines block, and never suspend."""
+    """A `Coordinator` whose coroutines block instead of suspending, so they need no event loop."""
 
     _io = BlockingIo()
 
 
 class SyncCoordinator:
-    """`Coordinator` for programs without an event loop, with the same methods. Threads may share it."""
+    """A blocking client of the coordinator, the service that drives distributed transactions to their end.
+
+    It is `Coordinator` for programs without asyncio. Requests are idempotent, and are retried with backoff on
+    all nodes. Threads may share one client. Close it at the end, or use `with`. Inside a running event loop,
+    which they would block, its requests raise RuntimeError.
+    """
 
     def __init__(
         self,
@@ -225,6 +327,19 @@ class SyncCoordinator:
         token: str | None = None,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
+        """Create a client. It connects on first use.
+
+        Args:
+            urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
+                environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
+            token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
+                is set.
+            timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
+                node accepts connections, requests fail after five seconds, and later ones fail at once.
+
+        Raises:
+            ValueError: A URL is malformed, or `timeout_s` is not positive.
+        """
         self._coordinator = BlockingCoordinator(urls, token=token, timeout_s=timeout_s)
 
     def __enter__(self) -> Self:
@@ -238,54 +353,145 @@ class SyncCoordinator:
         run(self._coordinator.close())
 
     def submit(self, saga: Saga) -> None:
-        """See `Coordinator.submit`."""
-        run_alone(self._coordinator.submit(saga))
+        """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
+
+        Raises:
+            RolledBack: The same saga was submitted before, and has failed.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
+        """
+        run_outside_loop(self._coordinator.submit(saga))
 
     def run(self, saga: Saga) -> None:
-        """See `Coordinator.run`."""
-        run_alone(self._coordinator.run(saga))
+        """Submit `saga`, and wait until all its steps have succeeded.
+
+        Raises:
+            RolledBack: The saga failed, and is compensated. The subclass `RollingBack` means that
+                compensations are still running after a few seconds, and `Stopped` that an operator stopped
+                it.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
+        """
+        run_outside_loop(self._coordinator.run(saga))
 
     @contextmanager
     def tcc(self, transaction: Tcc | None = None) -> Iterator[SyncTries]:
-        """See `Coordinator.tcc`."""
+        """Run a try-confirm-cancel transaction as a `with` block.
+
+            with coordinator.tcc() as tries:
+                seat = tries.call(try_url, confirm_url, cancel_url, {"flight": "LH1"})
+
+        When the block ends, the coordinator confirms all branches in the background. If the block raises, or
+        a try has not succeeded, it cancels them all.
+
+        Args:
+            transaction: The id and options. Defaults to `Tcc()`.
+
+        Raises:
+            RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
+                `RollingBack`.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
+        """
         with _blocking(self._coordinator.tcc(transaction)) as tries:
             yield SyncTries(tries)
 
     @contextmanager
     def xa(self, transaction: Xa | None = None) -> Iterator[SyncBranches]:
-        """See `Coordinator.xa`."""
+        """Run an XA transaction (two-phase commit) as a `with` block.
+
+            with coordinator.xa() as branches:
+                branches.call("http://127.0.0.1:8081/take", {"count": 3})
+
+        When the block ends, the coordinator commits all branches in the background. If the block raises, or a
+        branch is not prepared, it rolls them all back.
+
+        Args:
+            transaction: The id and options. Defaults to `Xa()`.
+
+        Raises:
+            RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
+                `RollingBack`.
+            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
+            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
+                `find`.
+        """
         with _blocking(self._coordinator.xa(transaction)) as branches:
             yield SyncBranches(branches)
 
     def send(self, message: Message, connect: Source, work: Work) -> Json:
-        """See `Coordinator.send`."""
-        return run_alone(self._coordinator.send(message, connect, work))
+        """Run `work` in a local database transaction, and have `message` delivered if that commits.
+
+        Args:
+            message: The calls to make. They are made in the background.
+            connect: The service's database, which must be synchronous: a function that opens a connection,
+                such as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+                `django.db.connection`. It needs the table of `create_table`.
+            work: Called with a cursor, connection or session. It returns a JSON value, and must neither
+                commit nor roll back. It takes effect at most once for each message id.
+
+        Returns:
+            The result of `work`.
+
+        Raises:
+            TransactionError: The coordinator did not accept the message. Usually `work` has not run.
+            Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
+                delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
+                open until the coordinator checks back.
+        """
+        return run_outside_loop(self._coordinator.send(message, connect, work))
 
     def find(self, gid: str) -> Found | None:
-        """See `Coordinator.find`."""
-        return run_alone(self._coordinator.find(gid))
+        """Return the state of the transaction with the id `gid`; None if the coordinator does not know it.
+
+        Raises:
+            Rejected: The request is invalid or not authorized.
+            Unavailable, OutcomeUnknown: No node answered within `timeout_s`. It is safe to retry.
+        """
+        return run_outside_loop(self._coordinator.find(gid))
 
 
 @contextmanager
 def _blocking(block: AbstractAsyncContextManager[Phase]) -> Iterator[Phase]:
-    # Return an `async with` block that never suspends as a `with` block.
-    phase = run_alone(block.__aenter__())
+    """Turn an asynchronous context manager that never suspends into a synchronous one."""
+    phase = run_outside_loop(block.__aenter__())
     try:
         yield phase
     except BaseException as error:
-        run_alone(block.__aexit__(type(error), error, error.__traceback__))
+        run_outside_loop(block.__aexit__(type(error), error, error.__traceback__))
         raise
-    run_alone(block.__aexit__(None, None, None))
+    run_outside_loop(block.__aexit__(None, None, None))
 
 
 def run_sync(saga: Saga, urls: str | Sequence[str] | None = None, *, timeout_s: float = TIMEOUT_S) -> None:
-    """Run one saga as `SyncCoordinator.run` does."""
+    """Run one saga with a temporary `SyncCoordinator`, and block until it has succeeded. For scripts.
+
+    Args:
+        saga: The saga to run.
+        urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
+            environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`. The
+            token, if any, comes from QUORUMLOG_COORDINATOR_TOKEN.
+        timeout_s: How long to wait in seconds, including retries. Defaults to 30.
+
+    Raises:
+        RolledBack: The saga failed.
+        Rejected, Unavailable: The request is invalid, or no node could take it. It had no effect.
+        OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same saga.
+        RuntimeError: This was called inside a running event loop.
+    """
     with SyncCoordinator(urls, timeout_s=timeout_s) as coordinator:
         coordinator.run(saga)
 
 
 def nodes_at(io: Io, urls: str | Sequence[str] | None, token: str | None, timeout_s: float) -> Nodes:
-    # Return the nodes that a service means with these settings. Raises ValueError.
+    """Return the nodes for these settings, with defaults from the environment. Raises ValueError."""
     if timeout_s <= 0:
         raise ValueError("timeout_s must be more than 0")
     found = parse_urls(urls or os.environ.get(URLS_VARIABLE, "").strip() or DEFAULT_URLS)
@@ -294,7 +500,7 @@ def nodes_at(io: Io, urls: str | Sequence[str] | None, token: str | None, timeou
 
 
 def parse_urls(given: str | Sequence[str]) -> list[str]:
-    # Parse URLs in a list, or separated by commas. Raises ValueError.
+    """Parse base URLs, given as a list or separated by commas. Raises ValueError."""
     urls = [url.strip().rstrip("/") for url in (given.split(",") if isinstance(given, str) else given)]
     urls = list(filter(None, urls))
     if not urls:

@@ -1,7 +1,8 @@
-# What takes time, for programs with an event loop and for those without one.
-#
-# The code that uses it is written once, as coroutines. With `BlockingIo` each step blocks, so such a
-# coroutine never suspends, and `run` returns its result.
+"""Clocks, sleeps and sockets behind one interface, for programs with and without an event loop.
+
+The rest of the library is written once, as coroutines. With `BlockingIo` every operation blocks, so those
+coroutines never suspend, and `run` can drive them without an event loop.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +23,12 @@ Result = TypeVar("Result")
 
 CHUNK_BYTES: Final = 65_536
 REQUESTS_MAX: Final = 100
-"""Requests at the same time on one event loop, while others wait: each takes a file descriptor, of which a
-process often has 1,024. Without an event loop, the threads of the program are the limit."""
+"""Concurrent requests per event loop; further ones wait. Each holds a file descriptor, and a process often
+has only 1,024. Without an event loop, the number of threads is the limit."""
 
 
 def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    # Return the result of a coroutine that never suspends.
+    """Run a coroutine that never suspends, and return its result. Raises RuntimeError if it does suspend."""
     try:
         coroutine.send(None)
     except StopIteration as done:
@@ -37,9 +38,11 @@ def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
     raise RuntimeError("this needs an event loop")
 
 
-def run_alone(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    # Do what `run` does, for what waits for other services. Raises RuntimeError on an event loop: that would
-    # stand still meanwhile, and the service could not even take part in its own transaction.
+def run_outside_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Like `run`, for a coroutine that waits for other services. Raises RuntimeError inside an event loop.
+
+    It would block that loop, and the service could not even take part in its own transaction.
+    """
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -51,33 +54,36 @@ def run_alone(coroutine: Coroutine[Any, Any, Result]) -> Result:
 
 
 class Stream(Protocol):
-    # A connection to a server. Its methods raise OSError, of which TimeoutError is one kind.
+    """A connection to a server. Its methods raise OSError, which includes TimeoutError."""
 
     async def send(self, data: bytes, deadline: float) -> None: ...
-    # Return what has come, or nothing at the end.
-    async def receive(self, deadline: float) -> bytes: ...
+
+    async def receive(self, deadline: float) -> bytes:
+        """Return the bytes that have arrived, or b"" at the end of the stream."""
 
     async def close(self) -> None: ...
 
 
 class Io(Protocol):
-    # A clock, pauses and connections. Deadlines are times of this clock.
+    """A clock, sleeps and connections. Deadlines are in seconds on this clock."""
 
     def now(self) -> float: ...
     async def sleep(self, seconds: float) -> None: ...
-    # Return who can use the connections that are opened now: this process, or this event loop.
-    def owner(self) -> object: ...
 
-    # Wait until there may be another request, and count it. Raises TimeoutError.
-    def place(self, deadline: float) -> AbstractAsyncContextManager[None]: ...
+    def owner(self) -> object:
+        """Return what connections opened now belong to: this process, or this event loop."""
+
+    def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
+        """Hold one of the slots that limit concurrent requests. Raises TimeoutError if none becomes free."""
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, deadline: float) -> Stream: ...
-    # Return the result of a function that uses a database. It may block, or return a coroutine.
-    async def call(self, function: Callable[[], Any]) -> Any: ...
+
+    async def call(self, function: Callable[[], Any]) -> Any:
+        """Return the result of a function that uses a database. It may block, or return a coroutine."""
 
 
 class BlockingIo:
-    # For programs without an event loop. Threads may share it.
+    """`Io` for programs without an event loop. It is thread-safe."""
 
     def now(self) -> float:
         return time.monotonic()
@@ -88,7 +94,7 @@ class BlockingIo:
     def owner(self) -> object:
         return os.getpid()  # servers such as gunicorn fork after they have loaded the program
 
-    def place(self, deadline: float) -> AbstractAsyncContextManager[None]:
+    def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
         return nullcontext()
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, deadline: float) -> Stream:
@@ -128,7 +134,7 @@ class _Socket:
 
 
 def _left_s(deadline: float) -> float:
-    # Return the time that is left. Raises TimeoutError if there is none.
+    """Return the seconds until the deadline. Raises TimeoutError if it has passed."""
     left_s = deadline - time.monotonic()
     if left_s <= 0:
         raise TimeoutError("timed out")
@@ -136,10 +142,10 @@ def _left_s(deadline: float) -> float:
 
 
 class LoopIo:
-    # For coroutines on an event loop of asyncio.
+    """`Io` on the running asyncio event loop."""
 
     def __init__(self) -> None:
-        self._places: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
+        self._slots: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
 
     def now(self) -> float:
         return asyncio.get_running_loop().time()
@@ -151,20 +157,23 @@ class LoopIo:
         return asyncio.get_running_loop()
 
     @asynccontextmanager
-    async def place(self, deadline: float) -> AsyncIterator[None]:
-        places = self._places.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(REQUESTS_MAX))
-        await _until(deadline, places.acquire())
+    async def request_slot(self, deadline: float) -> AsyncIterator[None]:
+        slots = self._slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(REQUESTS_MAX))
+        await _until(deadline, slots.acquire())
         try:
             yield
         finally:
-            places.release()
+            slots.release()
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, deadline: float) -> Stream:
         reader, writer = await _until(deadline, asyncio.open_connection(host, port, ssl=tls))
         return _Streams(reader, writer)
 
     async def call(self, function: Callable[[], Any], threads: Executor | None = None) -> Any:
-        # Without `threads`, it gets one of the event loop, which has four more than there are cores.
+        """Call `function` in one of `threads`, and await its result if that is awaitable.
+
+        The default is the event loop's executor, which has only four more threads than there are cores.
+        """
         run = copy_context().run
         result = await asyncio.get_running_loop().run_in_executor(threads, run, function)
         return await result if inspect.isawaitable(result) else result

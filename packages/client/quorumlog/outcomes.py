@@ -1,7 +1,4 @@
-# Says what became of calls, from the rows that their barriers have left.
-#
-# The coordinator asks before it repeats a call, if the step names a `check_back`. People and programs can
-# page through all of them.
+"""Reads the outcomes of a participant's calls from the barrier's table, for audits and reconciliation."""
 
 from __future__ import annotations
 
@@ -16,17 +13,25 @@ _COLUMNS: Final = "gid, branch_id, op, barrier_id, reason, answer, created_unix_
 
 
 class Outcome(NamedTuple):
-    """What became of a call."""
+    """The recorded outcome of one call to a participant.
+
+    Attributes:
+        gid: The id of the distributed transaction.
+        branch_id: The id of the step within it, such as "01".
+        op: The operation, such as "action", "compensate", "try", "confirm", "cancel" or "msg".
+        barrier_id: Which use of the barrier within the call this is, counted from "01".
+        state: "done"; "refused"; or "undone" if its compensation arrived first, so that it will never run. An
+            action that was compensated later stays "done", and the compensation has its own outcome.
+        answer: The JSON value that the call returned, or the reason for its refusal.
+        unix_s: When it was recorded, in seconds since the Unix epoch.
+    """
 
     gid: str
     branch_id: str
     op: str
     barrier_id: str
-    """Counts the uses of the barrier in one call, from 01."""
     state: str
-    """`done`; `refused`; or `undone`, if it was undone first and did nothing when it came."""
     answer: Any
-    """What the call answered, or why it refused."""
     unix_s: int
 
 
@@ -41,8 +46,22 @@ def outcomes(
 def outcomes(
     connection: Source, gid: str = "", *, after: Outcome | None = None, limit: int = 100
 ) -> list[Outcome] | Awaitable[list[Outcome]]:
-    """Return what became of the calls of a transaction, or of all, in the order of their ids. For the next
-    page, pass the last one as `after`. If the connection is asynchronous, await it."""
+    """Return one page of the outcomes that barriers have recorded in a participant's database.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+        gid: Return only the calls of this transaction. By default, those of all.
+        after: The last outcome of the previous page. By default, start at the beginning.
+        limit: The page size, from 1 to 1,000. Defaults to 100.
+
+    Returns:
+        The outcomes, ordered by `gid`, `branch_id`, `op` and `barrier_id`.
+
+    Raises:
+        ValueError: `limit` is out of range.
+    """
     if not 0 < limit <= PAGE_MAX:
         raise ValueError(f"limit must be from 1 to {PAGE_MAX}")
 
@@ -66,7 +85,7 @@ def outcomes(
 
 
 def state(op: str, reason: str) -> str:
-    """Return what became of an operation, out of the reason in its row."""
+    """Return the `Outcome.state` of an operation, given the `reason` column of its row."""
     return {op: "done", "refused": "refused"}.get(reason, "undone")
 
 

@@ -1,35 +1,37 @@
-# Participants without code of their own: they reserve an amount from a column, then use or return it.
-#
-# app.post("/stock")(flask_reservations(connect, "stock", key="item", column="free"))
-#
-# All calls go to this one URL, and `op` in the query tells them apart. What is reserved has left the column,
-# and stands in the table `quorumlog_reservations` until that is settled. Both change in one transaction:
-#
-#   call               changes the column            leaves in the table
-#   -----------------  ----------------------------  -----------------------------------
-#   reserve            takes the amount, or refuses  a reservation that expires
-#   try                takes the amount, or refuses  one that belongs to the transaction
-#   confirm            no                            nothing
-#   cancel             returns the amount            nothing
-#   action (saga, XA)  takes the amount, or refuses  nothing
-#   compensate         returns the amount            nothing
-#   the time is over   returns the amount            nothing
-#
-# `reserve` comes before the coordinator knows the transaction. Its reservation has a name. A later `reserve`,
-# `try` or `action` with the same name first returns it, and then takes the amount for itself. Nobody can come
-# between, since that is one transaction. If the reservation has expired, the amount is taken anew, or
-# refused.
-#
-#   who dies                                 what is left
-#   ---------------------------------------  -----------------------------------------------------------------
-#   the service, before a commit             nothing: the coordinator, or the customer, calls again
-#   the service, after it                    the effect. The barrier recognizes the repeated call. A repeated
-#                                            `reserve` replaces the first one
-#   the customer, after `reserve`            a reservation that expires by the clock of the database
-#   the initiator or the coordinator, later  one that no clock ends: the coordinator confirms or cancels it
-#
-# Expired reservations are returned when somebody needs the amount, or by `return_expired`. Whoever does that
-# first locks the row of the service's table, as all others do. So several processes may do it at once.
+"""Ready-made participants that reserve an amount from a column, and then consume or release it.
+
+    app.post("/stock")(flask_reservations(connect, "stock", key="item", column="free"))
+
+All calls go to this one URL, and the query parameter `op` tells them apart. The payload is `{"key": "apples",
+"amount": 3}`. A reserved amount is subtracted from the column, and recorded in the table
+`quorumlog_reservations` until it is confirmed or released. Both change in one transaction:
+
+    call               the column                      the table then has
+    -----------------  ------------------------------  -------------------------------------
+    reserve            subtracts, or refuses           a reservation that expires
+    try                subtracts, or refuses           one that belongs to the transaction
+    confirm            is unchanged                    nothing
+    cancel             gets the amount back            nothing
+    action (saga, XA)  subtracts, or refuses           nothing
+    compensate         gets the amount back            nothing
+    (expiry)           gets the amount back            nothing
+
+`reserve` comes before the distributed transaction begins, and names its reservation in the payload's field
+`reservation`. A later `reserve`, `try` or `action` with the same name atomically releases that reservation
+and takes the amount for itself. If the reservation has expired, the amount is taken again if it is still
+available.
+
+    who crashes                              what is left
+    ---------------------------------------  -----------------------------------------------------------------
+    the service, before a commit             nothing: the coordinator or the customer retries
+    the service, after it                    the effect. The barrier recognizes the retry. A retried `reserve`
+                                             replaces the first one
+    the customer, after `reserve`            a reservation that expires by the database's clock
+    the initiator or the coordinator, later  one that never expires: the coordinator confirms or cancels it
+
+Expired reservations are released when a call needs their amount, or by `return_expired`. Every operation
+first locks the row of the service's table, so several processes may do this concurrently.
+"""
 
 from __future__ import annotations
 
@@ -44,12 +46,11 @@ from .databases import AsyncSource, Database, Source, is_wrong_type, transact, u
 from .errors import Refused
 
 RESERVED_S: Final = 600
-"""How long a customer has by default, from `reserve` to the transaction."""
+"""The default lifetime of a reservation, from `reserve` until its transaction begins."""
 _NUMBER_MAX: Final = 2**63 - 1
 _KEY_CHARACTERS_MAX: Final = 120
 _ROWS: Final = 100
-"""Expired reservations to return at once. Then the next statement, or transaction, sees whether that is
-enough. So others need not wait long."""
+"""Expired reservations to release in one batch, which keeps locks short. Further batches follow if needed."""
 
 _NAME: Final = r"[^\W\d]\w{0,62}"
 _PLACE: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
@@ -63,55 +64,55 @@ CREATE TABLE IF NOT EXISTS quorumlog_reservations (
     expires_unix_s BIGINT NOT NULL,
     PRIMARY KEY (place, row_key, branch_id, gid)
 )"""
-"""The order of the key finds what has expired for one row."""
+"""The order of the key's columns makes it cheap to find the expired reservations of one row."""
 
 
 class _Reservation(NamedTuple):
-    # A row of the table.
+    """A row of `quorumlog_reservations`."""
 
     place: str
     """The names of the table, its key and the column, with spaces between them."""
     row_key: str
     """The key as JSON, which tells 7 from "7"."""
     branch_id: str
-    """Empty before the transaction."""
+    """Empty until a transaction takes the reservation over."""
     gid: str
-    """The transaction; before it, the name of the reservation."""
+    """The id of the transaction or, until there is one, the name of the reservation."""
     amount: int
     expires_unix_s: int
     """0 if it belongs to a transaction."""
 
 
 class _Request(NamedTuple):
-    # The payload.
+    """A validated payload."""
 
     key: str | int
     amount: int
     reservation: str
-    """The name of an earlier reservation, or nothing."""
+    """The name of an earlier reservation, or ""."""
 
 
 class Column:
-    """A column with amounts that can be reserved."""
+    """Internal: a column of the service's table from which amounts can be reserved."""
 
     def __init__(self, table: str, *, key: str, column: str, reserved_s: int) -> None:
         """Raises ValueError for names that would need quotes in SQL."""
         if reserved_s < 1:
             raise ValueError("reserved_s must be at least 1")
         self.name = f"reservations_{table.replace('.', '_')}_{column}"
-        """What frameworks call the view."""
+        """The name of its view in a web framework."""
         self._place = f"{table} {key} {column}"
         _names(self._place)
         self._reserved_s = reserved_s
 
     async def reserve(self, database: Database, payload: Json) -> Json:
-        """Reserve an amount before there is a transaction, and say for how long. Raises Refused."""
+        """Reserve an amount before there is a transaction, and return its lifetime. Raises Refused."""
         request = _parse(payload)
         if not request.reservation:
             raise Refused("the payload needs a name for the reservation")
 
         async def take(database: Database) -> Json:
-            await database.limit_waiting()
+            await database.limit_lock_waits()
             await self._reserve(database, request)
             expires_unix_s = await _now(database) + self._reserved_s
             await _insert(database, self._row(request, "", request.reservation, expires_unix_s))
@@ -120,7 +121,7 @@ class Column:
         return await transact(database, take)
 
     async def work(self, database: Database, query: Mapping[str, Any], payload: Json) -> None:
-        """Do the work of a participant, behind a barrier. Raises Refused."""
+        """Apply the operation that `query` names. The caller provides the barrier. Raises Refused."""
         gid, branch_id, op = (parameter(query, name) for name in ("gid", "branch_id", "op"))
         request = _parse(payload)
         row = self._row(request, branch_id, gid, 0)
@@ -143,13 +144,13 @@ class Column:
         return _Reservation(self._place, row_key, branch_id, gid, request.amount, expires_unix_s)
 
     async def _reserve(self, database: Database, request: _Request) -> None:
-        # Take the amount from the column, after the earlier reservation has been returned.
+        """Release the earlier reservation, if any, and subtract the amount. Raises Refused."""
         try:
             await self._take_amount(database, request)
         except Exception as error:
             if not is_wrong_type(database, error):
                 raise
-            raise Refused("the key is a text where the table has numbers, or the reverse") from None
+            raise Refused("the key is a string where the table has numbers, or the reverse") from None
 
     async def _take_amount(self, database: Database, request: _Request) -> None:
         row = self._row(request, "", request.reservation, 0)
@@ -167,7 +168,7 @@ class Column:
 
 
 def _parse(payload: Json) -> _Request:
-    # Raises Refused: a repeated call has the same payload.
+    """Validate a payload. Raises Refused if it is invalid, since a retry would send the same one."""
     fields = payload if isinstance(payload, dict) else {}
     key, amount, reservation = (fields.get(name, "") for name in _Request._fields)
     if type(key) is int:
@@ -181,7 +182,7 @@ def _parse(payload: Json) -> _Request:
     if type(amount) is not int or not 0 < amount <= _NUMBER_MAX:
         raise Refused("the payload needs an amount: a whole number above 0")
     if not isinstance(reservation, str):
-        raise Refused("the name of the reservation must be a text")
+        raise Refused("the name of the reservation must be a string")
     try:
         return _Request(key, amount, reservation and check_name("reservation", reservation, 128))
     except ValueError as error:
@@ -192,7 +193,7 @@ def _parse(payload: Json) -> _Request:
 
 
 async def _now(database: Database) -> int:
-    # Return the time of the database, which all processes share.
+    """Return the Unix time by the database's clock, which all processes share."""
     if database.is_sqlite:
         clock = "CAST((julianday('now') - 2440587.5) * 86400 AS INTEGER)"
     elif database.is_mysql:
@@ -204,8 +205,7 @@ async def _now(database: Database) -> int:
 
 
 def _names(place: str) -> tuple[str, ...]:
-    # Return the names of the table, its key and the column. Raises ValueError if one of them is not safe
-    # in a statement.
+    """Return the names of the table, its key and the column. Raises ValueError if one is not safe in SQL."""
     found = _PLACE.fullmatch(place)
     if found is None:
         raise ValueError(f"not the plain names of a table, its key and a column: {place}")
@@ -213,15 +213,18 @@ def _names(place: str) -> tuple[str, ...]:
 
 
 async def _lock(database: Database, place: str, row_key: str) -> None:
-    # Let others wait who need the same row of the service's table. Everybody does this before looking at its
-    # reservations. So these do not change meanwhile, and nobody ends in a deadlock.
+    """Lock a row of the service's table.
+
+    Every operation does this before it reads the row's reservations. So they cannot change meanwhile, and the
+    fixed lock order prevents deadlocks.
+    """
     table, key, column = _names(place)
-    lock = "" if database.is_sqlite else " FOR UPDATE"  # SQLite lets nobody else write
+    lock = "" if database.is_sqlite else " FOR UPDATE"  # SQLite has only one writer
     await database.select(f"SELECT {column} FROM {table} WHERE {key} = ?{lock}", json.loads(row_key))  # noqa: S608
 
 
 async def _take(database: Database, row: _Reservation) -> bool:
-    # Take the amount from the column if so much is there, and return whether it was.
+    """Subtract the amount from the column if enough is left, and return whether it was."""
     table, key, column = _names(row.place)
     changed = await database.execute(
         f"UPDATE {table} SET {column} = {column} - ? WHERE {key} = ? AND {column} >= ?",  # noqa: S608 - checked
@@ -257,7 +260,7 @@ async def _insert(database: Database, row: _Reservation) -> None:
 
 
 async def _end(database: Database, row: _Reservation, *, is_returned: bool) -> bool:
-    # Delete exactly this row, and return whether it was there. Only then is its amount returned.
+    """Delete exactly this reservation, and return whether it existed. Only then is its amount returned."""
     conditions = " AND ".join(f"{name} = ?" for name in row._fields)
     deleted = await database.execute(f"DELETE FROM quorumlog_reservations WHERE {conditions}", *row)  # noqa: S608
     if deleted and is_returned:
@@ -266,7 +269,7 @@ async def _end(database: Database, row: _Reservation, *, is_returned: bool) -> b
 
 
 async def _return_expired(database: Database, place: str, row_key: str) -> int:
-    # Return some expired reservations of a row that is locked, and say how many.
+    """Release a batch of expired reservations of a locked row, and return their number."""
     expired = await _select(
         database,
         "place = ? AND row_key = ? AND branch_id = '' AND expires_unix_s <= ?",
@@ -283,8 +286,13 @@ def create_table(connection: AsyncSource) -> Awaitable[None]: ...
 @overload
 def create_table(connection: Source) -> None: ...
 def create_table(connection: Source) -> Awaitable[None] | None:
-    """Create the tables `quorumlog_reservations` and `dtm_barrier` if they do not exist. If the connection is
-    asynchronous, await it."""
+    """Create the tables `quorumlog_reservations` and `dtm_barrier` if they do not exist.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+    """
 
     async def create(database: Database) -> None:
         await create_table_on(database)
@@ -299,8 +307,16 @@ def return_expired(connection: AsyncSource) -> Awaitable[int]: ...
 @overload
 def return_expired(connection: Source) -> int: ...
 def return_expired(connection: Source) -> int | Awaitable[int]:
-    """Return the amounts of all expired reservations to their columns, and say how many there were. Call it
-    from time to time if others read the columns. If the connection is asynchronous, await it."""
+    """Release all expired reservations, and return their number. Their amounts go back to their columns.
+
+    A call that needs an amount releases expired reservations by itself. Call this periodically if other code
+    reads the columns.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+    """
 
     async def find(database: Database) -> set[tuple[str, str]]:
         expired = await _select(database, "branch_id = '' AND expires_unix_s <= ?", await _now(database))
@@ -314,7 +330,7 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
         return total
 
     async def return_some(place: str, row_key: str, database: Database) -> int:
-        await database.limit_waiting()
+        await database.limit_lock_waits()
         await _lock(database, place, row_key)
         return await _return_expired(database, place, row_key)
 

@@ -1,9 +1,10 @@
-# Answers the calls of the coordinator, for any framework: from query and body to status and body.
-#
-#   response = answer_call(engine, take, request.query, request.body)
-#   return HttpResponse(response.body, status=response.status, content_type=response.content_type)
-#
-# `take` is a function like those behind the decorators of frameworks.py.
+"""Handles the coordinator's calls in any web framework: query and body in, status and body out.
+
+    response = answer_call(engine, take, request.query, request.body)
+    return HttpResponse(response.body, status=response.status, content_type=response.content_type)
+
+The decorators in `quorumlog.frameworks` are thin adapters around these functions.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +23,18 @@ from .reservations import Column
 from .xa import Branch
 
 Participant: TypeAlias = Callable[[Any, Any], Any]
-"""Receives a cursor, a connection or a session in an open transaction, and the payload. Returns its answer, a
-JSON value. It must neither commit nor roll back."""
+"""A participant's function. It gets a cursor, connection or session in an open transaction, and the payload.
+It returns the response body as a JSON value, and must neither commit nor roll back."""
 
 
 class Response(NamedTuple):
-    """An answer to the coordinator."""
+    """An HTTP response for the coordinator.
+
+    Attributes:
+        status: The HTTP status code.
+        body: The body, as JSON text.
+        content_type: The value of the Content-Type header.
+    """
 
     status: int
     body: str
@@ -43,10 +50,28 @@ def answer_call(connect: Source, work: Participant, query: Mapping[str, Any], bo
 def answer_call(
     connect: Source, work: Participant, query: Mapping[str, Any], body: bytes
 ) -> Response | Awaitable[Response]:
-    """Run `work` behind a barrier, and say how to answer. If the database is asynchronous, await it.
+    """Handle one call to a participant, in a framework for which there is no decorator.
 
-    The answer to Refused, and to a payload that is not JSON, is 409. Answer 500 if this raises anything, as
-    frameworks do: then the coordinator calls again.
+    `work` runs in a database transaction behind a `Barrier`, so it takes effect at most once however often
+    the call is retried. In an XA transaction, the database transaction is prepared instead of committed, and
+    the same URL also handles the decision.
+
+    Args:
+        connect: The database: a function that opens a connection, an open connection, a SQLAlchemy engine or
+            sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the result.
+        work: Called as `work(handle, payload)` with a cursor, connection or session and the parsed body (None
+            if it is empty). It returns a JSON value or raises `Refused`, and must neither commit nor roll
+            back.
+        query: The query parameters of the request.
+        body: The body of the request.
+
+    Returns:
+        The response to send: 200 with the result of `work`; 409 if the call is refused or the body is not
+        JSON; 400 if the query is invalid, or if the database does not support XA.
+
+    Raises:
+        Exception: Anything else that `work` or the database raises. Respond with 500, as frameworks do by
+            default, and the coordinator retries.
     """
 
     def run_work(database: Database) -> Coroutine[Any, Any, Response]:
@@ -61,8 +86,18 @@ def answer_check_back(connect: AsyncSource, query: Mapping[str, Any]) -> Awaitab
 @overload
 def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response: ...
 def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | Awaitable[Response]:
-    """Say whether the local transaction of a message was committed, or what became of another call: answer as
-    that did, or 404 if it never came. If the database is asynchronous, await it."""
+    """Handle a check-back: a query for the outcome of a message's local transaction, or of an earlier call.
+
+    Args:
+        connect: The database: a function that opens a connection, an open connection, a SQLAlchemy engine or
+            sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the result.
+        query: The query parameters of the request.
+
+    Returns:
+        The response to send. For a message: 200 if its local transaction committed, and otherwise 409, after
+        which it can no longer commit. For another call: 200 with its result if it succeeded, 409 if it was
+        refused or compensated first, and 404 if it never arrived. 400 if the query is invalid.
+    """
 
     async def answer(database: Database) -> Response:
         try:
@@ -79,7 +114,7 @@ def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | A
         answer = json.loads(row.answer)
         if state(op, row.reason) == "done":
             return _respond(200, answer)
-        return _respond(409, {"message": answer or "undone before it came"})
+        return _respond(409, {"message": answer or "compensated before it arrived"})
 
     response: Response | Awaitable[Response] = use(connect, answer)
     return response
@@ -88,8 +123,7 @@ def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | A
 def answer_reservation(
     connect: Source, column: Column, query: Mapping[str, Any], body: bytes
 ) -> Response | Awaitable[Response]:
-    """Do what a call wants with an amount of the column, and say how to answer. If the database is
-    asynchronous, await it."""
+    """Handle one call to a reservation endpoint. If the database is asynchronous, await the result."""
 
     async def answer(database: Database) -> Response:
         async def work() -> None:
@@ -127,9 +161,10 @@ async def _answer(database: Database, query: Mapping[str, Any], work: Work) -> R
 
 
 def _parse(payload: bytes) -> Json:
-    # Return the value of a payload; None if it is empty. Raises Refused: a repeated call has the same one.
-    #
-    # Call it as part of the work. A compensation without anything to undo then needs no payload.
+    """Parse a payload; None if it is empty. Raises Refused for invalid JSON, which a retry would send again.
+
+    Call this inside the work, so that a null compensation succeeds whatever its payload is.
+    """
     try:
         return json.loads(payload) if payload else None
     except (ValueError, RecursionError) as error:
@@ -137,7 +172,9 @@ def _parse(payload: bytes) -> Json:
 
 
 def _respond(status: int, content: Json) -> Response:
-    # Coordinators of DTM recognize two words anywhere in an answer. Escape a letter, so that a user's text is
-    # not one.
+    """Build a response with `content` as JSON.
+
+    DTM's coordinator looks for FAILURE and ONGOING anywhere in the body, so one letter of each is escaped.
+    """
     text = json.dumps(content).replace("FAILURE", r"\u0046AILURE").replace("ONGOING", r"\u004fNGOING")
     return Response(status, text)

@@ -1,11 +1,12 @@
-# Finds decorators in the wrong order.
-#
-# @flask_participant(connect)
-# @app.post("/take")
-# def take(cursor, count): ...
-#
-# Here Flask calls the function itself, without a cursor, and nobody would notice before the first order. So
-# the decorator looks whether an app or a router leads to the function already.
+"""Detects decorators in the wrong order:
+
+    @flask_participant(connect)
+    @app.post("/take")
+    def take(cursor, count): ...
+
+Here Flask would call the undecorated function, without a cursor, and nobody would notice before the first
+request. So the participant's decorator checks whether an app or router already routes to the function.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +27,11 @@ _FUNCTIONS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
     ("starlette.routing", "Router"): lambda router: _attributes(router.routes, "endpoint"),
     ("aiohttp.web", "RouteTableDef"): lambda table: _attributes(table, "handler"),
 }
-"""Module and name of each class that has routes -> the functions to which they lead."""
+"""For the module and name of each class that holds routes: how to list their handlers."""
 
 
 def check_order(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
-    # Raise TypeError if a route leads to `work` itself. `scope` has the variables where it is decorated.
+    """Raise TypeError if a route leads to `work` itself. `scope` has the variables where it is decorated."""
     kinds = [
         (getattr(sys.modules[module], name), functions)
         for (module, name), functions in _FUNCTIONS.items()
@@ -38,7 +39,7 @@ def check_order(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
     ]
     for name, value in scope.items():
         for kind, functions in kinds:
-            # Not isinstance: it asks the object, and some are set up by the first question.
+            # Not isinstance: that reads `__class__`, which would initialize lazy proxies.
             if issubclass(type(value), kind) and any(function is work for function in functions(value)):
                 raise TypeError(
                     f"the route leads to {work.__name__} itself: write @{name}.post(...) above the decorator "

@@ -1,7 +1,7 @@
-# The transactions that an initiator can describe, and their form for the coordinator (DTM's TransBase).
-#
-# Each object is one transaction, and has its id from the beginning. So sending it again never creates a
-# second one.
+"""The kinds of transaction that an initiator can describe, and their wire format (DTM's TransBase).
+
+Each object is one transaction, and has its id from the start. So sending it again is idempotent.
+"""
 
 from __future__ import annotations
 
@@ -16,38 +16,32 @@ from .values import to_json
 
 
 def new_gid() -> str:
-    # Return a new unique id. Ids sort by time, with millisecond precision.
+    """Return a new global transaction id. Ids sort by time, with millisecond precision."""
     return f"{time.time_ns() // 1_000_000:012x}{secrets.token_hex(10)}"
 
 
 def to_payload(value: Any) -> str:
-    # Return the body of a call. Without a value it is an empty object, so that every call is a POST.
+    """Return the JSON body of a call. None becomes `{}`, since a call without a body would be a GET."""
     return to_json({} if value is None else value, "the payload")
 
 
 @dataclass(kw_only=True)
 class Transaction:
-    """The settings that all kinds of transactions share. 0 leaves a setting to the coordinator."""
+    """The options that all kinds of transaction share. Each subclass documents them."""
 
     KIND: ClassVar[str]
 
     gid: str = field(default_factory=new_gid)
     tags: Sequence[str] = ()
-    """Business keys by which it can be found, such as an order number."""
     timeout_to_fail_s: int = 0
-    """When an unfinished transaction is rolled back. For a message: when the coordinator asks you whether
-    you committed."""
     request_timeout_s: int = 0
-    """The time for each call to a participant."""
     retry_interval_s: int = 0
-    """The first pause before a failed call is repeated."""
     branch_headers: Mapping[str, str] = field(default_factory=dict)
-    """HTTP headers for each call to a participant."""
     _steps: list[dict[str, str]] = field(default_factory=list, init=False)
     _payloads: list[str] = field(default_factory=list, init=False)
 
     def to_wire(self) -> dict[str, Any]:
-        # Return the JSON object for the coordinator.
+        """Return the JSON object that describes this transaction to the coordinator."""
         return {
             "gid": self.gid,
             "trans_type": self.KIND,
@@ -63,18 +57,35 @@ class Transaction:
 
 @dataclass(kw_only=True)
 class Saga(Transaction):
-    """Steps that run in order. If one refuses, it and all earlier steps are compensated, the last one
-    first."""
+    """A sequence of steps, each with an action and a compensation. Pass it to `Coordinator.run`.
+
+    If a participant refuses, that step and all earlier ones are compensated in reverse order.
+
+        saga = Saga(tags=["order-1"])
+        saga.step(f"{STOCK}/take", compensate=f"{STOCK}/put_back", payload=3)
+        saga.step(f"{WALLET}/pay", compensate=f"{WALLET}/pay_back", payload=6)
+
+    Args:
+        gid: The global transaction id: up to 128 printable characters without spaces. Defaults to a new one.
+        tags: Business keys to search by, such as an order number. None by default.
+        timeout_to_fail_s: Seconds after which the saga is rolled back if its steps have not all succeeded.
+            The default, 0, means never.
+        request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 3.
+        retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
+            default, 0, means 10, or `timeout_to_fail_s` if that is less.
+        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+        retry_limit: How often a failed action is retried before the saga is rolled back. The default, 0,
+            means no limit.
+        concurrent: Run the steps concurrently, except as their `after` says. Off by default.
+        passes_results: Let payloads refer to earlier responses: `{"$result": "01/order/id"}` stands for
+            `order.id` in the response of the first step. Off by default.
+    """
 
     KIND = "saga"
 
     retry_limit: int = 0
-    """How many failures of a step are retried before everything is rolled back; 0 to retry until there is
-    an answer."""
     concurrent: bool = False
-    """Whether all steps run at once, except as `after` says."""
     passes_results: bool = False
-    """Whether `{"$result": "01/order/id"}` in a payload stands for that part of the first step's answer."""
     _orders: dict[str, list[int]] = field(default_factory=dict, init=False)
 
     def step(
@@ -86,12 +97,21 @@ class Saga(Transaction):
         after: Sequence[int] = (),
         check_back: str = "",
     ) -> Self:
-        """Add a call to the URL `action`, which a call to `compensate` undoes. Both get `payload` as JSON.
+        """Add a step, and return the saga.
 
-        `check_back`: a URL that says what became of them, for a service that must not get a call twice. The
-        coordinator asks there before it repeats one whose outcome it does not know.
+        Args:
+            action: The URL that does the work. Status 409 refuses, and rolls the saga back.
+            compensate: The URL that reverses the action. By default there is none, and the action's effect
+                survives a rollback.
+            payload: The body of both calls. Any JSON value or pydantic model. The default, None, is sent as
+                `{}`.
+            after: In a concurrent saga, the indexes (from 0) of earlier steps that must succeed first. None
+                by default.
+            check_back: A URL that reports the outcome of a call, for a service that is not idempotent. The
+                coordinator asks there before it retries a call whose outcome is unknown. None by default.
 
-        `after`, for a concurrent saga: the numbers of earlier steps, from 0, that must be done first.
+        Raises:
+            ValueError: The payload is not JSON, `after` is invalid, or `then` has been called already.
         """
         number = len(self._steps)
         if any("then" in step for step in self._steps):
@@ -108,16 +128,38 @@ class Saga(Transaction):
         return self
 
     def check(self, action: str, *, payload: Any = None) -> Self:
-        """Add a step that changes nothing, and may refuse."""
+        """Add a step that validates: it changes nothing and has no compensation, but may refuse.
+
+        Args:
+            action: The URL to call. Status 409 rolls the saga back.
+            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+                `{}`.
+
+        Returns:
+            The saga.
+
+        Raises:
+            ValueError: The payload is not JSON.
+        """
         self._payloads.append(to_payload(payload))
         self._steps.append({"check": action})
         return self
 
     def then(self, action: str, *, payload: Any = None, instead: str | None = None) -> Self:
-        """Add a call that is made when all steps are done, and cannot be undone any more. You need not wait
-        for it: it is repeated until it is done.
+        """Add a follow-up call, which runs once all steps have succeeded, and return the saga.
 
-        `instead`: a URL to call in its place if it refuses, or fails three times; "" to do without it.
+        The saga can no longer be rolled back at that point. The coordinator retries the call until it
+        succeeds, so you need not wait for it.
+
+        Args:
+            action: The URL to call.
+            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+                `{}`.
+            instead: A fallback URL to call if `action` refuses or fails three times, or "" to give up then.
+                The default, None, retries `action` forever.
+
+        Raises:
+            ValueError: The payload is not JSON.
         """
         self._payloads.append(to_payload(payload))
         self._steps.append({"then": action} if instead is None else {"then": action, "instead": instead})
@@ -134,31 +176,81 @@ class Saga(Transaction):
 
 @dataclass(kw_only=True)
 class Tcc(Transaction):
-    """Try, confirm, cancel: all participants reserve something, then all confirm or all cancel."""
+    """The options of a try-confirm-cancel transaction. Pass it to `Coordinator.tcc`.
+
+    Each participant first reserves a resource (try). Then all reservations are confirmed, or all are
+    cancelled.
+
+    Args:
+        gid: The global transaction id: up to 128 printable characters without spaces. Defaults to a new one.
+        tags: Business keys to search by, such as an order number. None by default.
+        timeout_to_fail_s: Seconds after which the coordinator rolls back if the initiator has not decided.
+            The default, 0, means 35.
+        request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 8 in
+            the first phase and 3 in the second.
+        retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
+            default, 0, means 10, or `timeout_to_fail_s` if that is less.
+        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+    """
 
     KIND = "tcc"
 
 
 @dataclass(kw_only=True)
 class Xa(Transaction):
-    """Two-phase commit: the databases of all participants prepare their parts, then all commit or all roll
-    back."""
+    """The options of an XA transaction (two-phase commit). Pass it to `Coordinator.xa`.
+
+    Each participant's database first prepares its work, and keeps its locks. Then all commit, or all roll
+    back.
+
+    Args:
+        gid: The global transaction id: up to 128 printable characters without spaces. Defaults to a new one.
+        tags: Business keys to search by, such as an order number. None by default.
+        timeout_to_fail_s: Seconds after which the coordinator rolls back if the initiator has not decided.
+            The default, 0, means 35.
+        request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 8 in
+            the first phase and 3 in the second.
+        retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
+            default, 0, means 10, or `timeout_to_fail_s` if that is less.
+        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+    """
 
     KIND = "xa"
 
 
 @dataclass(kw_only=True)
 class Message(Transaction):
-    """Calls that are made if, and only if, a transaction in the initiator's own database commits."""
+    """A transactional message. Pass it to `Coordinator.send`.
+
+    Its calls are made if, and only if, a transaction in the sender's own database commits.
+
+    Args:
+        check_back: The sender's URL at which the coordinator asks whether that transaction committed, if the
+            sender does not report it. `flask_check_back` and its siblings create the handler.
+        gid: The global transaction id: up to 128 printable characters without spaces. Defaults to a new one.
+        tags: Business keys to search by, such as an order number. None by default.
+        timeout_to_fail_s: Seconds after which the coordinator asks at `check_back`. The default, 0, means 35.
+        request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 3.
+        retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
+            default, 0, means 10, or `timeout_to_fail_s` if that is less.
+        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+    """
 
     KIND = "msg"
 
     check_back: str
-    """The URL of the initiator at which the coordinator asks whether that transaction was committed, if
-    nobody reports it."""
 
     def step(self, action: str, *, payload: Any = None) -> Self:
-        """Add a call to the URL `action`. It is repeated until it is done: a message is never rolled back."""
+        """Add a call, and return the message. It is retried until it succeeds: a consumer cannot refuse.
+
+        Args:
+            action: The URL to call, or `topic://NAME` for all subscribers of a topic.
+            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+                `{}`.
+
+        Raises:
+            ValueError: The payload is not JSON.
+        """
         self._payloads.append(to_payload(payload))
         self._steps.append({"action": action})
         return self

@@ -1,4 +1,8 @@
-# The first phase of a TCC or an XA transaction: each participant promises its part, or refuses.
+"""The first phase of a TCC or XA transaction, in which the initiator calls each participant itself.
+
+A participant votes yes by reserving a resource (TCC) or preparing its database transaction (XA). The
+coordinator runs the second phase.
+"""
 
 from __future__ import annotations
 
@@ -8,20 +12,20 @@ from typing import Any, Final, NamedTuple
 
 from .answers import verdict
 from .errors import RollingBack
-from .io import run_alone
+from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .transactions import Tcc, Xa, to_payload
 
 TRY_TIMEOUT_S: Final = 8
 
 
-class Unconfirmed(NamedTuple):
-    """A participant that cannot be told to go forward."""
+class PendingBranch(NamedTuple):
+    """A branch whose participant has not voted yes."""
 
     url: str
     text: str = "no answer"
     is_refused: bool = False
-    """Whether the participant said so itself. Then its text is for the customer."""
+    """Whether the participant refused explicitly. Its text is then meant for the customer."""
 
     @property
     def reason(self) -> str:
@@ -29,59 +33,67 @@ class Unconfirmed(NamedTuple):
 
     @property
     def for_operators(self) -> str:
-        # Say who it was, too: the coordinator did not see the call.
+        """The reason with the participant's URL, since the coordinator did not see the call."""
         return f"{self.url}: {self.text}"
 
 
 class FirstPhase:
-    """The participants that one transaction has asked."""
+    """Numbers the branches of one transaction, and tracks their votes."""
 
     def __init__(self, transaction: Tcc | Xa, nodes: Nodes) -> None:
         self._transaction = transaction
         self._nodes = nodes
         self._numbers = count(1)
-        self.open: dict[str, Unconfirmed] = {}
-        """The branches that have not promised their part yet."""
+        self.pending: dict[str, PendingBranch] = {}
+        """The branches that have not voted yes, by branch id."""
 
     def _new_branch(self, url: str) -> dict[str, str]:
-        # Return the parameters of the next branch, whose participant is at `url`.
+        """Add a branch whose participant is at `url`, and return its query parameters."""
         branch_id = f"{next(self._numbers):02}"
-        self.open[branch_id] = Unconfirmed(url)
+        self.pending[branch_id] = PendingBranch(url)
         return {"gid": self._transaction.gid, "trans_type": self._transaction.KIND, "branch_id": branch_id}
 
-    async def _ask(self, url: str, params: Mapping[str, str], content: str) -> Any:
-        # Return the answer of a participant that promises its part. Raises RollingBack.
+    async def _request_vote(self, url: str, params: Mapping[str, str], content: str) -> Any:
+        """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
         timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
         reply = await self._nodes.call(url, params, content, timeout_s)
         result = verdict(reply.status, reply.text)
         if result != "SUCCESS":
             text = message_of(reply) or f"HTTP {reply.status}"
-            refusal = Unconfirmed(url, text, is_refused=result == "FAILURE")
-            self.open[branch_id] = refusal
+            refusal = PendingBranch(url, text, is_refused=result == "FAILURE")
+            self.pending[branch_id] = refusal
             raise RollingBack(self._transaction.gid, refusal.reason)
-        del self.open[branch_id]
+        del self.pending[branch_id]
         return content_of(reply)
 
 
 class Tries(FirstPhase):
-    """The tries of a TCC transaction."""
+    """The try phase of a TCC transaction. `Coordinator.tcc` yields it."""
 
     def __init__(
         self, transaction: Tcc, nodes: Nodes, register: Callable[[dict[str, Any]], Awaitable[None]]
     ) -> None:
-        """`register` tells the coordinator about a branch. This happens before the try, which may need a
-        cancel."""
+        """`register` registers a branch with the coordinator, before its try: that may need a cancel."""
         super().__init__(transaction, nodes)
         self._register = register
 
     async def call(
         self, try_url: str, confirm_url: str | None = None, cancel_url: str | None = None, payload: Any = None
     ) -> Any:
-        """Ask a participant to reserve something, and return its answer. All three URLs get `payload`. One
-        that is missing is the same as the first.
+        """Register a branch, call its participant's try, and return the response: parsed JSON, or else text.
 
-        Raises RollingBack if the participant refuses or does not answer: then everything will be cancelled.
+        Args:
+            try_url: Reserves the resource. It is called once, without retries.
+            confirm_url: Makes the reservation final. Defaults to `try_url`; the query parameter `op` tells
+                the calls apart.
+            cancel_url: Releases the reservation. Defaults to `try_url`.
+            payload: The body of all three calls. Any JSON value or pydantic model. The default, None, is sent
+                as `{}`.
+
+        Raises:
+            RollingBack: The participant refused, failed or timed out. All branches will be cancelled.
+            TransactionError: The branch could not be registered with the coordinator.
         """
         content = to_payload(payload)
         branch = self._new_branch(try_url)
@@ -90,25 +102,33 @@ class Tries(FirstPhase):
             "cancel": try_url if cancel_url is None else cancel_url,
         }
         await self._register(branch | {"data": content} | urls)
-        return await self._ask(try_url, branch | {"op": "try"}, content)
+        return await self._request_vote(try_url, branch | {"op": "try"}, content)
 
 
 class Branches(FirstPhase):
-    """The branches of an XA transaction. Each participant registers its own, as in DTM."""
+    """The prepare phase of an XA transaction. `Coordinator.xa` yields it.
+
+    Each participant registers its own branch with the coordinator, as in DTM.
+    """
 
     async def call(self, url: str, payload: Any = None, *, decision_url: str = "") -> Any:
-        """Ask a participant to prepare its part, and return its answer.
+        """Ask a participant to prepare its branch, and return the response: parsed JSON, or else text.
 
-        `decision_url`: where the coordinator tells it to commit or to roll back, unless that is `url`.
+        Args:
+            url: Does the work and prepares it. It is called once, without retries.
+            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+                `{}`.
+            decision_url: Where the coordinator sends the commit or rollback. Defaults to `url`.
 
-        Raises RollingBack if the participant refuses or does not answer: then everything will be rolled back.
+        Raises:
+            RollingBack: The participant refused, failed or timed out. All branches will be rolled back.
         """
         params = {"op": "action", "dtm": self._nodes.api, "phase2_url": decision_url or url}
-        return await self._ask(url, self._new_branch(url) | params, to_payload(payload))
+        return await self._request_vote(url, self._new_branch(url) | params, to_payload(payload))
 
 
 class SyncTries:
-    """The same for programs without an event loop."""
+    """The try phase of a TCC transaction, without asyncio. `SyncCoordinator.tcc` yields it."""
 
     def __init__(self, tries: Tries) -> None:
         self._tries = tries
@@ -116,16 +136,39 @@ class SyncTries:
     def call(
         self, try_url: str, confirm_url: str | None = None, cancel_url: str | None = None, payload: Any = None
     ) -> Any:
-        """See `Tries.call`."""
-        return run_alone(self._tries.call(try_url, confirm_url, cancel_url, payload))
+        """Register a branch, call its participant's try, and return the response: parsed JSON, or else text.
+
+        Args:
+            try_url: Reserves the resource. It is called once, without retries.
+            confirm_url: Makes the reservation final. Defaults to `try_url`; the query parameter `op` tells
+                the calls apart.
+            cancel_url: Releases the reservation. Defaults to `try_url`.
+            payload: The body of all three calls. Any JSON value or pydantic model. The default, None, is sent
+                as `{}`.
+
+        Raises:
+            RollingBack: The participant refused, failed or timed out. All branches will be cancelled.
+            TransactionError: The branch could not be registered with the coordinator.
+        """
+        return run_outside_loop(self._tries.call(try_url, confirm_url, cancel_url, payload))
 
 
 class SyncBranches:
-    """The same for programs without an event loop."""
+    """The prepare phase of an XA transaction, without asyncio. `SyncCoordinator.xa` yields it."""
 
     def __init__(self, branches: Branches) -> None:
         self._branches = branches
 
     def call(self, url: str, payload: Any = None, *, decision_url: str = "") -> Any:
-        """See `Branches.call`."""
-        return run_alone(self._branches.call(url, payload, decision_url=decision_url))
+        """Ask a participant to prepare its branch, and return the response: parsed JSON, or else text.
+
+        Args:
+            url: Does the work and prepares it. It is called once, without retries.
+            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+                `{}`.
+            decision_url: Where the coordinator sends the commit or rollback. Defaults to `url`.
+
+        Raises:
+            RollingBack: The participant refused, failed or timed out. All branches will be rolled back.
+        """
+        return run_outside_loop(self._branches.call(url, payload, decision_url=decision_url))

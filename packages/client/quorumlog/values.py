@@ -1,4 +1,4 @@
-# The JSON text of payloads and answers.
+"""Converts payloads and results to and from JSON, with support for pydantic models."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ class NotStorable(TypeError, ValueError):
 
 
 def to_json(value: Any, what: str) -> str:
-    # Models of pydantic become objects. Raises NotStorable, which begins with `what`.
+    """Serialize a value, which may contain pydantic models. Raises NotStorable, naming it as `what`."""
 
     def convert(part: Any) -> Any:
         if hasattr(part, "model_dump"):
@@ -20,7 +20,7 @@ def to_json(value: Any, what: str) -> str:
 
     try:
         text = json.dumps(value, allow_nan=False, default=convert)
-        if "\\ud" in text:  # half a character, which neither a database nor the coordinator could store?
+        if "\\ud" in text:  # perhaps a lone surrogate, which databases and the coordinator cannot store
             json.dumps(json.loads(text), ensure_ascii=False).encode()
         return text
     except NotStorable:
@@ -30,8 +30,10 @@ def to_json(value: Any, what: str) -> str:
 
 
 def validator(annotation: Any) -> Any:
-    # Return what turns JSON into a model of pydantic, or into a type with models, such as `list[Room]`. None
-    # for any other type.
+    """Return a function that converts JSON to the annotated type; None unless that involves a pydantic model.
+
+    The type may be a model, or contain models, such as `list[Room]`.
+    """
     if any(map(validator, get_args(annotation))):
         from pydantic import TypeAdapter
 

@@ -1,23 +1,24 @@
-# Takes part in an XA transaction: the service's database prepares its work, and waits for the decision.
-#
-#   call      finds                         does                                    answers
-#   --------  ----------------------------  --------------------------------------  ------------------------
-#   action    nothing                       registers the branch, writes the row
-#                                           of the barrier, works, prepares         yes
-#             nothing, and anything fails   rolls back                              no
-#             the branch was decided        nothing                                 no: too late
-#   commit    it is prepared                commits it                              done
-#             not prepared, but its row     nothing: it was committed before        done
-#             neither                       nothing                                 an error, for a person
-#   rollback  it is prepared                rolls it back, and does the same as if  done
-#             not prepared                  writes a row that stops a late action   done
-#
-# The row of the barrier is part of the prepared work. So it proves a commit, even if the answer to that was
-# lost. A rollback that comes while the work still goes on waits for this row. When it is repeated, it finds
-# the prepared branch.
-#
-# Each branch is registered before it begins. So the coordinator knows of everything that a database may have
-# prepared, and ends it.
+"""The participant's side of an XA transaction: its database prepares the work, and awaits the decision.
+
+    call      finds                         does                                     responds
+    --------  ----------------------------  ---------------------------------------  -------------------------
+    action    nothing                       registers the branch, writes the         yes
+                                            barrier's row, runs the work, prepares
+              nothing, and anything fails   rolls back                               no
+              the branch was decided        nothing                                  no: too late
+    commit    it is prepared                commits it                               done
+              not prepared, but its row     nothing: it was committed before         done
+              neither                       nothing                                  an error, for an operator
+    rollback  it is prepared                rolls it back, then as below             done
+              not prepared                  writes a row that blocks a late action   done
+
+The barrier's row is part of the prepared transaction. So it proves a commit even if the response was lost. A
+rollback that arrives while the work is still running waits for this row, and its retry finds the prepared
+branch.
+
+Each branch is registered before it begins. So the coordinator knows of everything that a database may have
+prepared, and resolves it.
+"""
 
 from __future__ import annotations
 
@@ -32,22 +33,22 @@ from .databases import Database, Source, Work, open_database
 from .databases.prepared import NotPrepared, Prepared, prepared
 from .errors import Refused, RolledBack
 from .initiator import BlockingCoordinator, Coordinator
-from .io import run_alone
+from .io import run_outside_loop
 from .values import to_json
 
 REGISTRATION_TIMEOUT_S: Final = 5.0
-"""The initiator waits for this service for eight seconds, unless it says otherwise."""
+"""Less than the eight seconds for which the initiator waits for this service by default."""
 
 
 class Branch:
-    """A branch of an XA transaction, as a request to its participant names it."""
+    """One branch of an XA transaction, as identified by a request to its participant."""
 
     def __init__(self, query: Mapping[str, Any]) -> None:
-        """Raises ValueError."""
+        """Read the query parameters of the request. Raises ValueError if they are invalid."""
         self._barrier = Barrier.from_query(query)
         self._ids = {name: parameter(query, name) for name in ("gid", "trans_type", "branch_id")}
         self._name = f"{self._ids['gid']}-{self._ids['branch_id']}"
-        """What it is called in the database, as with DTM's clients."""
+        """The name of the prepared transaction in the database, the same as with DTM's clients."""
         self._op = parameter(query, "op")
         self._decision_url = parameter(query, "phase2_url")
         if self._ids["trans_type"] != "xa" or self._op not in ("action", "commit", "rollback"):
@@ -55,10 +56,10 @@ class Branch:
         if not self._ids["branch_id"].isalnum():  # else two branches could have the same name
             raise ValueError("branch_id of an XA transaction must have letters and digits only")
         if self._op == "action" and not self._decision_url:
-            raise ValueError("phase2_url is missing: where this service learns the decision")
+            raise ValueError("phase2_url is missing: the URL at which this service receives the decision")
 
     async def call_on(self, database: Database, work: Work) -> Json:
-        """Do what the request asks for, and return the answer of `work` if this is its turn."""
+        """Run and prepare `work` and return its result, or apply the decision, as the request's `op` says."""
         if self._op != "action":
             await self._decide(database)
             return None
@@ -68,25 +69,25 @@ class Branch:
 
     @asynccontextmanager
     async def work(self, database: Database, coordinator: Coordinator) -> AsyncIterator[Any]:
-        """Prepare what the block does with the cursor, the connection or the session that it gets."""
+        """Yield a cursor, connection or session, and prepare the transaction when the block ends."""
         await database.begin()
         try:
             work = await self._begin(database, coordinator)
             try:
                 await self._barrier.begin(database)
-                await database.set_savepoint()  # finds a block that commits by itself
+                await database.set_savepoint()  # detects a block that commits
                 yield database.handle
                 await database.release_savepoint()
                 await self._barrier.end(database)
                 await work.prepare()
             except BaseException:
-                await work.undo()
+                await work.abort()
                 raise
         finally:
             database.close()
 
     async def _begin(self, database: Database, coordinator: Coordinator) -> Prepared:
-        # Make sure that the work may begin, and that the coordinator will end it.
+        """Check that the branch is undecided, register it with the coordinator, and begin its transaction."""
         try:
             work = prepared(database, self._name)
             if row := await self._barrier.find(database, "action"):
@@ -102,7 +103,7 @@ class Branch:
             raise
 
     async def _decide(self, database: Database) -> None:
-        # Commit the branch or roll it back. Raises NotPrepared if it should commit, but cannot.
+        """Commit or roll back the branch. Raises NotPrepared if there is nothing to commit."""
         await database.begin()
         try:
             work = prepared(database, self._name)
@@ -114,19 +115,19 @@ class Branch:
         if found:
             await work.end(self._op, found)
         if self._op == "rollback":
-            await self._barrier.call_on(database, self._refuse_to_undo)
+            await self._barrier.call_on(database, self._already_committed)
         elif not found and (row is None or row.reason != "action"):
             raise NotPrepared(
                 f"{self._name} is to be committed, but this database has not prepared it, or somebody has"
                 " rolled it back by hand"
             )
 
-    def _refuse_to_undo(self, handle: Any) -> None:
+    def _already_committed(self, handle: Any) -> None:
         raise RuntimeError(f"{self._name} was committed, and cannot be rolled back")
 
 
 class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextManager[Any, bool | None]):
-    """See `xa_branch`."""
+    """The context manager that `xa_branch` returns. It supports both `with` and `async with`."""
 
     def __init__(self, connect: Source, query: Mapping[str, Any], urls: str | None) -> None:
         self._connect = connect
@@ -148,7 +149,7 @@ class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextMan
 
     def __enter__(self) -> Any:
         self._block = self._work(BlockingCoordinator)
-        return run_alone(self._block.__aenter__())
+        return run_outside_loop(self._block.__aenter__())
 
     def __exit__(
         self,
@@ -156,7 +157,7 @@ class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextMan
         exception: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool | None:
-        return run_alone(self.__aexit__(exception_type, exception, traceback))
+        return run_outside_loop(self.__aexit__(exception_type, exception, traceback))
 
     @asynccontextmanager
     async def _work(self, kind: type[Coordinator]) -> AsyncIterator[Any]:
@@ -172,13 +173,30 @@ class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextMan
 
 
 def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None) -> XaBranch:
-    """Do a part of an XA transaction with ordinary SQL:
+    """Return a context manager that runs its block as one branch of an XA transaction.
 
-    with xa_branch(connect, request.args) as cursor:
-        cursor.execute("UPDATE stock SET free = free - 1")
+        with xa_branch(connect, request.args) as cursor:
+            cursor.execute("UPDATE stock SET free = free - 1")
 
-    After the block, the database has prepared the work, and waits for the decision. If the block raises
-    anything, the work is rolled back. So answer 200 after the block, not in it. On an event loop, write
-    `async with`. `query` has the parameters of the request, and `urls` are those of `Coordinator`.
+    The block gets a cursor, connection or session. When it ends, the database prepares the transaction; if it
+    raises, the work is rolled back. So respond with 200 after the block, not inside it. On an event loop,
+    write `async with`. The database must be PostgreSQL or MariaDB, with the table of `create_table`.
+
+    This handles only the first phase. The initiator's `decision_url` must lead to a participant on the same
+    database, such as one made with `flask_participant`, which commits or rolls back.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+        query: The query parameters of the request.
+        urls: The base URLs of the coordinator's nodes, separated by commas, for registering the branch.
+            Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog
+            cluster start`.
+
+    Raises:
+        ValueError: The query is invalid, or the database cannot prepare transactions.
+        Refused: On entering the block, if the transaction has been decided already.
+        TransactionError: On entering the block, if the branch could not be registered.
     """
     return XaBranch(connect, query, urls)

@@ -37,7 +37,7 @@ def test_from_the_reservation_to_the_end(shelf: Shelf) -> None:
 @pytest.mark.parametrize("op", ["reserve", "try", "action"])
 def test_a_key_of_the_wrong_type_is_refused(shelf: Shelf, op: str) -> None:
     """It is the same when the call is repeated, which would hold up all others."""
-    said = "no: the key is a text where the table has numbers, or the reverse"
+    said = "no: the key is a string where the table has numbers, or the reverse"
     assert [shelf.call(op, key=7) for _ in range(2)] == [said] * 2
     assert shelf.call(op, gid="other") != said
 

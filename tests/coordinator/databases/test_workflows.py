@@ -161,7 +161,7 @@ WRONG: dict[str, tuple[type[Server], Callable[[Server], Any], Callable[[Any], An
         Postgres,
         lambda server: server.connect(),
         SELECT,
-        "this is one for all. Pass a function",
+        "this one would be shared. Pass a function",
     ),
     "async-psycopg": (
         Postgres,
@@ -174,13 +174,13 @@ WRONG: dict[str, tuple[type[Server], Callable[[Server], Any], Callable[[Any], An
         Postgres,
         lambda server: lambda: psycopg.connect(server.url, autocommit=True),
         SELECT,
-        "switch its autocommit off",
+        "is in autocommit mode: turn that off",
     ),
     "autocommit-mariadb": (
         Mariadb,
         lambda server: lambda: pymysql.connect(unix_socket=server.socket, database="shop", autocommit=True),
         SELECT,
-        "switch its autocommit off",
+        "is in autocommit mode: turn that off",
     ),
     "create": (
         Mariadb,

@@ -29,7 +29,6 @@ from quorumlog import (
     Refused,
     answer_call,
     create_table,
-    databases,
     reservations,
     xa_branch,
 )
@@ -277,7 +276,7 @@ async def test_others_do_not_wait_for_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """They could take all threads of the service, and leave none for the decision that ends their waiting."""
-    monkeypatch.setattr(databases, "LOCK_TIMEOUT_S", limit_s)
+    monkeypatch.setattr("quorumlog.databases.base.LOCK_TIMEOUT_S", limit_s)
     server = servers(SOURCES[name][0])
     shop = Shop(name, server, server.connect)
     coordinator.transactions[GID] = {"status": "prepared"}

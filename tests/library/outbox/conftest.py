@@ -1,4 +1,4 @@
-"""A producer whose relays repeat failed calls at once."""
+"""A producer whose relays retry failed calls at once."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.outbox import table
+from quorumlog.outbox import leases
 from tests.library.outbox.producer import Producer, connect_fast
 
 
 @pytest.fixture
 def producer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Producer:
-    monkeypatch.setattr(table, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(leases, "BACKOFF_S_MAX", 0.0)
     return Producer(partial(connect_fast, tmp_path / "producer.db"))

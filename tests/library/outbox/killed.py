@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from quorumlog import outbox
-from quorumlog.outbox import table
+from quorumlog.outbox import leases
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.producer import Producer, connect_fast, until
 
@@ -53,8 +53,8 @@ def connect_and_die(path: Path, numbers: Any, last: int, told: int) -> sqlite3.C
 
 def relay(producer: Producer, connect: Callable[[], Any], later_ms: int = 0) -> None:
     """Deliver everything. `later_ms` is how far the clock of this relay is ahead."""
-    now_ms = table.now_ms
-    table.now_ms = lambda: now_ms() + later_ms
+    now_ms = leases.now_ms
+    leases.now_ms = lambda: now_ms() + later_ms
 
     async def run() -> None:
         async with outbox.Relay(connect, poll_s=60):

@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, create_table, outbox
-from quorumlog.outbox import relay, table
+from quorumlog.outbox import leases, relay
 
 KEYS = [f"key-{number}" for number in range(4)]
 TOPIC_KEYS = [f"topic-{number}" for number in range(1)]
@@ -73,7 +73,7 @@ def sell() -> None:
                     outbox.add(cursor, f"{URL}/do", [key, number], key=key, failures_max=3, **urls)
                 connection.commit()
         except Exception:  # of the database, which is killed now and then
-            time.sleep(0.05)  # the pause between two attempts
+            time.sleep(0.05)  # the backoff between two attempts
 
 
 @aiohttp_participant(connect)
@@ -97,9 +97,9 @@ def serve() -> None:
 
 
 def deliver() -> None:
-    """Run a relay whose leases and pauses are short."""
+    """Run a relay whose leases and backoffs are short."""
     relay.LEASE_MARGIN_S = 1.0
-    table.PAUSE_S_MAX = 0.2
+    leases.BACKOFF_S_MAX = 0.2
     with outbox.Relay(connect, timeout_s=2, poll_s=0.05):
         time.sleep(3600)  # until it is killed
 

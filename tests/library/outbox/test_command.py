@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox import table
+from quorumlog.outbox import leases
 from quorumlog.outbox.command import main
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.producer import Producer, until
@@ -37,7 +37,7 @@ def run(*arguments: str) -> int:
 async def test_what_waits_and_what_people_decide(
     producer: Producer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(table, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(leases, "BACKOFF_S_MAX", 0.0)
     consumer = Consumer(tmp_path / "consumer.db")
     consumer.poisoned = {1}
     async with consumer.serve() as url, producer.relay():
@@ -52,7 +52,7 @@ async def test_what_waits_and_what_people_decide(
     shown = json.loads(capsys.readouterr().out)
     assert (shown["waiting"], shown["stuck"][0]["id"]) == (2, poison)
     assert [run(decide, "a_service:connect", poison) for decide in ("retry", "drop", "drop")] == [0, 0, 1]
-    assert capsys.readouterr().err == f"quorumlog outbox drop: no open message: {poison}\n"
+    assert capsys.readouterr().err == f"quorumlog outbox drop: no pending message: {poison}\n"
 
 
 @pytest.mark.parametrize(

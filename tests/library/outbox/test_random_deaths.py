@@ -100,7 +100,7 @@ def wait_for_progress(goal: int) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while progress() < min(goal, END):
         assert time.monotonic() < deadline, outbox.status(shop.connect)
-        time.sleep(0.05)  # the pause between two looks
+        time.sleep(0.05)  # the polling interval
 
 
 def rows(table: str) -> dict[str, list[int]]:
@@ -148,7 +148,7 @@ def test_random_deaths(
         wait_for_progress(END)
         sales, effects, reversals = map(rows, TABLES)
         while outbox.status(shop.connect).waiting:  # the last outcome may not be written yet
-            time.sleep(0.05)  # the pause between two looks
+            time.sleep(0.05)  # the polling interval
     everything = list(range(1, shop.SALES + 1))
     assert sales == dict.fromkeys(shop.KEYS + shop.TOPIC_KEYS, everything)
     assert {key: effects[key] for key in shop.TOPIC_KEYS} == dict.fromkeys(shop.TOPIC_KEYS, everything)

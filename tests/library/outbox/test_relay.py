@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox import relay, table
+from quorumlog.outbox import leases, relay
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.producer import Producer, until
@@ -61,7 +61,7 @@ async def deliver_with_four_relays(producer: Producer, consumer: Consumer) -> No
 async def test_a_long_backlog_for_one_url_does_not_hold_up_the_others(
     producer: Producer, consumer: Consumer, monkeypatch
 ) -> None:
-    monkeypatch.setattr(relay, "OTHERS_S", 0.01)
+    monkeypatch.setattr(relay, "FAIRNESS_INTERVAL_S", 0.01)
     producer.add(f"{consumer.url}/do", range(100))
     producer.add(f"{consumer.url}/reverse", [100])
     async with producer.relay(poll_s=60):
@@ -86,10 +86,10 @@ async def test_a_poisoned_message_stops_only_its_key(producer: Producer, consume
     assert producer.states()[0] == "dropped"
 
 
-async def test_a_retry_does_not_wait_for_the_pause(
+async def test_a_retry_does_not_wait_for_the_backoff(
     producer: Producer, consumer: Consumer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "PAUSE_S_MAX", 3600.0)
+    monkeypatch.setattr(leases, "BACKOFF_S_MAX", 3600.0)
     monkeypatch.setattr("random.uniform", lambda low, high: 3600.0)
     consumer.poisoned = {1}
     [message] = producer.add(f"{consumer.url}/do", [1])

@@ -12,38 +12,44 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.databases import transact, use
-from quorumlog.outbox import table
-from quorumlog.outbox.table import Message, Outcome, claim, next_state
+from quorumlog.outbox import leases
+from quorumlog.outbox.leases import claim, next_state
+from quorumlog.outbox.table import AttemptResult, Message
 from tests.coordinator.databases.servers import Postgres
 from tests.library.outbox.producer import Producer
 
 URL = "http://127.0.0.1:8081/do"
-NOT_SENT = Outcome("", was_sent=False)
+NOT_SENT = AttemptResult("", was_sent=False)
 
 
 @pytest.mark.parametrize(
     ("state", "is_reversible", "failures", "may_have_arrived", "outcome", "expected"),
     [
-        ("waiting", False, 0, 0, Outcome("SUCCESS"), "sent"),
-        ("waiting", False, 99, 0, Outcome("FAILURE"), "waiting"),
-        ("waiting", False, 99, 0, Outcome(""), "waiting"),
-        ("waiting", True, 0, 0, Outcome("SUCCESS"), "sent"),
-        ("waiting", True, 0, 0, Outcome("FAILURE"), "reversing"),
-        ("waiting", True, 9, 0, Outcome("ONGOING"), "waiting"),
-        ("waiting", True, 1, 0, Outcome(""), "waiting"),
-        ("waiting", True, 2, 0, Outcome(""), "asking"),
+        ("waiting", False, 0, 0, AttemptResult("SUCCESS"), "sent"),
+        ("waiting", False, 99, 0, AttemptResult("FAILURE"), "waiting"),
+        ("waiting", False, 99, 0, AttemptResult(""), "waiting"),
+        ("waiting", True, 0, 0, AttemptResult("SUCCESS"), "sent"),
+        ("waiting", True, 0, 0, AttemptResult("FAILURE"), "reversing"),
+        ("waiting", True, 9, 0, AttemptResult("ONGOING"), "waiting"),
+        ("waiting", True, 1, 0, AttemptResult(""), "waiting"),
+        ("waiting", True, 2, 0, AttemptResult(""), "asking"),
         ("waiting", True, 2, 0, NOT_SENT, "reversing"),
         ("waiting", True, 2, 1, NOT_SENT, "asking"),
-        ("asking", True, 0, 1, Outcome("SUCCESS"), "sent"),
-        ("asking", True, 0, 1, Outcome("FAILURE"), "reversing"),
-        ("asking", True, 99, 1, Outcome(""), "asking"),
-        ("reversing", True, 0, 1, Outcome("SUCCESS"), "reversed"),
-        ("reversing", True, 99, 1, Outcome("FAILURE"), "reversing"),
+        ("asking", True, 0, 1, AttemptResult("SUCCESS"), "sent"),
+        ("asking", True, 0, 1, AttemptResult("FAILURE"), "reversing"),
+        ("asking", True, 99, 1, AttemptResult(""), "asking"),
+        ("reversing", True, 0, 1, AttemptResult("SUCCESS"), "reversed"),
+        ("reversing", True, 99, 1, AttemptResult("FAILURE"), "reversing"),
         ("reversing", True, 99, 0, NOT_SENT, "reversing"),
     ],
 )
 def test_the_next_state(
-    state: str, is_reversible: bool, failures: int, may_have_arrived: int, outcome: Outcome, expected: str
+    state: str,
+    is_reversible: bool,
+    failures: int,
+    may_have_arrived: int,
+    outcome: AttemptResult,
+    expected: str,
 ) -> None:
     reverse = URL if is_reversible else ""
     message = Message(1, "m", "k", URL, "", reverse, reverse, 3, state, failures, may_have_arrived, "lease")
@@ -86,7 +92,7 @@ def test_a_connection_that_commits_by_itself(producer: Producer) -> None:
     """The message would be there without the data."""
     with closing(producer.connect()) as connection:
         connection.isolation_level = None
-        with pytest.raises(ValueError, match="commits each statement by itself"):
+        with pytest.raises(ValueError, match="is in autocommit mode"):
             outbox.add(connection, URL)
         connection.execute("BEGIN")
         outbox.add(connection, URL)
@@ -113,7 +119,16 @@ def test_a_message_whose_relay_has_died(producer: Producer) -> None:
     assert claim_some(producer) == []
 
 
-def test_one_url_does_not_take_all_places(producer: Producer) -> None:
+def test_a_message_that_has_failed_for_days_is_still_retried(producer: Producer) -> None:
+    """Its backoff must not overflow: that would stop the relay from recording any result."""
+    producer.add(URL, [1])
+    [message] = claim_some(producer)
+    old, result = message._replace(failures=2_000), AttemptResult("", "no answer")
+    use(producer.connect, lambda db: transact(db, lambda db: leases.record_result(db, old, result, 0)))
+    assert [stuck.failures for stuck in producer.status().stuck] == [2_001]
+
+
+def test_one_url_does_not_take_all_slots(producer: Producer) -> None:
     """Of the eight for this URL, six are taken."""
     producer.add(URL, range(9))
     producer.add(f"{URL}/other", [9])
@@ -128,7 +143,7 @@ def test_a_key_may_be_a_number(producer: Producer, key: int) -> None:
 
 
 def test_many_messages_behind_a_poisoned_one_do_not_hide_others(producer: Producer, monkeypatch) -> None:
-    monkeypatch.setattr(table, "OLDEST", 3)
+    monkeypatch.setattr(leases, "SCAN_ROWS", 3)
     producer.add(URL, range(5), key="a")
     assert [message.payload for message in claim_some(producer)] == ["0"]
     producer.add(URL, [5], key="b")

@@ -81,16 +81,16 @@ async def pays_twice(run: Run, count: int) -> None:
     await run.step(pay, count)
 
 
-def test_the_story_is_the_shortest_one() -> None:
+def test_the_trace_is_the_shortest_one() -> None:
     def check(outcome: testing.Outcome) -> None:
         assert shop.paid == (0 if outcome.rolled_back else 6), f"{shop.paid} euros were paid"
 
     with pytest.raises(AssertionError, match="12 euros were paid") as error:
         testing.everywhere(pays_twice, 3, fresh=new_shop, check=check)
-    story = [line.strip() for line in str(error.value).splitlines()]
-    assert story[story.index("The shortest story that leads there:") + 1 :][:3] == [
+    trace = [line.strip() for line in str(error.value).splitlines()]
+    assert trace[trace.index("The shortest failing trace:") + 1 :][:3] == [
         "pay begins",
-        "pay is done <- nobody hears of it, so it is called again",
+        "pay is done <- the response is lost, so it is retried",
         "pay begins",
     ]
 
@@ -145,8 +145,8 @@ def test_a_right_saga_passes() -> None:
     assert testing.everywhere(saga, fresh=new_shop, services=SERVICES, check=check_order) > 50
 
 
-def test_a_participant_that_does_not_expect_an_action_after_its_undo() -> None:
-    """It may be repeated. But a call can be under way so long that the saga is undone before it arrives."""
+def test_a_participant_that_does_not_expect_an_action_after_its_compensation() -> None:
+    """It may be idempotent. But a call can be delayed until after the saga has been rolled back."""
     taken = False
 
     def answer(query: Mapping[str, str], body: bytes) -> Response:
@@ -183,10 +183,29 @@ def test_a_service_may_read_the_clock_also_when_a_call_comes_late() -> None:
     assert "outside a step" not in str(error.value)
 
 
-def test_a_saga_that_forgets_to_undo() -> None:
+def test_a_saga_that_lacks_a_compensation() -> None:
     saga = Saga().step("http://shop/move", payload={"apples": 1})
     saga.step("http://shop/move", compensate="http://shop/move_back", payload={"apples": 3})
     with pytest.raises(AssertionError, match="move begins <- it refuses"):
+        testing.everywhere(saga, fresh=new_shop, services=SERVICES, check=check_order)
+
+
+def test_a_saga_may_have_a_check() -> None:
+    operations: set[str] = set()
+
+    def answer(query: Mapping[str, str], body: bytes) -> Response:
+        operations.add(query["op"])
+        return Response(200, "")
+
+    saga = Saga().check("http://shop/is_open")
+    testing.everywhere(saga, services={"http://shop/is_open": answer}, check=lambda outcome: True)
+    assert operations == {"action"}
+
+
+def test_a_saga_that_passes_results_is_rejected() -> None:
+    """Its participants would get the references instead of the results."""
+    saga = Saga(passes_results=True).step("http://shop/move", compensate="http://shop/move_back")
+    with pytest.raises(ValueError, match="without `then` and `passes_results`"):
         testing.everywhere(saga, fresh=new_shop, services=SERVICES, check=check_order)
 
 
@@ -234,8 +253,8 @@ async def waits_for_ever(run: Run) -> None:
     await run.event("paid")
 
 
-def test_who_waits_for_ever_learns_for_what() -> None:
-    with pytest.raises(RuntimeError, match="everybody waits") as error:
+def test_a_workflow_that_waits_forever_names_its_event() -> None:
+    with pytest.raises(RuntimeError, match="all tasks are waiting") as error:
         testing.everywhere(waits_for_ever, check=lambda outcome: None)
     assert error.value.__notes__[0] == "It waits for the event paid, which is not in `events`."
 
@@ -294,7 +313,7 @@ async def pays_side_by_side(run: Run) -> None:
     await run.gather(work, work)
 
 
-def test_steps_side_by_side_that_run_the_same_workflow_run_it_once() -> None:
+def test_concurrent_steps_that_run_the_same_workflow_run_it_once() -> None:
     paid: list[int] = []
     testing.everywhere(pays_side_by_side, fresh=new_shop, check=lambda outcome: paid.append(shop.paid))
     assert paid[0] == 2  # without any fault

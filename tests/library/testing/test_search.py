@@ -29,7 +29,7 @@ def passes(outcome: testing.Outcome) -> None:
     "throw",
     [lambda: random.random() < 0.1, lambda: random.random() < 0.9, lambda: random.choice([False, True])],
 )
-def test_who_decides_by_chance_goes_another_way_after_a_crash(throw) -> None:
+def test_a_branch_on_a_random_number_diverges_on_replay(throw) -> None:
     async def decides(run: Run) -> None:
         await run.step(note if throw() else other)
 
@@ -66,7 +66,7 @@ async def uses_a_network(run: Run) -> None:
 
 
 def test_who_waits_for_a_network_learns_that_there_is_none() -> None:
-    with pytest.raises(RuntimeError, match="everybody waits") as error:
+    with pytest.raises(RuntimeError, match="all tasks are waiting") as error:
         testing.everywhere(uses_a_network, check=passes)
     assert error.value.__notes__[0].endswith("a test does not have, such as a network.")
 
@@ -84,7 +84,7 @@ made: dict[str, int] = {}
 
 
 def make(name: str) -> str:
-    made[name] = 1  # again is the same
+    made[name] = 1  # idempotent
     return name
 
 
@@ -200,7 +200,7 @@ def test_arguments_are_like_those_of_a_workflow_that_runs() -> None:
         testing.everywhere(weighs.function, check=passes)
 
 
-def test_what_is_wrong_without_any_fault_has_a_story_too() -> None:
+def test_what_is_wrong_without_any_fault_has_a_trace_too() -> None:
     with pytest.raises(AssertionError) as error:
         testing.everywhere(notes, 1, check=lambda outcome: False)
     [told] = error.value.__notes__
@@ -215,14 +215,14 @@ async def notes_for_long(run: Run) -> None:
     made["other"] = made.get("other", 0) + 1
 
 
-def test_a_long_story_begins_shortly_before_its_fault() -> None:
+def test_a_long_trace_begins_shortly_before_its_fault() -> None:
     with pytest.raises(AssertionError) as error:
         testing.everywhere(
             notes_for_long, fresh=made.clear, check=lambda outcome: outcome.rolled_back or made["other"] == 1
         )
-    story = str(error.value).splitlines()
-    assert "    ... 64 lines without a fault" in story
-    assert len(story) < 40
+    trace = str(error.value).splitlines()
+    assert "    ... 64 lines without a fault" in trace
+    assert len(trace) < 40
 
 
 @flows.workflow
@@ -256,8 +256,8 @@ async def counts_its_starts(run: Run) -> None:
     await run.step(note if made["start"] == 1 else other)
 
 
-def test_who_takes_another_way_learns_why_that_is_wrong() -> None:
-    with pytest.raises(AssertionError, match=r"It took another way after the crash\. Only results of steps"):
+def test_nondeterminism_is_explained() -> None:
+    with pytest.raises(AssertionError, match=r"It diverged on replay\. Only the results of steps"):
         testing.everywhere(counts_its_starts, fresh=made.clear, check=passes)
 
 

@@ -60,7 +60,7 @@ def test_a_workflow_and_another_one_as_its_step(url: str) -> None:
             outer.run("refused", 101)
 
 
-def test_a_workflow_that_waits_for_another_one_keeps_no_place_from_it(
+def test_a_workflow_that_waits_for_another_one_keeps_no_slot_from_it(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorumlog.workflows.blocking.THREADS_MAX", 1)
@@ -90,7 +90,7 @@ def test_steps_that_wait_for_other_workflows_in_a_way_of_their_own(url: str) -> 
         return run.step(lambda: inner.submit(f"{run.id}-inner", number).result())
 
     with flows:
-        # More than there are places for steps.
+        # More than there are slots for steps.
         results = [outer.submit(f"own-{number}", number) for number in range(40)]
         assert [each.result(timeout=60) for each in results] == [2 * number for number in range(40)]
 
@@ -151,7 +151,7 @@ def test_the_end_waits_for_no_step_that_waits_for_the_end(url: str, monkeypatch:
         assert order.submit("order").result(timeout=30)
 
 
-def test_a_step_that_waits_for_a_place_when_the_process_ends_is_left_to_others(
+def test_a_step_that_waits_for_a_slot_when_the_process_ends_is_left_to_others(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorumlog.workflows.steps.AT_ONCE_MAX", 1)
@@ -178,9 +178,7 @@ def test_a_step_that_waits_for_a_place_when_the_process_ends_is_left_to_others(
     assert made == [1, 2]
 
 
-def test_a_step_that_only_starts_a_workflow_keeps_its_place(
-    url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_step_that_only_starts_a_workflow_keeps_its_slot(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may need its connection to a database after that."""
     monkeypatch.setattr("quorumlog.workflows.steps.AT_ONCE_MAX", 1)
     flows = SyncWorkflows("k", url)
@@ -215,7 +213,7 @@ def test_a_transaction_must_not_wait_for_a_workflow(url: str, tmp_path: Path) ->
         outer.submit("outer").result(timeout=30)
 
 
-def test_other_workflows_undo_steps(url: str) -> None:
+def test_other_workflows_compensate_steps(url: str) -> None:
     flows = SyncWorkflows("u", url)
     undone = []
 

@@ -1,4 +1,4 @@
-"""A process that runs a workflow may end at any moment. Another one continues, and repeats no effect."""
+"""A process that runs a workflow may end at any moment. Another one resumes it, and duplicates no effect."""
 
 from __future__ import annotations
 

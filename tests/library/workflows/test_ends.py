@@ -42,7 +42,7 @@ async def test_it_does_not_wait_for_a_step_that_begins_to_wait_for_a_workflow() 
 
 
 @virtually
-async def test_it_does_not_wait_for_a_pause_beside_a_step() -> None:
+async def test_it_does_not_wait_for_a_sleep_beside_a_step() -> None:
     flows, world = Workflows("shop"), World()
 
     @flows.workflow
@@ -73,7 +73,9 @@ async def test_it_waits_for_a_step_beside_one_that_waits_for_workflows() -> None
 
 
 @virtually
-async def test_news_do_not_interrupt_a_workflow_that_stores_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_heartbeat_response_does_not_interrupt_a_workflow_that_stores_its_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The coordinator has stored that the workflow stops, and tells so before it has answered."""
     report = Process.report
 
@@ -114,7 +116,7 @@ async def test_a_workflow_that_an_operator_has_ended_waits_for_no_other_one() ->
 
 @virtually
 async def test_a_workflow_that_ends_while_an_operator_takes_it_away() -> None:
-    """It can be taken away again when it has begun anew."""
+    """It can be taken away again when it has been replayed."""
     flows, world = Workflows("shop"), World()
     goes_on = asyncio.Event()
 

@@ -72,7 +72,7 @@ def order_of(diary: Diary, *lines: str):
 
 
 @virtually
-async def test_a_refusal_undoes_all_steps_before_it_the_last_one_first(world: World, diary: Diary) -> None:
+async def test_a_refusal_compensates_earlier_steps_in_reverse_order(world: World, diary: Diary) -> None:
     diary.errors["c"] = [Refused("no")]
     async with running(world, order_of(diary, "a", "b", "c", "d")) as order:
         for _ in range(2):
@@ -82,7 +82,7 @@ async def test_a_refusal_undoes_all_steps_before_it_the_last_one_first(world: Wo
 
 
 @virtually
-async def test_a_workflow_may_go_another_way_after_a_refusal(world: World, diary: Diary) -> None:
+async def test_a_workflow_may_take_a_fallback_after_a_refusal(world: World, diary: Diary) -> None:
     diary.errors["a"] = [Refused("no")]
 
     async def order(run: Run) -> str:
@@ -96,7 +96,7 @@ async def test_a_workflow_may_go_another_way_after_a_refusal(world: World, diary
 
 
 @virtually
-async def test_a_step_that_fails_is_repeated_and_a_person_is_told(world: World, diary: Diary) -> None:
+async def test_a_step_that_fails_is_retried_and_needs_attention(world: World, diary: Diary) -> None:
     diary.errors["a"] = [OSError("no disk") for _ in range(7)]
     async with running(world, order_of(diary, "a")) as order:
         task = asyncio.create_task(order.run("1"))
@@ -156,14 +156,14 @@ async def test_changed_code_stops_and_names_both_ways(world: World, diary: Diary
 
 
 @virtually
-async def test_a_result_that_is_no_json_is_not_made_again_by_itself(world: World, diary: Diary) -> None:
+async def test_a_result_that_is_not_json_blocks_retries_of_its_step(world: World, diary: Diary) -> None:
     async def order(run: Run) -> None:
         await run.step(diary.write, "a", undo=diary.strike)
         await run.step(lambda: {diary.write("b")})
 
     for _ in range(2):
         async with running(world, order) as flow:
-            with pytest.raises(NeedsAttention, match=r"must be JSON, but has a set. Step 02 was made"):
+            with pytest.raises(NeedsAttention, match=r"must be JSON, but has a set. Step 02 was executed"):
                 await flow.run("1")
     assert diary.lines == ["a", "b"]
     world.flows["1"].release()
@@ -172,7 +172,7 @@ async def test_a_result_that_is_no_json_is_not_made_again_by_itself(world: World
 
 
 @virtually
-async def test_a_rollback_undoes_also_a_step_that_may_have_been_made(world: World, diary: Diary) -> None:
+async def test_a_rollback_also_compensates_a_step_that_may_have_run(world: World, diary: Diary) -> None:
     async with running(world, order_of(diary, "a", "b", "c")) as order:
         world.kill_at = len(world.events) + 8  # b was called
         await asyncio.wait([asyncio.create_task(order.run("1"))], timeout=1)
@@ -322,7 +322,7 @@ async def test_arguments_that_the_function_does_not_take_begin_nothing(world: Wo
 
 
 @virtually
-async def test_steps_side_by_side_are_known_by_their_branch(world: World, diary: Diary) -> None:
+async def test_concurrent_steps_are_known_by_their_branch(world: World, diary: Diary) -> None:
     def slow(line: str, seconds: float):
         async def work(run: Run) -> str:
             await run.sleep(seconds)
@@ -413,7 +413,7 @@ async def test_a_refusal_ends_the_branches_beside_it(world: World, diary: Diary)
 
 
 @virtually
-async def test_a_refusal_ends_pauses_and_repetitions_beside_it(world: World, diary: Diary) -> None:
+async def test_a_refusal_ends_concurrent_sleeps_and_retries(world: World, diary: Diary) -> None:
     diary.errors = {"b": [Refused("no")], "a": [OSError("down")] * 1000}
 
     async def fail(run: Run) -> None:
@@ -434,7 +434,7 @@ async def test_a_refusal_ends_pauses_and_repetitions_beside_it(world: World, dia
 
 
 @virtually
-async def test_cancelling_undoes_it_at_once(world: World, diary: Diary) -> None:
+async def test_cancelling_rolls_it_back_at_once(world: World, diary: Diary) -> None:
     async def order(run: Run) -> None:
         await run.step(diary.write, "a", undo=diary.strike)
         await run.sleep(10**6)
@@ -451,7 +451,7 @@ async def test_cancelling_undoes_it_at_once(world: World, diary: Diary) -> None:
 
 @pytest.mark.parametrize("end", [lambda: 1 / 0, lambda: {1, 2}], ids=["an exception", "no JSON"])
 @virtually
-async def test_what_its_own_code_does_wrong_does_not_keep_a_workflow_from_being_undone(
+async def test_a_bug_in_the_workflow_does_not_prevent_its_rollback(
     world: World, diary: Diary, end: Callable[[], object]
 ) -> None:
     async def order(run: Run) -> object:
@@ -488,7 +488,7 @@ async def test_a_workflow_may_run_another_one_as_a_step(world: World, diary: Dia
 
 
 @virtually
-async def test_the_log_does_not_repeat_itself(world: World, diary: Diary, caplog) -> None:
+async def test_the_logger_is_silent_during_replay(world: World, diary: Diary, caplog) -> None:
     caplog.set_level("INFO")
 
     async def order(run: Run) -> None:
@@ -638,8 +638,8 @@ def put_back(kilos: int) -> None: ...
 
 @virtually
 @pytest.mark.parametrize("mistake", MISTAKES)
-async def test_mistakes_of_the_caller_are_not_repeated(world: World, mistake: str) -> None:
-    """The step would fail for ever, and nobody who waits for the workflow would hear why. A wrong undo would
+async def test_mistakes_of_the_caller_are_not_retried(world: World, mistake: str) -> None:
+    """The step would fail forever, and nobody who waits for the workflow would hear why. A wrong `undo` would
     fail only when it is needed."""
     make, message = MISTAKES[mistake]
 
@@ -692,7 +692,7 @@ def test_what_is_no_workflow_is_refused_at_once() -> None:
 
 
 @virtually
-async def test_a_rollback_undoes_a_step_that_followed_a_sleep_also_if_a_clock_is_behind(world, diary) -> None:
+async def test_a_rollback_compensates_a_step_after_a_sleep_even_if_a_clock_is_behind(world, diary) -> None:
     async def order(run: Run) -> None:
         await run.sleep(5)
         await run.step(diary.write, "a", undo=diary.strike)
@@ -709,7 +709,7 @@ async def test_a_rollback_undoes_a_step_that_followed_a_sleep_also_if_a_clock_is
 
 
 @virtually
-async def test_what_an_undo_returns_need_not_be_json(world: World, diary: Diary) -> None:
+async def test_what_a_compensation_returns_need_not_be_json(world: World, diary: Diary) -> None:
     async def order(run: Run) -> None:
         await run.step(diary.write, "a", undo=lambda line: {diary.write(f"not {line}")})
         raise Refused("no")
@@ -751,7 +751,7 @@ async def test_a_function_may_end_before_its_branches_have_come_to_where_they_we
 
 @pytest.mark.parametrize("reason", ["no", "cancelled: no need"])
 @virtually
-async def test_a_step_of_a_branch_that_was_left_ends_before_it_is_undone(
+async def test_a_step_of_a_branch_that_was_left_ends_before_it_is_compensated(
     world: World, diary: Diary, reason: str
 ) -> None:
     async def write_slowly() -> None:
@@ -781,7 +781,7 @@ async def test_a_step_of_a_branch_that_was_left_ends_before_it_is_undone(
 
 @virtually
 async def test_who_had_an_event_from_another_branch_has_it_again(world: World, diary: Diary) -> None:
-    """When the workflow continues, that branch may come to its event later."""
+    """On replay, that branch may come to its event later."""
 
     async def late(run: Run) -> None:
         for line in "abc":
@@ -812,7 +812,7 @@ async def test_who_had_an_event_from_another_branch_has_it_again(world: World, d
 
 
 @virtually
-async def test_a_process_makes_no_step_of_a_workflow_that_another_one_undoes(
+async def test_a_process_runs_no_step_of_a_workflow_that_another_one_rolls_back(
     world: World, diary: Diary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def order(run: Run) -> None:

@@ -10,7 +10,7 @@ from tests.library.workflows.world import Process, World
 
 
 @virtually
-async def test_a_workflow_leaves_the_line_when_another_one_waits_for_it() -> None:
+async def test_a_workflow_leaves_the_queue_when_another_one_waits_for_it() -> None:
     flows = Workflows("shop").anew(1)
 
     @flows.workflow
@@ -74,7 +74,7 @@ async def test_the_end_of_a_process_does_not_wait_for_who_only_waits() -> None:
 
 
 @virtually
-async def test_a_workflow_that_waits_for_many_lends_one_place() -> None:
+async def test_a_workflow_that_waits_for_many_lends_one_slot() -> None:
     flows = Workflows("shop").anew(3)
     packing, most = 0, 0
 
@@ -95,4 +95,4 @@ async def test_a_workflow_that_waits_for_many_lends_one_place() -> None:
         assert most == 3
         most = 0
         await asyncio.gather(*(pack.run(f"other-{number}") for number in range(10)))
-        assert most == 3  # all places are free again
+        assert most == 3  # all slots are free again

@@ -68,7 +68,7 @@ async def test_few_steps_run_at_once_and_threads_are_used_again() -> None:
     assert len(used) <= 2 * steps.AT_ONCE_MAX
 
 
-async def test_who_waits_for_a_place_when_the_process_ends_does_not_begin(
+async def test_who_waits_for_a_slot_when_the_process_ends_does_not_begin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(steps, "AT_ONCE_MAX", 1)

@@ -1,4 +1,4 @@
-"""Workflows whose functions wait for other workflows, and make no step for that."""
+"""Workflows whose functions wait for other workflows, outside any step."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def shop(diary: Diary, packing_s: float) -> tuple[Workflows, Callable]:
 
 
 @virtually
-async def test_cancelling_undoes_it_at_once(diary: Diary) -> None:
+async def test_cancelling_rolls_it_back_at_once(diary: Diary) -> None:
     flows, order = shop(diary, 10**6)
     async with Process(World(), flows):
         ordered = asyncio.create_task(order.run("1"))
@@ -49,7 +49,7 @@ async def test_cancelling_undoes_it_at_once(diary: Diary) -> None:
 
 
 @virtually
-async def test_cancelling_undoes_also_a_step_that_may_have_followed(diary: Diary) -> None:
+async def test_cancelling_also_compensates_a_step_that_may_have_followed(diary: Diary) -> None:
     flows, order = shop(diary, 1)
     world = World()
     world.kill_at = "succeed is stored"  # of the parcel
@@ -84,7 +84,7 @@ async def test_a_refusal_beside_it_ends_the_wait(diary: Diary) -> None:
 
 
 @virtually
-async def test_who_continues_waits_for_a_slow_answer_about_the_other_workflow(
+async def test_a_replay_waits_for_a_slow_answer_about_the_other_workflow(
     diary: Diary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another branch already comes to a step that is new."""

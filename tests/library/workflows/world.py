@@ -198,7 +198,7 @@ class Process:
         assert (step.branch, step.op) not in {(known.branch, known.op) for known in flow.steps}
         flow.steps.append(replace(step, revision=len(flow.steps) + 1))
         if step.kind == "event":
-            flow.events.pop(step.name, None)  # it is told only once
+            flow.events.pop(step.name, None)  # it is delivered only once
         await self._happens("stored")
         return len(flow.steps)
 

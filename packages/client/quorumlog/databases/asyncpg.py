@@ -1,4 +1,4 @@
-# Connections of asyncpg, for PostgreSQL.
+"""The adapter for asyncpg, an asynchronous driver for PostgreSQL."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 
 import asyncpg
 
-from . import Database, RowExists, WrongUse, bind
+from .base import Database, RowExists, WrongUse, bind
 
 
 class Asyncpg(Database):
-    # The work gets the connection.
+    """An asyncpg connection. The work gets the connection itself."""
 
     is_asynchronous = True
     is_postgres = True
@@ -27,7 +27,7 @@ class Asyncpg(Database):
 
     async def join(self) -> None:
         if not self.handle.is_in_transaction():
-            raise WrongUse("the connection commits each statement by itself: begin a transaction first")
+            raise WrongUse("the connection is in autocommit mode: begin a transaction first")
 
     async def commit(self) -> None:
         await self._transaction.commit()
@@ -55,10 +55,11 @@ class Asyncpg(Database):
     async def command(self, sql: str) -> None:
         await self.handle.execute(sql)
 
-    def error_of_driver(self, error: BaseException) -> BaseException | None:
+    def driver_error(self, error: BaseException) -> BaseException | None:
         return error if isinstance(error, asyncpg.PostgresError) else None
 
 
 def recognize(connection: Any) -> Asyncpg | None:
+    """Return an adapter if `connection` is an open asyncpg connection."""
     is_open = isinstance(connection, asyncpg.Connection | asyncpg.pool.PoolConnectionProxy)
     return Asyncpg(connection) if is_open else None

@@ -1,7 +1,8 @@
-# Connections of drivers with Python's DB-API 2.0 (PEP 249), such as sqlite3, psycopg and PyMySQL.
-#
-# Drivers mark parameters in five ways, and SQLite has its own way of locking. SQLite, PostgreSQL and MySQL
-# all understand the statements themselves.
+"""The adapter for DB-API 2.0 drivers (PEP 249), such as sqlite3, psycopg and PyMySQL.
+
+Drivers have five parameter styles, and SQLite locks differently from the others. The statements themselves
+are the same for SQLite, PostgreSQL and MySQL.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +13,11 @@ from contextlib import closing
 from types import ModuleType
 from typing import Any
 
-from . import Database, RowExists, WrongUse, bind
+from .base import Database, RowExists, WrongUse, bind
 
 
 class DbApi(Database):
-    # The work gets a cursor.
+    """A DB-API connection. The work gets a cursor."""
 
     def __init__(self, connection: Any, driver: ModuleType) -> None:
         self._connection = connection
@@ -29,14 +30,14 @@ class DbApi(Database):
     async def begin(self) -> None:
         self.handle = self._connection.cursor()
         if is_autocommit(self._connection):
-            raise WrongUse("the connection commits each statement by itself: switch its autocommit off")
+            raise WrongUse("the connection is in autocommit mode: turn that off")
         if self.is_sqlite:
             self._lock_sqlite()
         else:
-            self._connection.rollback()  # what was read before would hide what others have committed since
+            self._connection.rollback()  # an old snapshot would hide what others have committed since
 
     def _lock_sqlite(self) -> None:
-        # Take the write lock at once. A transaction that has already read cannot wait for it.
+        """Take the write lock up front. A transaction that has already read cannot wait for it."""
         is_always_open = getattr(self._connection, "autocommit", None) is False  # Python 3.12, on request
         if is_always_open:
             self.handle.execute("ROLLBACK")
@@ -49,13 +50,13 @@ class DbApi(Database):
                 self.handle.execute("BEGIN")
             raise
 
-    async def begin_again(self) -> None:
-        if not self.is_sqlite:  # which lets nobody else write
+    async def restart(self) -> None:
+        if not self.is_sqlite:  # which has only one writer
             self._connection.rollback()
 
     async def join(self) -> None:
         if _commits_each_statement(self._connection):
-            raise WrongUse("the connection commits each statement by itself: begin a transaction first")
+            raise WrongUse("the connection is in autocommit mode: begin a transaction first")
         self.handle = self._connection.cursor()
 
     async def commit(self) -> None:
@@ -76,7 +77,7 @@ class DbApi(Database):
         return int(self.handle.rowcount)
 
     async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
-        # Return tuples, whatever kind of rows the connection creates.
+        """Run a query and return tuples, whatever row factory the connection has."""
         await self.execute(sql, *values)
         return [tuple(row.values() if isinstance(row, Mapping) else row) for row in self.handle.fetchall()]
 
@@ -89,19 +90,18 @@ class DbApi(Database):
         finally:
             _set_autocommit(self._connection, False)
 
-    def error_of_driver(self, error: BaseException) -> BaseException | None:
+    def driver_error(self, error: BaseException) -> BaseException | None:
         return error if isinstance(error, self._driver.Error) else None
 
 
 def is_autocommit(connection: Any) -> bool:
-    # Return whether the connection of a driver commits each statement by itself.
+    """Return whether a driver's connection is in autocommit mode."""
     get = getattr(connection, "get_autocommit", lambda: getattr(connection, "autocommit", None))
     return get() is True
 
 
 def _commits_each_statement(connection: Any) -> bool:
-    # Return whether the next statement is committed at once: the connection has autocommit, and nobody has
-    # begun a transaction nevertheless.
+    """Return whether the connection is in autocommit mode, and outside an explicit transaction."""
     is_sqlite_without = getattr(connection, "isolation_level", "") is None and hasattr(
         connection, "total_changes"
     )
@@ -122,7 +122,7 @@ def _set_autocommit(connection: Any, value: bool) -> None:
 
 
 def recognize(connection: Any) -> DbApi | None:
-    # Find the module of the driver that created `connection`: the one with PEP 249's globals.
+    """Return an adapter if `connection` comes from a DB-API driver: a module with PEP 249's globals."""
     for kind in type(connection).__mro__:
         name = kind.__module__
         while name:
@@ -131,7 +131,7 @@ def recognize(connection: Any) -> DbApi | None:
                 if inspect.iscoroutinefunction(getattr(kind, "commit", None)):
                     raise WrongUse(
                         f"{kind.__module__}.{kind.__name__} is asynchronous. Pass an engine from"
-                        " create_async_engine of SQLAlchemy, a pool of asyncpg, or a connection without await"
+                        " create_async_engine of SQLAlchemy, a pool of asyncpg, or a synchronous connection"
                     )
                 return DbApi(connection, module) if hasattr(connection, "cursor") else None
             name = name.rpartition(".")[0]

@@ -1,4 +1,4 @@
-# Django's `connection`, with which its models work, too.
+"""The adapter for `django.db.connection`. Django's models share its transaction."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 
-from . import Database, RowExists, WrongUse, bind
+from .base import Database, RowExists, WrongUse, bind
 
 
 class Django(Database):
-    # The work gets a cursor. Django marks parameters with %s for every database.
+    """Django's connection. The work gets a cursor, whose parameter marker is %s for every database."""
 
-    is_for_all_threads = True
+    is_thread_local = True
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -38,13 +38,13 @@ class Django(Database):
                 await self.rollback()
                 raise
 
-    async def begin_again(self) -> None:
-        if not self.is_sqlite:  # which lets nobody else write
-            await super().begin_again()
+    async def restart(self) -> None:
+        if not self.is_sqlite:  # which has only one writer
+            await super().restart()
 
     async def join(self) -> None:
         if self._connection.get_autocommit():
-            raise WrongUse("Django commits each statement by itself: use transaction.atomic() around it")
+            raise WrongUse("Django is in autocommit mode: use transaction.atomic() around it")
         self.handle = self._connection.cursor()
 
     async def commit(self) -> None:
@@ -71,17 +71,18 @@ class Django(Database):
         await self.execute(sql, *values)
         return list(self.handle.fetchall())
 
-    async def return_to_savepoint(self) -> None:
-        await super().return_to_savepoint()
-        transaction.set_rollback(False, self._connection.alias)  # an error inside of the savepoint is undone
+    async def roll_back_to_savepoint(self) -> None:
+        await super().roll_back_to_savepoint()
+        transaction.set_rollback(False, self._connection.alias)  # any error since then is rolled back
 
     async def command(self, sql: str) -> None:
         with self._connection.cursor() as cursor:  # outside of `atomic`, Django commits each statement
             cursor.execute(sql)
 
-    def error_of_driver(self, error: BaseException) -> BaseException | None:
+    def driver_error(self, error: BaseException) -> BaseException | None:
         return error.__cause__ if isinstance(error, db.Error) else None
 
 
 def recognize(connection: Any) -> Django | None:
+    """Return an adapter if `connection` is one of Django's."""
     return Django(connection) if isinstance(connection, ConnectionProxy | BaseDatabaseWrapper) else None

@@ -1,10 +1,10 @@
-# Transactions that a database has prepared: they survive its crash, keep their locks, and wait for a
-# decision.
-#
-# Databases say yes too easily. PostgreSQL answers `PREPARE TRANSACTION` without an error, but rolls back, if
-# a statement has failed before. So the transaction must be in its list. MariaDB lets nobody else end what a
-# living connection has prepared, and says that it does not exist. So that connection ends before anybody says
-# yes.
+"""Prepared transactions, which survive a crash of the database and keep their locks until the decision.
+
+Two quirks could make a participant vote yes wrongly. If a statement has failed, PostgreSQL answers `PREPARE
+TRANSACTION` without an error but rolls back, so we check that the transaction is listed. MariaDB lets no
+other connection resolve a transaction while the one that prepared it is open, and reports it as unknown, so
+we close that connection before voting.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ import time
 from abc import ABC, abstractmethod
 from typing import ClassVar, Final, NamedTuple
 
+from ..backoff import backoff_s
 from ..io import BlockingIo, LoopIo
-from . import LOCK_TIMEOUT_S, Database
+from .base import LOCK_TIMEOUT_S, Database
 
-END_TRIES: Final = 8
-"""With pauses from 5 ms to 0.3 s: MariaDB takes a moment to notice the end of a connection."""
+END_ATTEMPTS_MAX: Final = 8
+"""Attempts to resolve a transaction, since MariaDB takes a moment to notice that a connection has closed."""
 _UNKNOWN: Final = 1397
-"""MariaDB knows no such transaction, or its connection still lives."""
+"""MariaDB's XAER_NOTA: there is no such transaction, or the connection that prepared it is still open."""
 
 
 class NotPrepared(Exception):
@@ -26,27 +27,27 @@ class NotPrepared(Exception):
 
 
 class Unsupported(ValueError):
-    """This database cannot prepare transactions, or not in this way. The text says what to write instead."""
+    """The database cannot prepare transactions, or not with this setup. The message says what to do."""
 
 
-class Waiting(NamedTuple):
-    # A transaction that a database has prepared, whoever asked for it.
+class InDoubt(NamedTuple):
+    """A transaction that is prepared and awaits its decision, whichever program prepared it."""
 
     name: str
     database: str
     age_s: int | None
-    """None if nobody noted when it began."""
+    """None if its start time was not recorded."""
     locks: list[str] | None
-    """The locked tables, each with the kind of its lock; None if the database does not tell."""
+    """The locked tables, each with its lock mode; None if the database does not report them."""
 
 
 class Prepared(ABC):
-    # One transaction that is, or will be, prepared under a name.
+    """One transaction that is, or will be, prepared under a name."""
 
     name_bytes_max: ClassVar[int]
 
     def __init__(self, database: Database, name: str) -> None:
-        # The database has a transaction open, in which nothing has been changed. Raises Unsupported.
+        """`database` must be in a transaction that has changed nothing. Raises Unsupported."""
         size = len(name.encode())
         if size > self.name_bytes_max:
             raise Unsupported(
@@ -58,15 +59,15 @@ class Prepared(ABC):
 
     @abstractmethod
     async def begin(self) -> None:
-        """Begin it anew. What was read before does not belong to it. Raises Unsupported."""
+        """Begin the transaction to be prepared. Earlier reads are not part of it. Raises Unsupported."""
 
     @abstractmethod
     async def prepare(self) -> None:
-        """Prepare it. Raises NotPrepared, and what the driver raises."""
+        """Prepare the transaction. Raises NotPrepared, or the driver's error."""
 
     @abstractmethod
-    async def undo(self) -> None:
-        """Roll it back before it is prepared."""
+    async def abort(self) -> None:
+        """Roll the transaction back before it is prepared."""
 
     @abstractmethod
     async def find(self) -> str:
@@ -74,15 +75,17 @@ class Prepared(ABC):
 
     @abstractmethod
     async def end(self, op: str, found: str) -> None:
-        """Carry out the decision, `commit` or `rollback`, on what `find` has found."""
+        """Apply the decision `op`, "commit" or "rollback", to the id that `find` returned."""
 
 
 class OnPostgres(Prepared):
+    """A prepared transaction in PostgreSQL."""
+
     name_bytes_max = 199
 
     async def begin(self) -> None:
-        await self._database.begin_again()
-        await self._database.limit_waiting()
+        await self._database.restart()
+        await self._database.limit_lock_waits()
 
     async def prepare(self) -> None:
         await self._database.execute(f"PREPARE TRANSACTION {self._id}")
@@ -90,7 +93,7 @@ class OnPostgres(Prepared):
             raise NotPrepared("a statement has failed before, so PostgreSQL has rolled everything back")
         await self._database.commit()
 
-    async def undo(self) -> None:
+    async def abort(self) -> None:
         await self._database.rollback()
 
     async def find(self) -> str:
@@ -103,8 +106,8 @@ class OnPostgres(Prepared):
         await self._database.command(f"{op.upper()} PREPARED {found}")
 
     @staticmethod
-    async def list(database: Database) -> list[Waiting]:
-        # A prepared transaction has no process. So its locks are found by that on its own id.
+    async def list(database: Database) -> list[InDoubt]:
+        """List the prepared transactions. They have no process, so locks are found by transaction id."""
         rows = await database.select(
             "SELECT p.gid, p.database, CAST(extract(epoch FROM now() - p.prepared) AS integer),"
             " CAST(CAST(k.relation AS regclass) AS text), k.mode FROM pg_prepared_xacts p"
@@ -113,22 +116,24 @@ class OnPostgres(Prepared):
             " AND k.relation IS NOT NULL"
             " WHERE p.database = current_database() ORDER BY p.prepared, p.gid, 4, 5"
         )
-        found: dict[str, Waiting] = {}
+        found: dict[str, InDoubt] = {}
         for name, schema, age_s, table, mode in rows:
-            waiting = found.setdefault(name, Waiting(name, schema, age_s, []))
-            if table is not None and waiting.locks is not None:
-                waiting.locks.append(f"{table} ({mode})")
+            in_doubt = found.setdefault(name, InDoubt(name, schema, age_s, []))
+            if table is not None and in_doubt.locks is not None:
+                in_doubt.locks.append(f"{table} ({mode})")
         return [*found.values()]
 
     @property
     def _id(self) -> str:
-        # The name as SQL. Users choose it, so none of its characters may mean anything there.
+        """The name as a SQL literal. Users choose it, so every byte is escaped."""
         return "E'" + "".join(f"\\x{byte:02x}" for byte in self._name.encode()) + "'"
 
 
 class OnMariadb(Prepared):
-    # `XA RECOVER` says neither when a transaction began nor in which database. So the second part of its id
-    # does.
+    """An XA transaction in MariaDB.
+
+    `XA RECOVER` reports neither its start time nor its database, so the second part of its id holds both.
+    """
 
     name_bytes_max = 64
 
@@ -140,7 +145,7 @@ class OnMariadb(Prepared):
             )
         [[schema]] = await self._database.select("SELECT DATABASE()")
         await self._database.execute(f"SET SESSION innodb_lock_wait_timeout = {LOCK_TIMEOUT_S}")
-        await self._database.begin_again()
+        await self._database.restart()
         about = f"{int(time.time())} {schema}".encode()[: self.name_bytes_max]
         self._id = _xid(self._name.encode(), about)
         await self._database.execute(f"XA START {self._id}")
@@ -150,7 +155,7 @@ class OnMariadb(Prepared):
         await self._database.execute(f"XA PREPARE {self._id}")
         await self._database.disconnect()
 
-    async def undo(self) -> None:
+    async def abort(self) -> None:
         await self._database.disconnect()
 
     async def find(self) -> str:
@@ -161,25 +166,25 @@ class OnMariadb(Prepared):
         return ""
 
     @staticmethod
-    async def list(database: Database) -> list[Waiting]:
+    async def list(database: Database) -> list[InDoubt]:
         found = []
         for _, length, _, data in await database.select("XA RECOVER"):
             both = data if isinstance(data, bytes) else data.encode()
             since, _, schema = both[length:].decode(errors="replace").partition(" ")
             age_s = max(int(time.time()) - int(since), 0) if since.isdecimal() else None
-            found.append(Waiting(both[:length].decode(errors="replace"), schema, age_s, None))
+            found.append(InDoubt(both[:length].decode(errors="replace"), schema, age_s, None))
         return found
 
     async def end(self, op: str, found: str) -> None:
         io = LoopIo() if self._database.is_asynchronous else BlockingIo()
-        for number in range(END_TRIES):
+        for number in range(END_ATTEMPTS_MAX):
             try:
                 return await self._database.command(f"XA {op.upper()} {found}")
             except Exception as error:
-                known = self._database.error_of_driver(error)
-                if known is None or known.args[0] != _UNKNOWN or number == END_TRIES - 1:
+                known = self._database.driver_error(error)
+                if known is None or known.args[0] != _UNKNOWN or number == END_ATTEMPTS_MAX - 1:
                     raise
-            await io.sleep(0.005 * 2**number)
+            await io.sleep(backoff_s(number, first_s=0.005, max_s=0.32, jitter=0))
 
 
 def _xid(name: bytes, about: bytes) -> str:
@@ -187,12 +192,12 @@ def _xid(name: bytes, about: bytes) -> str:
 
 
 def prepared(database: Database, name: str) -> Prepared:
-    # Return the transaction with this name in a database that has begun one. Raises Unsupported.
+    """Return the transaction called `name`. `database` must be in a transaction. Raises Unsupported."""
     return _kind(database)(database, name)
 
 
-async def list_prepared(database: Database) -> list[Waiting]:
-    # Return all prepared transactions. Raises Unsupported.
+async def list_prepared(database: Database) -> list[InDoubt]:
+    """Return all prepared transactions of a database. Raises Unsupported."""
     await database.begin()
     try:
         return await _kind(database).list(database)

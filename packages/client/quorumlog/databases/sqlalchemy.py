@@ -1,4 +1,4 @@
-# Connections and sessions of SQLAlchemy, synchronous or not.
+"""The adapter for SQLAlchemy's connections and sessions, synchronous and asynchronous."""
 
 from __future__ import annotations
 
@@ -9,19 +9,22 @@ import sqlalchemy
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
-from . import Database, Result, RowExists, Work, WrongUse, bind
+from .base import Database, Result, RowExists, Work, WrongUse, bind
 from .dbapi import is_autocommit
 
 
 class Alchemy(Database):
-    # The work gets the connection or the session. All steps are for the synchronous one.
+    """A SQLAlchemy connection or session, which is also what the work gets.
+
+    All operations are written for the synchronous API, and go through `_run`.
+    """
 
     disconnects = True
 
     def __init__(self, handle: Any, inner: Any) -> None:
         self.handle = handle
         self._inner: Any = inner
-        """What is behind an asynchronous handle; otherwise the handle itself."""
+        """The synchronous object behind an asynchronous handle; otherwise the handle itself."""
         self._savepoint: Any = None
 
     async def _run(self, step: Callable[[], Result]) -> Result:
@@ -45,7 +48,7 @@ class Alchemy(Database):
                     connection.exec_driver_sql("ROLLBACK")
                 connection.exec_driver_sql("BEGIN IMMEDIATE")  # see dbapi.py
             elif is_autocommit(driver):
-                raise WrongUse("the engine commits each statement by itself: leave AUTOCOMMIT out")
+                raise WrongUse("the engine is in autocommit mode: remove the isolation level AUTOCOMMIT")
         except BaseException:
             self._inner.rollback()
             raise
@@ -58,9 +61,9 @@ class Alchemy(Database):
 
     def _join(self) -> None:
         if isinstance(self._inner, Session):
-            self._inner.flush()  # what the caller has changed takes its locks now
+            self._inner.flush()  # take the locks for the caller's pending changes now
         if is_autocommit(self._connection().connection.driver_connection):
-            raise WrongUse("the engine commits each statement by itself: leave AUTOCOMMIT out")
+            raise WrongUse("the engine is in autocommit mode: remove the isolation level AUTOCOMMIT")
 
     async def commit(self) -> None:
         await self._run(self._inner.commit)
@@ -93,20 +96,20 @@ class Alchemy(Database):
             connection = self._inner.execution_options(**options)
         connection.exec_driver_sql(sql)
         self._inner.rollback()
-        if not isinstance(self._inner, Session):  # whose next transaction is an ordinary one again
+        if not isinstance(self._inner, Session):  # a session resets its isolation level by itself
             self._inner.execution_options(isolation_level=self._inner.default_isolation_level)
 
-    async def limit_waiting(self) -> None:
-        if not self.is_mysql:  # which would keep the limit when the connection is back in its pool
-            await super().limit_waiting()
+    async def limit_lock_waits(self) -> None:
+        if not self.is_mysql:  # MySQL would keep the limit after the connection returns to its pool
+            await super().limit_lock_waits()
 
     async def disconnect(self) -> None:
         await self._run(self._inner.invalidate)
 
-    def error_of_driver(self, error: BaseException) -> BaseException | None:
+    def driver_error(self, error: BaseException) -> BaseException | None:
         return error.orig if isinstance(error, DBAPIError) else None
 
-    # A session has to know of savepoints: it undoes its objects with them.
+    # Savepoints go through SQLAlchemy, so that a session also rolls back the state of its objects.
 
     async def set_savepoint(self) -> None:
         self._savepoint = await self._run(self._inner.begin_nested)
@@ -114,7 +117,7 @@ class Alchemy(Database):
     async def release_savepoint(self) -> None:
         await self._run(self._savepoint.commit)
 
-    async def return_to_savepoint(self) -> None:
+    async def roll_back_to_savepoint(self) -> None:
         await self._run(self._savepoint.rollback)
 
     async def do(self, work: Work) -> Any:
@@ -126,6 +129,8 @@ class Alchemy(Database):
 
 
 class AsyncAlchemy(Alchemy):
+    """An AsyncConnection or AsyncSession. It runs the synchronous operations through `run_sync`."""
+
     is_asynchronous = True
 
     async def _run(self, step: Callable[[], Result]) -> Result:
@@ -135,12 +140,12 @@ class AsyncAlchemy(Alchemy):
 
 def _refuse() -> NoReturn:
     raise WrongUse(
-        "the work must neither commit nor roll back: return, and it is committed; raise Refused, and it is"
-        " undone"
+        "the work must neither commit nor roll back: return to commit, or raise Refused to roll back"
     )
 
 
 def recognize(connection: Any) -> Alchemy | None:
+    """Return an adapter if `connection` is a SQLAlchemy connection or session."""
     if isinstance(connection, sqlalchemy.Connection | Session):
         return Alchemy(connection, connection)
     # An AsyncSession or an AsyncConnection. Their module cannot be imported where greenlet is missing.

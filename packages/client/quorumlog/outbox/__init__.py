@@ -1,37 +1,45 @@
-"""Messages that a service writes into its own database, and a relay delivers: a transactional outbox."""
+"""A transactional outbox: a service stores messages in its own database, and a relay delivers them.
 
-# Service and relay share one table, `quorumlog_outbox`, with a row for each message:
-#
-#   state      written by                   next
-#   ---------  ---------------------------  ------------------------------------------------------------------
-#   waiting    the service, with its data   the relay delivers it until that succeeds: sent.
-#                                           If it has a reverse operation and is refused: reversing.
-#                                           If it has one and failed too often: asking; or reversing, if no
-#                                           attempt can have reached the consumer
-#   asking     a relay                      the relay asks the consumer whether it has done it: if so sent,
-#                                           otherwise reversing
-#   reversing  a relay                      the relay calls the reverse operation until it succeeds: reversed
-#   sent, reversed, dropped                 nothing. A relay deletes the row later
-#              a relay, or a person (drop)
-#
-# Among the open messages of a key only the oldest is worked on, so they keep their order, and one that fails
-# stops only its own key. A relay claims a message with a lease: a random token, and a time after which others
-# may claim it. Whatever it writes later depends on that token.
-#
-#   the process dies                             what is left
-#   -------------------------------------------  ----------------------------------------------------------
-#   service: before the commit                   nothing, neither data nor message
-#   service: after it                            the message waits for any relay
-#   relay: before it has claimed                 the same
-#   relay: before or during the call, or before  a lease. When it ends, another relay repeats the call. The
-#   it has written the outcome                   consumer's barrier does the work once
-#   consumer: before it has answered             the same
-#   database                                     whatever it had committed. Relays try again
-#
-# A lease ends by the clocks of the relays. If they differ, a call may be repeated too early, which is
-# harmless.
+    outbox.create_table(connect)                              # when the service starts
+    outbox.add(connection, url, payload, key="apples")        # in the transaction that changes your data
+    with outbox.Relay(connect): ...                           # delivers while the block runs
 
+Delivery is at least once, and needs no coordinator. `status`, `retry` and `drop` are for operators.
+
+The service and its relays share the table `quorumlog_outbox`, which has a row for each message:
+
+    state      written by                  what happens next
+    ---------  --------------------------  -------------------------------------------------------------------
+    waiting    the service, with its data  A relay retries it until it is delivered: sent.
+                                           If it has a compensation (`reverse`) and is refused: reversing.
+                                           If it has one and failed too often: asking, or reversing if no
+                                           attempt can have reached the consumer.
+    asking     a relay                     A relay asks the consumer whether it processed the message: if so
+                                           sent, and otherwise reversing.
+    reversing  a relay                     A relay retries the compensation until it succeeds: reversed.
+    sent       a relay                     Nothing. A relay deletes the row later.
+    reversed   a relay                     The same.
+    dropped    an operator                 The same.
+
+Only the oldest pending message of each key is delivered. So the messages of a key stay in order, and one that
+fails blocks only its own key. A relay claims a message with a lease: a random token, and a time after which
+others may claim it. The token fences the relay's later write of the result.
+
+    who crashes                                 what is left
+    ------------------------------------------  ------------------------------------------------------------
+    the service, before the commit              nothing, neither data nor message
+    the service, after it                       the message, which waits for any relay
+    a relay, before it has claimed the message  the same
+    a relay, before it has written the result   a lease. When that expires, another relay retries, and the
+                                                consumer's barrier discards the duplicate
+    the consumer, before it has responded       a failed attempt, which is retried in the same way
+    the database                                whatever it had committed. Relays retry
+
+Leases expire by the relays' clocks. Clock skew can only cause an early retry, which is harmless.
+"""
+
+from .admin import Status, Stuck, drop, retry, status
 from .relay import Relay
-from .table import Status, Stuck, add, create_table, drop, retry, status
+from .table import add, create_table
 
 __all__ = ["Relay", "Status", "Stuck", "add", "create_table", "drop", "retry", "status"]

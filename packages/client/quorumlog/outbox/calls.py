@@ -1,4 +1,4 @@
-# Calls consumers, as the coordinator calls participants. So the same barrier protects them.
+"""Delivers messages over HTTP, with the coordinator's protocol, so that a barrier deduplicates them."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from ..answers import verdict
 from ..http import HttpClient
 from ..io import LoopIo
 from ..nodes import message_of
-from .table import ASKING, REVERSING, Message, Outcome
+from .table import ASKING, REVERSING, AttemptResult, Message
 
 _JSON: Final = {"Content-Type": "application/json"}
 
 
 class Calls:
+    """The transport for `http://` and `https://`. It also makes check-backs and calls compensations."""
+
     def __init__(self, timeout_s: float) -> None:
         self._http = HttpClient(LoopIo())
         self._timeout_s = timeout_s
@@ -21,7 +23,7 @@ class Calls:
     async def close(self) -> None:
         await self._http.close()
 
-    async def deliver(self, message: Message) -> Outcome:
+    async def deliver(self, message: Message) -> AttemptResult:
         method, url, branch_id, op = _call(message)
         reply = await self._http.request(
             method,
@@ -33,14 +35,17 @@ class Calls:
         )
         result = verdict(reply.status, reply.text)
         if result == "SUCCESS":
-            return Outcome(result)
+            return AttemptResult(result)
         status = f"HTTP {reply.status}: " if reply.status else ""
-        return Outcome(result, f"{url}: {status}{message_of(reply)}", reply.was_sent)
+        return AttemptResult(result, f"{url}: {status}{message_of(reply)}", reply.was_sent)
 
 
 def _call(message: Message) -> tuple[str, str, str, str]:
-    # Return method, URL, branch and operation. They choose the row of the barrier, and whether a refusal is
-    # final there: only if there is a reverse operation.
+    """Return the method, URL, branch id and operation of the next call for a message.
+
+    The last two select the barrier's row, and whether the barrier records a refusal as final. It does only if
+    the message has a compensation.
+    """
     if message.state == ASKING:
         return "GET", message.check_back, "00", "msg"
     if message.state == REVERSING:

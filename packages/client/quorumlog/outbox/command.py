@@ -1,7 +1,8 @@
-# The commands `quorumlog outbox ...`: run a relay, see what waits, and decide about it.
-#
-# Services may have them without the server: then it is `python -m quorumlog outbox ...`. So they use nothing
-# of the server's command line.
+"""The commands `quorumlog outbox ...`: run a relay, list pending messages, and retry or drop them.
+
+They also work without the server, as `python -m quorumlog outbox ...`, so they import nothing from its
+command line.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +19,11 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from ..databases import Source, load_source
+from .admin import drop, retry, status
 from .relay import Relay
-from .table import drop, retry, status
 
 Command: TypeAlias = Callable[[argparse.Namespace, Source], "list[str] | None"]
-"""Returns the ids of the messages for which it came too late."""
+"""Runs a command. Returns the ids that it was given, but that belong to no pending message."""
 
 _EXAMPLES = """\
 SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
@@ -30,7 +31,7 @@ SOURCE is MODULE:NAME, what your service passes to the library to open its datab
 examples:
   PROGRAM relay shop:connect      deliver messages until interrupted
   PROGRAM list shop:connect       how many wait, and which keys are stuck, and why
-  PROGRAM drop shop:connect ID    give a message up, so that the next one of its key follows
+  PROGRAM drop shop:connect ID    abandon a message, which unblocks the next one of its key
 """
 
 
@@ -43,12 +44,12 @@ def main(arguments: Sequence[str], program: str) -> int:
     except (ImportError, AttributeError, TypeError, ValueError) as error:
         return _complain(command, f"{args.source}: {error}", 2)
     try:
-        over = args.run(args, source)
+        not_pending = args.run(args, source)
     except KeyboardInterrupt:
         return 130
     except Exception as error:  # of any driver
-        return _complain(command, f"the database refuses: {str(error) or type(error).__name__}", 1)
-    return _complain(command, f"no open message: {', '.join(over)}", 1) if over else 0
+        return _complain(command, f"database error: {str(error) or type(error).__name__}", 1)
+    return _complain(command, f"no pending message: {', '.join(not_pending)}", 1) if not_pending else 0
 
 
 def _parser(program: str) -> argparse.ArgumentParser:
@@ -70,8 +71,8 @@ def _parser(program: str) -> argparse.ArgumentParser:
     listing = command("list", _list, "show how many messages wait, and which keys are stuck, and why")
     listing.add_argument("--json", action="store_true", help="print JSON, for monitors")
     for name, decide, text in (
-        ("retry", retry, "try messages again at once"),
-        ("drop", drop, "give messages up, so that the next ones of their keys follow"),
+        ("retry", retry, "retry messages now, without waiting for their backoff"),
+        ("drop", drop, "abandon messages, which unblocks the next ones of their keys"),
     ):
         command(name, partial(_decide, decide), text).add_argument("ids", metavar="ID", nargs="+")
     return parser
@@ -117,7 +118,7 @@ def _decide(decide: Callable[[Source, str], Any], args: argparse.Namespace, sour
 
 
 def _finish(result: Any) -> Any:
-    # Return the result, also that of an asynchronous database.
+    """Return `result`, after awaiting it if the database is asynchronous."""
 
     async def wait() -> Any:
         return await result

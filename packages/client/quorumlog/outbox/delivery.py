@@ -1,9 +1,10 @@
-# Finds out who carries a message: the scheme of its URL says it.
-#
-# http, https   calls.py: the consumer itself
-# topic         topics.py: the coordinator, to all subscribers
-# kafka         kafka.py
-# rabbitmq      rabbitmq.py
+"""Chooses the transport of a message by the scheme of its URL.
+
+http, https   calls.py      directly to the consumer
+topic         topics.py     through the coordinator, to all subscribers
+kafka         kafka.py
+rabbitmq      rabbitmq.py
+"""
 
 from __future__ import annotations
 
@@ -14,12 +15,12 @@ from urllib.parse import urlsplit
 from .calls import Calls
 from .kafka import Kafka
 from .rabbitmq import RabbitMq
-from .table import Message, Outcome
+from .table import AttemptResult, Message
 from .topics import Topics
 
 
 class Brokers(NamedTuple):
-    # Where they are. What is missing comes from the environment.
+    """The addresses of the brokers. None takes an address from the environment."""
 
     coordinator: str | None
     """The addresses of its nodes, separated by commas."""
@@ -29,36 +30,38 @@ class Brokers(NamedTuple):
     """A URL like amqp://USER:PASSWORD@HOST/."""
 
 
-class Carrier(Protocol):
-    # Make the next attempt, and return how it ended.
-    async def deliver(self, message: Message) -> Outcome: ...
+class Transport(Protocol):
+    """Delivers the messages of one URL scheme."""
+
+    async def deliver(self, message: Message) -> AttemptResult:
+        """Make one attempt, and return its result."""
 
     async def close(self) -> None: ...
 
 
 class Delivery:
-    # All carriers of a relay, each from its first message on. Close it at the end.
+    """The transports of one relay, each created on first use. Close it at the end."""
 
     def __init__(self, timeout_s: float, brokers: Brokers) -> None:
         self._timeout_s = timeout_s
         self._brokers = brokers
-        self._carriers: dict[str, Carrier] = {}
+        self._transports: dict[str, Transport] = {}
 
     async def close(self) -> None:
-        for carrier in self._carriers.values():
-            await carrier.close()
+        for transport in self._transports.values():
+            await transport.close()
 
-    async def deliver(self, message: Message) -> Outcome:
-        # Make the next attempt, and return how it ended. Whatever goes wrong concerns this message only.
+    async def deliver(self, message: Message) -> AttemptResult:
+        """Make one attempt, and return its result. An exception fails only this message."""
         try:
             scheme = urlsplit(message.url).scheme
-            if scheme not in self._carriers:
-                self._carriers[scheme] = self._new_carrier(scheme)
-            return await self._carriers[scheme].deliver(message)
+            if scheme not in self._transports:
+                self._transports[scheme] = self._new_transport(scheme)
+            return await self._transports[scheme].deliver(message)
         except Exception as error:
-            return Outcome("", f"{message.url}: {type(error).__name__}: {error}")
+            return AttemptResult("", f"{message.url}: {type(error).__name__}: {error}")
 
-    def _new_carrier(self, scheme: str) -> Carrier:
+    def _new_transport(self, scheme: str) -> Transport:
         if scheme == "topic":
             return Topics(self._brokers.coordinator, self._timeout_s)
         if scheme == "kafka":

@@ -1,8 +1,8 @@
-# Delivers messages to topics of Kafka: `kafka://orders`.
-#
-# The key of a message becomes that of the record, so Kafka keeps the order, too. The header `message-id`
-# tells consumers which message it is. A record may be there twice, because an acknowledgement got lost or a
-# relay died.
+"""Delivers messages to Kafka topics: `kafka://orders`.
+
+The key of a message becomes the key of its record, so Kafka preserves the order too. A record may be
+duplicated if an acknowledgement is lost or a relay crashes. Consumers deduplicate by the header `message-id`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from .table import Message, Outcome
+from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_KAFKA"
 _POLL_S: Final = 0.005
@@ -22,6 +22,8 @@ logger = logging.getLogger("quorumlog.outbox.kafka")
 
 
 class Kafka:
+    """The transport for `kafka://`. It needs confluent-kafka."""
+
     def __init__(self, settings: str | Mapping[str, Any] | None, timeout_s: float) -> None:
         from confluent_kafka import Producer
 
@@ -29,9 +31,9 @@ class Kafka:
         self._producer = Producer({**_parse(settings), **fixed}, logger=logger)
 
     async def close(self) -> None:
-        """Nothing is under way: a relay waits for its messages."""
+        """Do nothing: the relay has already waited for its deliveries."""
 
-    async def deliver(self, message: Message) -> Outcome:
+    async def deliver(self, message: Message) -> AttemptResult:
         reports: list[Any] = []
         self._producer.produce(
             message.url.removeprefix("kafka://"),
@@ -40,14 +42,18 @@ class Kafka:
             headers=[("message-id", message.id.encode())],
             on_delivery=lambda error, record: reports.append(error),
         )
-        while not reports:  # at the latest after the time-out, which the producer reports as well
+        while not reports:  # the producer also reports a timeout, so this ends
             self._producer.poll(0)
             await asyncio.sleep(_POLL_S)
-        return Outcome("SUCCESS") if reports[0] is None else Outcome("", f"{message.url}: {reports[0].str()}")
+        return (
+            AttemptResult("SUCCESS")
+            if reports[0] is None
+            else AttemptResult("", f"{message.url}: {reports[0].str()}")
+        )
 
 
 def _parse(settings: str | Mapping[str, Any] | None) -> Mapping[str, Any]:
-    # Return settings of librdkafka. A text has the addresses of brokers, or settings as JSON.
+    """Return librdkafka's settings. A string holds the addresses of brokers, or settings as JSON."""
     found = settings or os.environ.get(VARIABLE, "")
     if not found:
         raise ValueError(f"no broker is known: set {VARIABLE} to HOST:PORT,HOST:PORT,...")

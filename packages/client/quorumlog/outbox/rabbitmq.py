@@ -1,7 +1,8 @@
-# Delivers messages to RabbitMQ: `rabbitmq://QUEUE`, or `rabbitmq://EXCHANGE/ROUTING-KEY`.
-#
-# The property `message_id` tells consumers which message it is. A message counts as delivered when the broker
-# has routed and confirmed it. It may be there twice, because a confirmation got lost or a relay died.
+"""Delivers messages to RabbitMQ: `rabbitmq://QUEUE`, or `rabbitmq://EXCHANGE/ROUTING-KEY`.
+
+A message counts as delivered once the broker has routed and confirmed it. It may be duplicated if a
+confirmation is lost or a relay crashes. Consumers deduplicate by the property `message_id`.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +10,14 @@ import asyncio
 import os
 from typing import Any, Final
 
-from .table import Message, Outcome
+from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_RABBITMQ"
 
 
 class RabbitMq:
+    """The transport for `rabbitmq://`. It needs aio-pika."""
+
     def __init__(self, url: str | None, timeout_s: float) -> None:
         self._url = url or os.environ.get(VARIABLE, "")
         if not self._url:
@@ -23,13 +26,13 @@ class RabbitMq:
         self._opening = asyncio.Lock()
         self._connection: Any = None
         self._exchanges: dict[str, Any] = {}
-        """Each has a channel of its own, which the broker closes after a mistake."""
+        """Each has its own channel, because the broker closes a channel after an error."""
 
     async def close(self) -> None:
         if self._connection is not None:
             await self._connection.close()
 
-    async def deliver(self, message: Message) -> Outcome:
+    async def deliver(self, message: Message) -> AttemptResult:
         from aio_pika import DeliveryMode
         from aio_pika import Message as Record
 
@@ -43,7 +46,7 @@ class RabbitMq:
         async with asyncio.timeout(self._timeout_s):
             exchange = await self._exchange(name)
             await exchange.publish(record, routing_key)  # raises an error if no queue gets it
-        return Outcome("SUCCESS")
+        return AttemptResult("SUCCESS")
 
     async def _exchange(self, name: str) -> Any:
         from aio_pika import connect

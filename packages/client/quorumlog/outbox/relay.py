@@ -1,4 +1,4 @@
-# Delivers the messages of the table. Any number of relays may share it, in services or by themselves.
+"""The relay, which polls the outbox table and delivers its messages."""
 
 from __future__ import annotations
 
@@ -12,22 +12,29 @@ from typing import Any, Final, Self
 from ..databases import Database, Source, check_source, transact, use
 from ..io import LoopIo
 from .delivery import Brokers, Delivery
-from .table import KEEP_S, PER_URL_MAX, Message, Outcome, claim, remove_some, settle
+from .leases import PER_URL_MAX, claim, record_result, remove_expired
+from .table import KEEP_S, AttemptResult, Message
 
 DELIVERIES_MAX: Final = 32
-"""Messages that one relay delivers at the same time, each over a connection of its own."""
-OTHERS_S: Final = 1.0
-"""How often a relay looks only for URLs to which it delivers nothing. So a long backlog for one URL does not
-hold up the others."""
+"""Concurrent deliveries of one relay. Each has its own connection."""
+FAIRNESS_INTERVAL_S: Final = 1.0
+"""How often a relay polls only for URLs with no delivery in flight, so that one URL's backlog cannot starve
+the others."""
 LEASE_MARGIN_S: Final = 20.0
-"""The time to write an outcome, also if the database is busy."""
+"""How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
 
 class Relay:
-    """Delivers messages while its block runs: `async with` on an event loop, `with` in any other program,
-    where it has a thread of its own."""
+    """Delivers the messages of an outbox in the background, at least once and in order for each key.
+
+    Use `async with Relay(connect):` on an event loop, or `with Relay(connect):` elsewhere, which starts a
+    thread. Leaving the block waits for the deliveries in flight. Any number of relays may share a table,
+    inside the service or in processes of their own.
+
+    A failed delivery is retried with exponential backoff, from one or two seconds up to five minutes.
+    """
 
     def __init__(
         self,
@@ -40,14 +47,24 @@ class Relay:
         poll_s: float = 1.0,
         keep_s: float = KEEP_S,
     ) -> None:
-        """`connect` opens the database, as for a participant.
+        """Configure a relay. It starts when its block is entered, or with `run`.
 
-        Messages to brokers need their addresses: `coordinator` as for `Coordinator`; `kafka`, which is
-        HOST:PORT,... or settings of librdkafka; `rabbitmq`, which is a URL. Missing ones come from the
-        environment variables QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and QUORUMLOG_RABBITMQ.
+        Args:
+            connect: The service's database: a function that opens a connection, such as `lambda:
+                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+                `django.db.connection`.
+            coordinator: For `topic://` URLs: the base URLs of the coordinator's nodes, separated by commas.
+                Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to a local cluster.
+            kafka: For `kafka://` URLs: "HOST:PORT,...", or librdkafka's settings. Defaults to
+                QUORUMLOG_KAFKA.
+            rabbitmq: For `rabbitmq://` URLs: an `amqp://` URL. Defaults to QUORUMLOG_RABBITMQ.
+            timeout_s: The timeout of one attempt in seconds. Defaults to 10.
+            poll_s: Seconds between polls for new messages. Defaults to 1.
+            keep_s: Seconds for which finished messages stay in the table. Defaults to a week.
 
-        `timeout_s` is the time for one attempt. The relay looks for new messages every `poll_s`, and deletes
-        them `keep_s` after their end. Raises TypeError and ValueError.
+        Raises:
+            TypeError: `connect` is not a database, or is a single open connection.
+            ValueError: `timeout_s` or `poll_s` is not positive, or `keep_s` is negative.
         """
         check_source(connect)
         if timeout_s <= 0 or poll_s <= 0 or keep_s < 0:
@@ -59,8 +76,8 @@ class Relay:
         self._keep_s = keep_s
         self._io = LoopIo()
         self._stop: Callable[[], Any] = lambda: None
-        self._problem = ""
-        """The last one of the database, which is logged once."""
+        self._last_error = ""
+        """The last database error, so that it is logged only once."""
         self._ended: asyncio.Task[None] | threading.Thread | None = None
 
     async def __aenter__(self) -> Self:
@@ -95,63 +112,70 @@ class Relay:
         self._ended.join()
 
     async def run(self, stopped: asyncio.Event) -> None:
-        """Deliver messages until `stopped` is set. Then finish the calls that are under way."""
+        """Deliver messages until the event `stopped` is set, and then finish the deliveries in flight.
+
+        Database errors are logged and retried, not raised.
+        """
         delivery = Delivery(self._timeout_s, self._brokers)
         stopping = asyncio.create_task(stopped.wait())
-        running: dict[asyncio.Task[Outcome], Message] = {}
-        outcomes: list[tuple[Message, Outcome]] = []
-        now, others_at = asyncio.get_running_loop().time, 0.0
+        running: dict[asyncio.Task[AttemptResult], Message] = {}
+        results: list[tuple[Message, AttemptResult]] = []
+        now, fairness_at = asyncio.get_running_loop().time, 0.0
         try:
             while True:
-                room = 0 if stopping.done() else DELIVERIES_MAX - len(running)
+                capacity = 0 if stopping.done() else DELIVERIES_MAX - len(running)
                 try:
-                    called = Counter(message.url for message in running.values())
+                    in_flight = Counter(message.url for message in running.values())
                     busy_from = PER_URL_MAX
-                    if now() >= others_at:
-                        busy_from, others_at = 1, now() + OTHERS_S
-                    claimed = await self._take_turn(outcomes, room, called, busy_from)
-                    outcomes, self._problem = [], ""
+                    if now() >= fairness_at:
+                        busy_from, fairness_at = 1, now() + FAIRNESS_INTERVAL_S
+                    claimed = await self._poll(results, capacity, in_flight, busy_from)
+                    results, self._last_error = [], ""
                 except Exception as error:
-                    claimed = []  # and the outcomes are written later, or the leases end
-                    self._tell(error)
+                    claimed = []  # the results are written later, or their leases expire
+                    self._log_error(error)
                 running |= {asyncio.create_task(delivery.deliver(each)): each for each in claimed}
                 if stopping.done() and not running:
                     return
                 awaited = running if stopping.done() else {stopping, *running}
                 await asyncio.wait(awaited, timeout=self._poll_s, return_when=asyncio.FIRST_COMPLETED)
                 done = [task for task in running if task.done()]
-                outcomes += [(running.pop(task), task.result()) for task in done]
+                results += [(running.pop(task), task.result()) for task in done]
         finally:
             for task in (stopping, *running):
                 task.cancel()
             await delivery.close()
 
-    async def _take_turn(
-        self, outcomes: list[tuple[Message, Outcome]], room: int, called: Counter[str], busy_from: int
+    async def _poll(
+        self,
+        results: list[tuple[Message, AttemptResult]],
+        capacity: int,
+        in_flight: Counter[str],
+        busy_from: int,
     ) -> list[Message]:
-        # Write the outcomes, delete old messages and claim new ones, all in one transaction.
+        """Write the results of attempts, delete old messages and claim new ones, all in one transaction."""
 
-        async def turn(database: Database) -> list[Message]:
-            for message, outcome in outcomes:
-                await settle(database, message, outcome, self._keep_s)
-            if not room:
+        async def poll(database: Database) -> list[Message]:
+            for message, result in results:
+                await record_result(database, message, result, self._keep_s)
+            if not capacity:
                 return []
-            await remove_some(database)
+            await remove_expired(database)
             lease_s = self._timeout_s + LEASE_MARGIN_S
-            return await claim(database, room, called, lease_s, busy_from=busy_from)
+            return await claim(database, capacity, in_flight, lease_s, busy_from=busy_from)
 
-        def run_turn() -> Any:
+        def run_poll() -> Any:
             try:
-                return use(self._connect, lambda database: transact(database, turn))
+                return use(self._connect, lambda database: transact(database, poll))
             finally:
                 # Django does this after each request.
                 getattr(self._connect, "close_if_unusable_or_obsolete", lambda: None)()
 
-        claimed: list[Message] = await self._io.call(run_turn)
+        claimed: list[Message] = await self._io.call(run_poll)
         return claimed
 
-    def _tell(self, error: Exception) -> None:
+    def _log_error(self, error: Exception) -> None:
         problem = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
-        if problem != self._problem:
-            self._problem = problem
-            logger.warning("the database of the outbox fails, and is tried again: %s", problem)
+        if problem != self._last_error:
+            self._last_error = problem
+            logger.warning("the outbox's database failed, and the relay will retry: %s", problem)

@@ -1,7 +1,8 @@
-# Delivers messages to topics of the coordinator, which calls all subscribers: `topic://orders`.
-#
-# A message counts as delivered when all subscribers have done it. So the messages of a key stay in order for
-# each of them.
+"""Delivers messages to the coordinator's topics, which fan out to all subscribers: `topic://orders`.
+
+A message counts as delivered once all subscribers have processed it. So each subscriber gets the messages of
+a key in order.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +11,24 @@ import json
 from ..errors import TransactionError, Unavailable
 from ..initiator import Coordinator
 from ..transactions import Message as Transaction
-from .table import Message, Outcome
+from .table import AttemptResult, Message
 
 
 class Topics:
+    """The transport for `topic://`."""
+
     def __init__(self, urls: str | None, timeout_s: float) -> None:
         self._coordinator = Coordinator(urls, timeout_s=timeout_s)
 
     async def close(self) -> None:
         await self._coordinator.close()
 
-    async def deliver(self, message: Message) -> Outcome:
-        # Submit the message, or learn how it gets on: the coordinator knows it by its id.
+    async def deliver(self, message: Message) -> AttemptResult:
+        """Submit the message and wait for it. A retry has the same id, so it only polls the coordinator."""
         transaction = Transaction(gid=message.id, check_back="")
         transaction.step(message.url, payload=json.loads(message.payload))
         try:
             await self._coordinator.run(transaction)
         except TransactionError as error:
-            return Outcome("", str(error), was_sent=not isinstance(error, Unavailable))
-        return Outcome("SUCCESS")
+            return AttemptResult("", str(error), was_sent=not isinstance(error, Unavailable))
+        return AttemptResult("SUCCESS")

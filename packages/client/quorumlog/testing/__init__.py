@@ -1,14 +1,16 @@
-"""Tests of your own workflows and sagas: what happens if the process dies here, or there?
+"""Crash testing for your own workflows and sagas, in memory and without a coordinator.
 
     from quorumlog import testing
 
     def test_every_apple_taken_is_paid() -> None:
         testing.everywhere(order, "apple", 3, fresh=new_shop, check=lambda outcome: shop.check())
 
-crashes.py       which faults there are, and the shortest story in which a check fails
-stage.py         one run with certain faults: the journal in memory, and what happens around each step
-clocks.py        notices what a workflow must not read outside a step
-virtual_loop.py  an event loop on which nobody waits
+The modules of this package:
+
+    crashes.py       enumerates the faults, and reports the shortest trace in which a check fails
+    simulation.py    one run with given faults, on an in-memory journal
+    clocks.py        detects reads of clocks and random numbers outside steps
+    virtual_loop.py  an event loop with virtual time
 """
 
 from .crashes import Outcome, everywhere

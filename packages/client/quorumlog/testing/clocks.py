@@ -1,8 +1,8 @@
-"""Clocks and dice for workflows under test.
+"""Fake clocks and random numbers, which expose nondeterminism in a workflow under test.
 
-A workflow must take the same way each time, so it may read the time and draw numbers only in its steps. While
-a test runs it, its module sees other ones. They say something else after each crash. So whoever decides by
-them takes another way, and the test notices.
+A workflow must be deterministic, so it may read the time and draw random numbers only inside steps. During a
+test, its module sees these fakes, whose values change after each crash. A workflow that branches on them then
+diverges on replay, and the test fails.
 """
 
 from __future__ import annotations
@@ -21,50 +21,52 @@ from typing import Any
 in_step: ContextVar[bool] = ContextVar("in_step", default=False)
 
 
-class Dice(random.Random):
-    """Those of one process. What it first throws outside a step is nearly 0, and nearly 1 after a crash. So
-    whoever decides by that takes another way."""
+class BiasedRandom(random.Random):
+    """The random numbers of one simulated worker.
+
+    Its first draw outside a step is nearly 0, and after a crash nearly 1, so a branch on it flips on replay.
+    """
 
     def __init__(self, start: int) -> None:
         super().__init__(start)
         self._first = 0.999 if start % 2 else 0.001
 
     def random(self) -> float:
-        thrown = super().random()
+        drawn = super().random()
         if self._first and not in_step.get():
-            thrown, self._first = self._first, 0.0
-        return thrown
+            drawn, self._first = self._first, 0.0
+        return drawn
 
     def _randbelow(self, number: int) -> int:  # for `choice` and others
         return int(self.random() * number)
 
 
 class Clocks:
-    """What the workflow has read outside its steps. `unix_s` returns the time of the test."""
+    """Provides the fakes, and records which are read outside steps. `unix_s` returns the virtual time."""
 
     def __init__(self, unix_s: Callable[[], float]) -> None:
         self._unix_s = unix_s
-        self.dice = Dice(0)
-        """Others after each crash."""
+        self.random_source = BiasedRandom(0)
+        """Replaced after each crash."""
         self.read: dict[str, None] = {}
 
     def _now(self, name: str, zone: datetime.tzinfo | None = None) -> datetime.datetime:
-        self._note(name)
+        self._record_read(name)
         return datetime.datetime.fromtimestamp(self._unix_s(), zone)
 
-    def _note(self, name: str) -> None:
+    def _record_read(self, name: str) -> None:
         if not in_step.get():
             self.read.setdefault(name)
 
-    def _throw(self, name: str, *arguments: Any, **options: Any) -> Any:
-        return getattr(self.dice, name)(*arguments, **options)
+    def _draw(self, name: str, *arguments: Any, **options: Any) -> Any:
+        return getattr(self.random_source, name)(*arguments, **options)
 
     def _substitutes(self) -> dict[int, Any]:
-        """Return by the id of each module, class or function what the workflow gets in its place."""
+        """Return the fake for each module, class or function, keyed by the `id` of the original."""
 
-        def noted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        def recorded(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
             def read(*arguments: Any, **options: Any) -> Any:
-                self._note(name)
+                self._record_read(name)
                 return function(*arguments, **options)
 
             return read
@@ -94,12 +96,14 @@ class Clocks:
                 return clocks._now("date.today()").date()
 
         functions: dict[Any, Any] = {
-            time.time: noted("time.time()", self._unix_s),
-            time.time_ns: noted("time.time_ns()", lambda: round(self._unix_s() * 1e9)),
-            uuid.uuid4: noted("uuid4()", lambda: uuid.UUID(int=self.dice.getrandbits(128), version=4)),
+            time.time: recorded("time.time()", self._unix_s),
+            time.time_ns: recorded("time.time_ns()", lambda: round(self._unix_s() * 1e9)),
+            uuid.uuid4: recorded(
+                "uuid4()", lambda: uuid.UUID(int=self.random_source.getrandbits(128), version=4)
+            ),
         }
         for name in ("random", "randint", "randrange", "choice", "choices", "sample", "shuffle", "uniform"):
-            functions[getattr(random, name)] = noted(f"random.{name}()", partial(self._throw, name))
+            functions[getattr(random, name)] = recorded(f"random.{name}()", partial(self._draw, name))
         found = {id(original): substitute for original, substitute in functions.items()}
         found |= {id(datetime.datetime): Datetime, id(datetime.date): Date}
         for module in (time, random, uuid, datetime):
@@ -108,7 +112,7 @@ class Clocks:
 
     @contextmanager
     def replacing(self, names: dict[str, Any]) -> Iterator[None]:
-        """Replace the clocks and dice among the global `names` of a module."""
+        """Replace clocks and random functions among a module's globals, `names`, during the block."""
         substitutes = self._substitutes()
         originals = {name: value for name, value in names.items() if id(value) in substitutes}
         names.update((name, substitutes[id(value)]) for name, value in originals.items())

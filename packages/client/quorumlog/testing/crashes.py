@@ -1,4 +1,4 @@
-"""Runs a workflow again and again, each time with other faults, until a check fails or none is left."""
+"""Runs a workflow many times, each with different faults, until a check fails or all faults are covered."""
 
 from __future__ import annotations
 
@@ -15,20 +15,24 @@ from ..transactions import Saga
 from ..values import to_json
 from ..workflows import Run, SyncWorkflow, Workflow
 from ..workflows.models import restored_arguments
-from .stage import Event, Fault, Hopeless, Kind, Service, Stage
+from .simulation import CannotFinish, Event, Fault, Kind, Service, Simulation
 from .virtual_loop import run_virtually
 
 LINES_BEFORE_MAX: Final = 20
-"""Of a story, before its first fault."""
+"""Lines of a trace to show before its first fault."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a workflow or a saga has ended."""
+    """How one test run of a workflow or saga ended. `everywhere` passes it to `check`.
+
+    Attributes:
+        result: The workflow's result as a JSON value; None after a rollback, and for a saga.
+        rolled_back: The reason for the rollback; "" if it succeeded.
+    """
 
     result: Any = None
     rolled_back: str = ""
-    """Why everything was undone; "" if it has succeeded."""
 
 
 def everywhere(
@@ -39,80 +43,106 @@ def everywhere(
     services: Mapping[str, Service] | None = None,
     events: Mapping[str, Any] | None = None,
 ) -> int:
-    """Run a workflow with these arguments, or a saga, and end its process at every point where it could die.
-    Let its steps refuse, fail, and be called twice, and let calls to services come late. Return how many runs
-    that were.
+    """Run a workflow or saga many times, with a crash or other fault at every point, and check each outcome.
 
-    `fresh` is called before each run, and makes the data new. `check` gets the outcome after each, and raises
-    AssertionError or returns False if something is wrong, such as an apple that was taken and not paid. Then
-    the error has the shortest story that leads there. Both may be coroutines.
+    The worker crashes before and after each step and each write to the journal, also during a rollback. Steps
+    refuse, fail and run twice, and calls to services arrive late. Everything runs in memory and in virtual
+    time, so sleeps cost nothing, but nothing may await the network. Use blocking database drivers such as
+    sqlite3, and call this from a test defined with `def`.
 
-    `services` has those that `run.post` and sagas call, by their URLs: `partial(answer_call, connect, work)`.
-    `events` has what other programs tell the workflow. It never comes if it is not there.
-    Everything runs in memory, on a clock on which nobody waits. So steps must not use the network.
+    Args:
+        what: A function decorated with `@flows.workflow`, or a `Saga` without `then` and `passes_results`.
+        *arguments: The workflow's arguments, as JSON values or pydantic models.
+        check: Called with the `Outcome` after each run. It raises or returns False if an invariant is
+            violated, such as an apple that was taken but not paid for. It may be `async`.
+        fresh: Called before each run to reset your data. It may be `async`. By default, nothing is reset.
+        services: The participants that `run.post` and sagas call, by URL. Each is a function of the query and
+            the body, such as `partial(answer_call, connect, work)`. None by default.
+        events: The value of each event that the workflow awaits with `run.event`, by name. Other events never
+            arrive. None by default.
+
+    Returns:
+        The number of runs.
+
+    Raises:
+        AssertionError: A run with faults failed. The message has the shortest trace that leads there. If the
+            first run, which has no faults, fails, its own exception is raised with the trace as a note.
+        TypeError: `what` is neither a workflow nor a saga.
+        ValueError: An argument is not JSON, or the saga uses `then` or `passes_results`.
+        RuntimeError: This was called inside a running event loop.
     """
     if not isinstance(what, (Workflow, SyncWorkflow, Saga)):
         raise TypeError("pass a workflow, such as a function with @flows.workflow, or a saga")
     if asyncio._get_running_loop() is not None:
-        raise RuntimeError("this has event loops of its own: call it in a test with `def`, not `async def`")
-    trial = _Trial(what, arguments, check, fresh, services or {}, events or {})
-    first = trial.run(())
+        raise RuntimeError("this runs its own event loops: call it in a test with `def`, not `async def`")
+    runner = _Runner(what, arguments, check, fresh, services or {}, events or {})
+    first = runner.run(())
     if first.error is not None:
         if first.events:
-            first.error.add_note(first.story)
+            first.error.add_note(first.trace)
         raise first.error
-    single = [trial.run([fault]) for fault in _faults(first.events)]
-    _judge(single)
-    # Whatever is being undone can die as well.
-    double = [trial.run(faults) for faults in _deaths(zip(_faults(first.events), single, strict=True))]
-    _judge(double)
+    single = [runner.run([fault]) for fault in _faults(first.events)]
+    _raise_shortest(single)
+    # The worker can also crash during a rollback.
+    double = [
+        runner.run(faults)
+        for faults in _crashes_during_rollback(zip(_faults(first.events), single, strict=True))
+    ]
+    _raise_shortest(double)
     return 1 + len(single) + len(double)
 
 
 def _faults(events: Sequence[Event]) -> Iterator[Fault]:
+    """Yield every single fault that is possible in a run with these events."""
     for at, event in enumerate(events):
-        kinds: list[Kind] = ["dies"]
+        kinds: list[Kind] = ["crash"]
         if event.is_step:
-            kinds += ["refuses", "fails"]
+            kinds += ["refusal", "failure"]
         if event.is_sent:
-            kinds.append("is late")
-        if event.is_made:
-            kinds.append("is lost")
+            kinds.append("late call")
+        if event.is_finished:
+            kinds.append("lost response")
         yield from (Fault(at, kind) for kind in kinds)
 
 
-def _deaths(runs: Iterable[tuple[Fault, _Ran]]) -> Iterator[Sequence[Fault]]:
-    """Yield the faults after which steps are undone, each with one death later. Two events that follow each
-    other in many runs are divided only in the first one, which is the shortest. Else a workflow with twice as
-    many steps would take eight times as long."""
-    divided: set[tuple[Kind, Event, Event]] = set()
+def _crashes_during_rollback(runs: Iterable[tuple[Fault, _RunResult]]) -> Iterator[Sequence[Fault]]:
+    """Yield each fault that causes a rollback, combined with each crash that can follow it.
+
+    A crash between the same two events is tried only in the first run that has them, which is the shortest.
+    Otherwise twice as many steps would take eight times as long.
+    """
+    tried: set[tuple[Kind, Event, Event]] = set()
     for fault, run in runs:
-        if fault.kind in ("refuses", "fails"):
+        if fault.kind in ("refusal", "failure"):
             for at in range(fault.at + 1, len(run.events)):
                 between = (fault.kind, run.events[at - 1], run.events[at])
-                if between not in divided:
-                    divided.add(between)
-                    yield [fault, Fault(at, "dies")]
+                if between not in tried:
+                    tried.add(between)
+                    yield [fault, Fault(at, "crash")]
 
 
 @dataclass(frozen=True)
-class _Ran:
+class _RunResult:
+    """The events of one run, its trace, and its error if it failed."""
+
     events: Sequence[Event]
-    story: str
+    trace: str
     error: Exception | None
 
 
-def _judge(runs: Sequence[_Ran]) -> None:
-    """Raise the error of the shortest story in which something was wrong."""
+def _raise_shortest(runs: Sequence[_RunResult]) -> None:
+    """Raise the error of the failed run with the shortest trace, if any run failed."""
     wrong = [run for run in runs if run.error is not None]
     if wrong:
-        shortest = min(wrong, key=lambda run: (len(run.events), len(run.story)))
+        shortest = min(wrong, key=lambda run: (len(run.events), len(run.trace)))
         error = shortest.error
         name = "" if isinstance(error, AssertionError) else f"{type(error).__name__}: "
-        raise AssertionError(f"{name}{error}\n\n{shortest.story}") from error
+        raise AssertionError(f"{name}{error}\n\n{shortest.trace}") from error
 
 
-class _Trial:
+class _Runner:
+    """Runs one workflow or saga with given faults, and checks the outcome."""
+
     def __init__(
         self,
         what: Workflow[..., Any] | SyncWorkflow[..., Any] | Saga,
@@ -124,7 +154,7 @@ class _Trial:
     ) -> None:
         self._is_saga = isinstance(what, Saga)
         self._function = _steps_of(what) if isinstance(what, Saga) else what.function
-        # The first run, too, gets what was stored and read back.
+        # Even the first run gets its arguments after a round trip through JSON.
         self._arguments = to_json(arguments, "an argument of a workflow")
         self._check = check
         self._fresh = fresh
@@ -135,61 +165,62 @@ class _Trial:
         positional, _ = restored_arguments(self._function, json.loads(self._arguments), {})
         return positional
 
-    def run(self, faults: Sequence[Fault]) -> _Ran:
-        _ended(self._fresh())
-        stage = Stage(faults, self._services, self._events, is_saga=self._is_saga)
+    def run(self, faults: Sequence[Fault]) -> _RunResult:
+        _resolve(self._fresh())
+        simulation = Simulation(faults, self._services, self._events, is_saga=self._is_saga)
         error: Exception | None = None
         logger = logging.getLogger("quorumlog.workflows")
-        was_disabled, logger.disabled = logger.disabled, True  # the story says it
+        was_disabled, logger.disabled = logger.disabled, True  # the trace has the same information
         try:
             names = getattr(inspect.unwrap(self._function), "__globals__", {})
-            with stage.clocks.replacing(names), stage.running_others():
-                ended = run_virtually(stage.play(self._function, self._read_arguments()))
+            with simulation.clocks.replacing(names), simulation.running_children():
+                ended = run_virtually(simulation.run_to_end(self._function, self._read_arguments()))
             outcome = Outcome(json.loads(ended.text)) if ended.succeeded else Outcome(None, ended.text)
-            if _ended(self._check(outcome)) is False:
+            if _resolve(self._check(outcome)) is False:
                 raise AssertionError(f"`check` returned False for {outcome}")
-        except Hopeless as hopeless:
-            error = AssertionError(str(hopeless))
-            error.__cause__ = hopeless.__cause__
+        except CannotFinish as stuck:
+            error = AssertionError(str(stuck))
+            error.__cause__ = stuck.__cause__
         except Exception as raised:
             error = raised
-            if stage.awaited:
-                events = " and ".join(dict.fromkeys(stage.awaited))
+            if simulation.awaited:
+                events = " and ".join(dict.fromkeys(simulation.awaited))
                 error.add_note(f"It waits for the event {events}, which is not in `events`.")
-            elif "everybody waits" in str(error):
+            elif "deadlock: all tasks are waiting" in str(error):
                 error.add_note("It waits for something that a test does not have, such as a network.")
         finally:
             logger.disabled = was_disabled
-        story = ["The shortest story that leads there:", *_from_the_first_fault(stage.story)]
-        if stage.clocks.read:
-            names = ", ".join(stage.clocks.read)
-            story.append(f"It reads {names} outside a step. After a crash that says something else.")
-        if isinstance(error, NeedsAttention) and "the code has changed" in str(error):
-            story.append("It took another way after the crash. Only results of steps are the same then.")
-        return _Ran(stage.events, "\n".join(story), error)
+        trace = ["The shortest failing trace:", *_from_the_first_fault(simulation.trace)]
+        if simulation.clocks.read:
+            names = ", ".join(simulation.clocks.read)
+            trace.append(f"It reads {names} outside a step. That gives a different value on replay.")
+        if isinstance(error, NeedsAttention) and "nondeterminism:" in str(error):
+            trace.append("It diverged on replay. Only the results of steps are the same after a crash.")
+        return _RunResult(simulation.events, "\n".join(trace), error)
 
 
-def _from_the_first_fault(story: Sequence[str]) -> Sequence[str]:
-    """Leave out most of what is as it should be."""
-    fault = next((number for number, line in enumerate(story) if " <- " in line), len(story))
+def _from_the_first_fault(trace: Sequence[str]) -> Sequence[str]:
+    """Omit most of the lines before the first fault."""
+    fault = next((number for number, line in enumerate(trace) if " <- " in line), len(trace))
     left_out = fault - LINES_BEFORE_MAX
-    return story if left_out <= 0 else [f"    ... {left_out} lines without a fault", *story[left_out:]]
+    return trace if left_out <= 0 else [f"    ... {left_out} lines without a fault", *trace[left_out:]]
 
 
-def _ended(result: object) -> object:
-    """Return the result of a function of the test, which may be a coroutine."""
+def _resolve(result: object) -> object:
+    """Return the result of a test's callback, after running it if it is a coroutine."""
     return run_virtually(result) if inspect.iscoroutine(result) else result
 
 
 def _steps_of(saga: Saga) -> Callable[[Run], Any]:
-    """Return a workflow that does what a saga does."""
+    """Return a workflow that makes the same calls as a saga, in sequence."""
     wire = saga.to_wire()
     steps = [*zip(wire["steps"], wire["payloads"], strict=True)]
-    if any("then" in step for step, _ in steps) or wire.get("passes_results"):
+    if any("then" in step for step, _ in steps) or saga.passes_results:
         raise ValueError("only the steps of a saga can be tested, without `then` and `passes_results`")
 
     async def run_saga(run: Run) -> None:
         for step, payload in steps:
-            await run.post(step["action"], json.loads(payload), undo=step["compensate"])
+            url = step["check"] if "check" in step else step["action"]
+            await run.post(url, json.loads(payload), undo=step.get("compensate", ""))
 
     return run_saga

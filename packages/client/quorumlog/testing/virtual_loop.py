@@ -1,4 +1,4 @@
-"""An event loop on which time passes only while everybody waits, and then at once."""
+"""An event loop with virtual time: when all tasks are waiting, the clock jumps to the next timer."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ Arguments = TypeVarTuple("Arguments")
 
 
 class _Selector(selectors.SelectSelector):
+    """Advances the virtual clock instead of blocking."""
+
     def __init__(self, now_s: float) -> None:
         super().__init__()
         self.now_s = now_s
@@ -21,7 +23,7 @@ class _Selector(selectors.SelectSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
-            raise RuntimeError("everybody waits, and nothing will ever happen")
+            raise RuntimeError("deadlock: all tasks are waiting, and no timer is set")
         self.turns_left -= 1
         if self.turns_left < 0:
             self.turns_left = inf
@@ -31,10 +33,12 @@ class _Selector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
+    """An event loop whose clock starts at `now_s`, and never waits in real time."""
+
     def __init__(self, now_s: float = 0.0) -> None:
         self._virtual = _Selector(now_s)
         super().__init__(self._virtual)
-        # Within a century, the clock is as exact as that. Else a timer that is due would wait for ever.
+        # A float is this precise for a century. With a finer resolution, a due timer might never fire.
         self._clock_resolution = 1e-6
 
     def time(self) -> float:
@@ -44,13 +48,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._virtual.now_s = now_s
 
     def limit_turns(self, number: int) -> None:
-        """Raise RuntimeError after so many turns from now on."""
+        """Raise RuntimeError after `number` more iterations of the loop."""
         self._virtual.turns_left = number
 
     def run_in_executor(
         self, executor: Any, func: Callable[[*Arguments], T], *args: *Arguments
     ) -> asyncio.Future[T]:
-        """Call it at once, in this thread: time stands still meanwhile, and each run is the same."""
+        """Call `func` at once in this thread, so that no virtual time passes and runs are deterministic."""
         result: asyncio.Future[T] = self.create_future()
         try:
             result.set_result(func(*args))
@@ -60,9 +64,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def now_ns() -> int:
+    """Return the running loop's time in nanoseconds."""
     return round(asyncio.get_running_loop().time() * 1e9)
 
 
 def run_virtually(main: Coroutine[Any, Any, T], now_s: float = 0.0) -> T:
+    """Like `asyncio.run`, on a `VirtualLoop` whose clock starts at `now_s`."""
     with asyncio.Runner(loop_factory=partial(VirtualLoop, now_s)) as runner:
         return runner.run(main)

@@ -1,13 +1,18 @@
-"""Workflows: functions that continue after a crash where they were."""
+"""Durable workflows: functions that resume after a crash, by replaying the recorded results of their steps.
 
-# service.py    `Workflows`: which of them this process runs, and for whom
-# run.py        `Run`: what a workflow can do
-# execution.py  the way from the first step to the last, and back
-# journal.py    what the coordinator keeps of it
-# blocking.py   the same for programs without asyncio; threads.py runs their functions
-# steps.py      the threads of steps that may block
-# places.py     how many of these run at once
-# models.py     the types of values that were stored
+A *worker* is a process of your service that runs workflows. The coordinator keeps each workflow's *journal*,
+the outcomes of its steps, and decides which worker owns it.
+
+    service.py    `Workflows`: the worker, with its heartbeat and the workflows that it owns
+    run.py        `Run`: the steps that a workflow can execute
+    execution.py  replay, retries and compensation
+    journal.py    the protocol with the coordinator
+    blocking.py   the same API for programs without asyncio
+    threads.py    runs their workflow functions in threads
+    steps.py      the thread pool for steps that block
+    places.py     limits how many workflows run concurrently in a worker
+    models.py     restores pydantic models from stored JSON
+"""
 
 from .blocking import SyncRun, SyncWorkflow, SyncWorkflows
 from .journal import Schedule

@@ -1,8 +1,9 @@
-# Workflows of programs without asyncio, such as those with Flask and Django, and scripts.
-#
-# All work is done by `Workflows`, on an event loop in a thread. Each function of a workflow that runs has a
-# thread, too (`threads.py`). The classes here have the methods of the asynchronous ones, and wait for their
-# results. What they declare is for the type checker.
+"""Workflows for programs without asyncio, such as scripts and services that use Flask or Django.
+
+`Workflows` does all the work, on an event loop in a background thread. Each running workflow function has its
+own thread too (`threads.py`). The classes here forward to the asynchronous ones, and block for their results.
+The declarations under TYPE_CHECKING describe the forwarded methods to type checkers.
+"""
 
 from __future__ import annotations
 
@@ -36,19 +37,30 @@ Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 THREADS_MAX: Final = 1_000
-"""Workflows that one process runs at once (`places.py`). Each has a thread, also while it sleeps."""
+"""Concurrent workflows in one worker (`places.py`). Each holds a thread, even while it sleeps."""
 
 
 def _blocking(method: Any, call: Callable[..., Any]) -> Any:
-    # Return a method that leaves its work to `call`, which gets the original one first. Anything else stays
-    # as it is.
+    """Wrap a coroutine method so that `call(method, ...)` runs it. Return anything else unchanged."""
     return wraps(method)(partial(call, method)) if inspect.iscoroutinefunction(method) else method
 
 
 class SyncRun:
-    """`Run` for plain functions. Its methods are the same, without `await`."""
+    """The context of one running workflow of `SyncWorkflows`. The function gets it as its first argument.
+
+    It is `Run` without `await`. Each method records its result, and returns the recorded one on replay.
+    Besides the methods listed below, it has these members, which `help(Run)` describes in full:
+
+        transaction(connect, work, *arguments, undo=None)  run `work` exactly once, in your own database
+        post(url, payload=None, *, undo="")                call another service
+        sleep(seconds)                                     sleep durably, across restarts
+        event(name, *, timeout_s=None)                     wait for an event, or raise TimeoutError
+        now(), uuid()                                      the time and a random UUID, the same on replay
+        id, due, logger                                    its id, its scheduled time, a replay-aware logger
+    """
 
     def __init__(self, run: Run, waiting: Waiting) -> None:
+        """Internal: the worker creates it."""
         self._run = run
         self._wait = waiting.wait
 
@@ -80,15 +92,47 @@ class SyncRun:
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
     ) -> Result:
-        """See `Run.step`."""
+        """Call a function as a step, record its result, and return it.
+
+        The step runs at least once: it runs again if the worker crashes before its result is recorded, so
+        make it idempotent. If it raises anything but `Refused`, it is retried with exponential backoff from
+        0.5 to 60 seconds, without limit. There is no timeout.
+
+        Args:
+            function: The function to call. One defined with `def` runs in a thread. Its name identifies the
+                step on replay.
+            *arguments: Its arguments. They are not recorded.
+            undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
+                keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
+                whether the step took effect. By default there is no compensation.
+
+        Returns:
+            The result after a round trip through JSON, as a pydantic model if `function` is annotated to
+            return one. It may have up to 400,000 bytes.
+
+        Raises:
+            Refused: `function` raised it to say that it did nothing and must not be retried. Unless the
+                workflow catches it, the workflow is rolled back.
+            TypeError: `function` or `undo` does not accept these arguments.
+        """
         return self._wait(self._run.step(function, *arguments, undo=undo))
 
     def gather(self, *functions: Callable[[SyncRun], Result]) -> tuple[Result, ...]:
-        """See `Run.gather`. Each function has a thread."""
+        """Run `functions` concurrently, and return their results as a tuple in the same order.
+
+        Each runs in its own thread, and gets its own `SyncRun` as its only argument. If one raises, the
+        others execute no further step, and the exception is raised here. Raises TypeError if there is no
+        function.
+        """
         return self._wait(self._run.gather(*map(_as_coroutine, functions)))
 
     def as_finished(self, *functions: Callable[[SyncRun], Result]) -> Iterator[tuple[int, Result]]:
-        """See `Run.as_finished`."""
+        """Run `functions` concurrently, and yield `(index, result)` as each finishes, like `as_completed`.
+
+        Each runs in its own thread, and gets its own `SyncRun` as its only argument. Indexes start at 0, and
+        the order is the same on replay. If you leave the loop or one raises, the others execute no further
+        step. Raises TypeError if there is no function.
+        """
         finished = self._run.as_finished(*map(_as_coroutine, functions))
 
         async def following() -> tuple[int, Result] | None:
@@ -104,7 +148,7 @@ class SyncRun:
 def _as_coroutine(
     function: Callable[Concatenate[SyncRun, Parameters], Result],
 ) -> Callable[Concatenate[Run, Parameters], Coroutine[Any, Any, Result]]:
-    # Return what does the same on an event loop.
+    """Wrap a blocking workflow function as a coroutine function that runs it in a thread."""
 
     @wraps(function)
     async def called(run: Run, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
@@ -114,25 +158,60 @@ def _as_coroutine(
 
 
 class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
-    """`Workflow` for programs without asyncio, with the same methods. Threads may share it."""
+    """A durable function with blocking methods, as `SyncWorkflows.workflow` returns it. It is thread-safe.
+
+    It is `Workflow` without `await`. Besides the methods listed below, it has these members, which
+    `help(Workflow)` describes in full:
+
+        start(gid, *args, **kwargs)            start a workflow without waiting for its result
+        send(gid, event, value=None)           send an event to a workflow
+        cancel(gid, reason="")                 roll a workflow back
+        schedule(name, when, *args, **kwargs)  start workflows on a `Schedule`
+        unschedule(name)                       remove a schedule
+        name                                   the name of the function
+
+    Inside a running event loop, which they would block, the methods raise RuntimeError.
+    """
 
     def __init__(self, flows: SyncWorkflows, workflow: Workflow[Parameters, Result]) -> None:
+        """Internal: `SyncWorkflows.workflow` creates it."""
         self._flows = flows
         self._workflow = workflow
         self.function = workflow.function
 
     @property
     def workflow(self) -> Workflow[Parameters, Result]:
-        """The same for coroutines on the event loop of the workflows."""
+        """Internal: the asynchronous `Workflow` behind this one, for the worker's event loop."""
         return self._workflow.of(self._flows.opened())
 
     def submit(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Future[Result]:
-        """Do what `run` does, and return its future result: `.result(timeout=10)` waits for so many seconds.
-        The workflow goes on after that."""
+        """Like `run`, but return a `concurrent.futures.Future` of the result instead of waiting.
+
+        `.result(timeout=10)` waits for at most ten seconds, and raises what `run` would. The workflow keeps
+        running after a timeout.
+
+        Args:
+            gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
+            *args, **kwargs: The function's arguments after `run`, as JSON values or pydantic models.
+        """
         return may_wait_for(_begin(self.workflow.run(gid, *args, **kwargs)))
 
     def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        """See `Workflow.run`."""
+        """Start the workflow with this id unless it exists, wait for it, and return its result.
+
+        Args:
+            gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
+            *args, **kwargs: The function's arguments after `run`, as JSON values or pydantic models.
+
+        Raises:
+            RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
+                means that an operator stopped it without compensation.
+            NeedsAttention: It is blocked, for example by nondeterminism, until the code is corrected or an
+                operator intervenes.
+            Rejected: The id is invalid, or was used with another function or other arguments.
+            Unavailable, OutcomeUnknown: The coordinator did not answer. Retry with the same id.
+            Exception: Whatever the workflow function itself raises, if it runs in this process.
+        """
         return _result(self.submit(gid, *args, **kwargs))
 
     if TYPE_CHECKING:
@@ -155,16 +234,42 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
 
 
 class SyncWorkflows:
-    """`Workflows` for programs without asyncio.
+    """A worker for durable workflows in a program without asyncio.
 
-    `with flows:` runs them for a while. Without it, `open` or the first use begins that, and the end of the
-    program ends it. Servers such as gunicorn fork: each of their processes then runs them by itself.
+        flows = SyncWorkflows("shop")
+
+        @flows.workflow
+        def order(run: SyncRun, item: str) -> str: ...
+
+        with flows:
+            order.run("order-1", "apple")
+
+    Without `with`, the worker starts at `open` or on first use, and stops when the program exits. While it
+    runs, it also resumes the workflows of workers that have died. Under a server that forks, such as
+    gunicorn, each process is a separate worker. A worker runs up to 1,000 workflows at a time, each in a
+    thread.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        """See `Workflows`."""
+        """Configure a worker: `SyncWorkflows(name, urls=None, *, token=None, patience_s=5, attempts_max=6)`.
+
+        Args:
+            name: The name of the service. All workers with this name share its workflows, and must define the
+                same functions.
+            urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
+                environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
+            token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
+                is set.
+            patience_s: The heartbeat timeout in seconds: how long this worker may be silent before others
+                take its workflows over. Defaults to 5, and must be at least 2.
+            attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing
+                attention. Defaults to 6. It is not a retry limit: the step is still retried.
+
+        Raises:
+            ValueError: `patience_s` is less than 2.
+        """
         self._flows = Workflows(*args, **kwargs)
-        """Has all functions, and never runs."""
+        """Holds the registered functions, and is never started: each process runs a copy."""
         self._opened: Workflows | None = None
         self._lock, self._closing = Lock(), RLock()
         self._is_closing = False
@@ -183,17 +288,38 @@ class SyncWorkflows:
         def workflow(self, *, at_once: int = 0, per_minute: int = 0) -> _Decorator: ...
 
     def workflow(self, function: Callable[..., Any] | None = None, **limits: int) -> Any:
-        """Make a workflow of a function `def name(run, ...)`. See `Workflows.workflow`."""
+        """Register a function `def name(run, ...)` as a workflow, and return it as a `SyncWorkflow`.
+
+        Use it as `@flows.workflow`, or with limits as `@flows.workflow(at_once=5, per_minute=100)`. The
+        function must be deterministic: on replay it must execute the same steps in the same order. Its
+        arguments and result are JSON values or pydantic models.
+
+        Args:
+            function: The workflow function. Its name identifies it across workers.
+            at_once: The concurrency limit: how many of these workflows may run at a time, across all workers.
+                Further ones wait in a queue. The default, 0, means no limit.
+            per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
+                means no limit.
+
+        Raises:
+            TypeError: The function is a coroutine function or a generator.
+            ValueError: Another workflow has the same name, or a limit is negative.
+        """
         decorate = _Decorator(self, self._flows.workflow(**limits))
         return decorate if function is None else decorate(function)
 
     def open(self) -> Self:
-        """Begin to run workflows, if this process does not."""
+        """Start the worker unless it is running, and return this object. It resumes unfinished workflows.
+
+        Raises:
+            TransactionError: The coordinator cannot be reached, or rejects this worker.
+            RuntimeError: This was called inside a running event loop.
+        """
         self.opened()
         return self
 
     def opened(self) -> Workflows:
-        # Return the workflows as they run in this process.
+        """Internal: return this process's running `Workflows`, after starting it if necessary."""
         _check_no_loop()
         with self._lock:
             if self._opened is None:
@@ -204,16 +330,19 @@ class SyncWorkflows:
             return self._opened
 
     def close(self) -> None:
-        """Leave unfinished workflows to other processes, or to the next start of this program."""
+        """Stop the worker, and leave its unfinished workflows to other workers or to the next start.
+
+        Running steps get three seconds to finish. Closing it again does nothing.
+        """
         with self._closing:
-            if self._opened is None or self._is_closing:  # by a signal handler, while this thread closes them
+            if self._opened is None or self._is_closing:  # a signal handler may re-enter this method
                 return
             self._is_closing = True
             atexit.unregister(self.close)
             try:
                 _result(_begin(self._opened.__aexit__()))
             finally:
-                # Only now: steps under way must not open them again.
+                # Not earlier, or a step that is still running could start the worker again.
                 self._opened, self._is_closing = None, False
 
     def __enter__(self) -> Self:
@@ -224,6 +353,8 @@ class SyncWorkflows:
 
 
 class _Decorator:
+    """Registers a blocking function as a workflow."""
+
     def __init__(self, flows: SyncWorkflows, decorate: Any) -> None:
         self._flows = flows
         self._decorate = decorate
@@ -240,13 +371,13 @@ class _Decorator:
 
 
 def _after_fork(forget: Callable[[], None]) -> None:
-    # Call a function in each process that is forked from this one. It has none of its threads.
+    """Call `forget` in each forked child, which inherits none of this process's threads."""
     if hasattr(os, "register_at_fork"):  # not on Windows
         os.register_at_fork(after_in_child=forget)
 
 
 class _Loop:
-    # The event loop of all workflows of this process, in a thread. It lasts as long as the process.
+    """The event loop of all blocking workers in this process. Its thread lives as long as the process."""
 
     def __init__(self) -> None:
         self._forget()
@@ -268,7 +399,7 @@ _LOOP: Final = _Loop()
 
 
 def _begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
-    # Run a coroutine on the event loop of the workflows.
+    """Schedule a coroutine on the workers' event loop."""
     return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
 
 

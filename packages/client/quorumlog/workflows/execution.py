@@ -1,16 +1,18 @@
-# Runs a workflow once, from its beginning to its end, or until this process cannot go on.
-#
-# The function begins anew each time. A step that has an outcome in the journal is not made again: its caller
-# gets what was stored. So the function comes to where the last process was, if it takes the same way. Each
-# step is therefore compared with the stored one before anything is done.
-#
-#   the function                                then
-#   ------------------------------------------  -----------------------------------------------------------
-#   returns                                     the workflow has succeeded
-#   raises Refused                              its steps are undone, the last one first, and it has failed
-#   raises anything else, or takes another way  it waits for a process with other code, or for a person
-#
-# Nothing here knows of sockets, threads or wall clocks: `World` has them.
+"""Executes one workflow on this worker, until it ends or the worker cannot proceed.
+
+The function always starts from its beginning. A step whose outcome is in the journal is replayed: its caller
+gets the recorded outcome, and nothing runs. A deterministic function thus reaches the point where the last
+worker stopped. To detect nondeterminism, each step is compared with the recorded one before anything runs.
+
+    the function                       then
+    ---------------------------------  -------------------------------------------------------------------
+    returns                            the workflow has succeeded
+    raises Refused                     its steps are compensated in reverse order, and it has failed
+    raises anything else, or diverges  it waits for a worker with different code, or for an operator
+
+In the names here, a `row` is one sequential branch of the workflow, identified by the prefix of its step ids,
+and a `branch` or `place` is a step id. Sockets, threads and wall clocks are behind `World`.
+"""
 
 from __future__ import annotations
 
@@ -37,54 +39,57 @@ Result = TypeVar("Result")
 PAUSE_S_MIN: Final = 0.5
 PAUSE_S_MAX: Final = 60.0
 LOOK_S: Final = 60.0
-"""How often to look for an event of which no news has come."""
+"""How often to poll for an event, in case its notification was lost."""
 DATA_BYTES_MAX: Final = 400_000
-"""Of one result. The coordinator takes requests of 1 MiB, in which each quote of the JSON has two bytes."""
+"""The limit of one result. The coordinator accepts requests of 1 MiB, in which escaping doubles each
+quote."""
 ALL_DATA_BYTES_MAX: Final = 6 << 20
-"""Of all results of a workflow. Who continues it gets them in one answer."""
+"""The limit of all results of a workflow. A worker that resumes it gets them in one response."""
 STEPS_MAX: Final = 10_000
 TURNS_MAX: Final = 1_000
-"""Looks at other branches. Those that go the same way as before have taken all their steps then."""
+"""The most yields to sibling branches during replay. Deterministic ones have replayed all their steps by
+then."""
 QUICK_TURNS: Final = 100
-"""So many without a pause. After them, a branch may wait for the result of another workflow."""
+"""Yields without a delay. Later ones sleep, since a branch may be waiting for a child workflow's result."""
 TURN_S: Final = 0.005
 WAIT: Final[ContextVar[Callable[[Awaitable[Any]], Awaitable[Any]]]] = ContextVar(
     "wait", default=lambda workflow: workflow
 )
-"""How the code that runs here waits for a workflow that has not ended."""
+"""How code in the current context waits for an unfinished child workflow."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
 
 class World(Protocol):
-    # What a workflow needs beside the journal.
+    """The side effects that a workflow needs besides its journal: clock, threads and network."""
 
     def unix_ms(self) -> int: ...
     async def sleep(self, seconds: float) -> None: ...
-    # Return the result of a function that may block, or return a coroutine.
-    async def call(self, function: Callable[[], Any]) -> Any: ...
 
-    # Wait until the thread of a plain function says something.
-    async def listen(self, thread: Future[Result]) -> Result: ...
+    async def call(self, function: Callable[[], Any]) -> Any:
+        """Call a function that may block or return a coroutine, and return its result."""
 
-    # Call a participant, once.
-    async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply: ...
+    async def listen(self, thread: Future[Result]) -> Result:
+        """Wait for the next message from the thread of a blocking workflow function."""
+
+    async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
+        """Call a participant once, without retries."""
 
 
 class Halted(Exception):
-    """The workflow cannot go on: the code has changed, or a result cannot be stored."""
+    """The workflow is blocked, for example by nondeterminism or by a result that cannot be stored."""
 
 
 class Gone(BaseException):
-    """This process may not go on with the workflow. No `except Exception` in a workflow catches it."""
+    """This worker has lost the workflow, or is shutting down. It bypasses a workflow's `except Exception`."""
 
 
 class _Cancelled(BaseException):
-    """The workflow is to be rolled back. Likewise."""
+    """The workflow or branch must execute no further step. It bypasses a workflow's `except Exception`."""
 
 
 class Branches:
-    # Rows of steps side by side. Once they are closed, none makes a further step.
+    """A cancellation scope for concurrent branches. Once it is closed, none executes a further step."""
 
     def __init__(self, around: Branches | None = None) -> None:
         self._inner: list[Branches] = []
@@ -104,7 +109,7 @@ class Branches:
             inner.close()
 
     async def unless_closed(self, waiting: Awaitable[Result]) -> Result:
-        # Wait for something other than work, unless no further step may follow it.
+        """Await something without side effects. Raises _Cancelled if the scope closes first."""
         task, closed = asyncio.ensure_future(waiting), asyncio.ensure_future(self._closed.wait())
         try:
             await asyncio.wait([task, closed], return_when=asyncio.FIRST_COMPLETED)
@@ -117,10 +122,10 @@ class Branches:
 
 
 class _Work:
-    # A step or a write, which should end before this process does.
+    """A step or journal write in flight, which a graceful shutdown waits for."""
 
     waits = 0
-    """For so many other workflows, which may take long."""
+    """The number of child workflows that it is waiting for. A shutdown does not wait for those."""
 
     async def wait(self, workflow: Awaitable[Result]) -> Result:
         self.waits += 1
@@ -131,70 +136,78 @@ class _Work:
 
 
 class StepRefused(Refused):
-    # A step has refused.
+    """A step's recorded refusal. `revision` orders it among the refusals of concurrent branches."""
 
     def __init__(self, reason: str, revision: int) -> None:
         super().__init__(reason)
         self.revision = revision
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default would call the class with `args`, which lacks the revision.
+        return type(self), (str(self), self.revision), self.__dict__
+
 
 class _Undo(NamedTuple):
+    """A compensation to run if the workflow is rolled back."""
+
     branch: str
     name: str
     make: Callable[[Json], Awaitable[Json]]
     result: Json
     revision: float
-    """When its step was stored; later than all others if it was not."""
+    """The revision at which its step was recorded; infinite if it was not."""
 
 
 class Making(NamedTuple):
-    # What a step does.
+    """The specification of a step: its identity, its action and its compensation."""
 
     kind: str
     name: str
     make: Callable[[], Awaitable[Json]]
     undo: Callable[[Json], Awaitable[Json]] | None = None
-    """Gets the result of the step; None if that is unknown."""
+    """The compensation. It gets the step's result, or None if that is unknown."""
     undo_name: str = ""
     is_work: bool = True
-    """Whether this process should wait for it when it ends."""
+    """Whether a graceful shutdown waits for it."""
 
 
 class Execution:
+    """One worker's execution of one workflow: first the replay, then new steps."""
+
     def __init__(self, claim: Claim, journal: Journal, world: World, attempts_max: int) -> None:
-        # `attempts_max`: after so many failures of a step, a person is told. It is repeated all the same.
+        """After `attempts_max` failures of a step, the workflow needs attention. Retries continue."""
         self.claim = claim
         self.gid = claim.gid
         self.world = world
         self._journal = journal
         self._attempts_max = attempts_max
         self._stored = {(step.branch, step.op): step for step in claim.steps}
-        """What the function has not come to yet."""
+        """The recorded steps that have not been replayed yet."""
         self._bytes = sum(len(step.data) for step in claim.steps)
         self._steps = len(claim.steps)
         self._undos: list[_Undo] = []
         self._live: set[str] = set()
-        """The rows of steps in which this process has made one."""
+        """The branches in which this worker has executed a step."""
         self.is_leaving = False
-        """Whether this process ends, and begins no further step."""
+        """Whether the worker is shutting down, and starts no further step."""
         self.branches = Branches()
         if claim.is_aborting:
             self.branches.close()
         events = (step for step in claim.steps if step.kind == "event" and step.data != "[]")
         self.received: dict[str, Json] = {step.name: json.loads(step.data)[0] for step in events}
-        """What the function was told, by name."""
+        """The events that the workflow has received, by name."""
         self._told: dict[str, asyncio.Event] = {}
         """Events for which the function waits."""
         self._under_way: set[_Work] = set()
         self.rows: set[asyncio.Task[Any]] = set()
-        """Those side by side that have not ended. The function may have left them."""
+        """The tasks of concurrent branches that are still running. The function may have abandoned them."""
         self._making = 0
-        """The number of steps whose outcome is not clear."""
+        """The number of steps whose outcome is not known yet."""
         self._computing = 0
-        """The number of threads whose functions are between two steps."""
+        """The number of threads whose workflow functions are between two steps."""
 
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Ended:
-        # Run the function, and store the end. Raises Gone, and whatever stops the workflow.
+        """Run the function, and record how it ended. Raises Gone, or whatever blocks the workflow."""
         try:
             try:
                 result = await _uncancelled(function())
@@ -206,7 +219,7 @@ class Execution:
             except Exception as error:
                 if not self.claim.is_aborting or isinstance(error, Halted):
                     raise
-            if self.claim.is_aborting:  # it had no further step at which to notice that
+            if self.claim.is_aborting:  # it ended without reaching a step that would have raised
                 return await self._roll_back(self.claim.rollback_reason)
         except Exception as error:
             where: Stop = "everywhere" if isinstance(error, _ResultLost) else "here"
@@ -215,7 +228,9 @@ class Execution:
                 "workflow %s stops, and needs attention: %s",
                 self.gid,
                 text,
-                exc_info=None if isinstance(error, Halted) else error,  # perhaps nobody waits for it
+                exc_info=None
+                if isinstance(error, Halted)
+                else error,  # there may be no caller to raise it to
             )
             await self.persist(lambda: self._journal.report(self.claim, text, where))
             if isinstance(error, Halted):
@@ -226,15 +241,15 @@ class Execution:
 
     @property
     def is_repeating(self) -> bool:
-        # Whether the function is still where an earlier process was before.
+        """Whether the function is still replaying recorded steps."""
         return self.has_more("")
 
     def has_more(self, row: str) -> bool:
-        # Whether an earlier process has made further steps in a row.
+        """Return whether the branch `row` has recorded steps left to replay."""
         return any(op == "action" and branch.startswith(row) for branch, op in self._stored)
 
     def has_waited(self, event: str, place: str, next_place: str, *, is_timed: bool) -> bool:
-        # Whether an earlier process has waited for an event at this place. Else another branch had it.
+        """Return whether a wait for `event` is recorded at this step id, and not in another branch."""
         step = self._stored.get((place, "action"))
         if is_timed and step is not None and step.kind == "timer":
             step = self._stored.get((next_place, "action"))
@@ -244,7 +259,7 @@ class Execution:
 
     @property
     def is_busy(self) -> bool:
-        # Whether it does more than wait.
+        """Whether a step or journal write is in flight, apart from waits for child workflows."""
         return any(not work.waits for work in self._under_way)
 
     @contextmanager
@@ -256,22 +271,24 @@ class Execution:
             yield
         finally:
             self._under_way.remove(work)
-            with suppress(ValueError):  # whoever destroys an unfinished coroutine has another context
+            with suppress(ValueError):  # an unfinished coroutine is finalized in another context
                 WAIT.reset(token)
 
     # --- steps ----------------------------------------------------------------------------------------------
 
     async def step(self, row: str, branch: str, making: Making, branches: Branches) -> Json:
-        # Return the result of a step, which is made only if there is none yet. `row`: the steps that follow
-        # each other, beside those of other `branches`; `branch`: the place of this one. Raises Refused.
+        """Replay a step if it is recorded, or else execute it, and return its result. Raises Refused.
+
+        `branch` is the step's id, `row` the branch that it belongs to, and `branches` its cancellation scope.
+        """
         known = self._stored.pop((branch, "action"), None)
         if known is None:
-            await self._come_to_the_end(f"{making.kind} {making.name} is made")
+            await self._come_to_the_end(f"{making.kind} {making.name} is executed")
             known = await self._make(row, branch, making, branches)
         elif (known.kind, _way(known)) != (making.kind, _way(making)):
             raise Halted(
-                f"the code has changed: step {branch} was {known.kind} {known.name}, and now it is"
-                f" {making.kind} {making.name}. A process with the old code can continue"
+                f"nondeterminism: step {branch} was {known.kind} {known.name}, and now it is"
+                f" {making.kind} {making.name}. A worker with the old code can resume it"
             )
         if known.status == "succeed":
             result = json.loads(known.data)
@@ -282,7 +299,7 @@ class Execution:
         raise StepRefused(known.data, known.revision)
 
     async def _come_to_the_end(self, event: str) -> None:
-        # Wait until other branches have their stored steps, too. Only then it is known what comes next.
+        """Wait until all branches have finished replaying. Raises Halted if recorded steps are left over."""
         turns = 0
         while self.is_repeating and turns < TURNS_MAX:
             turns += not self._computing
@@ -290,7 +307,7 @@ class Execution:
         self._check_all_used(event)
 
     async def listen(self, thread: Future[Result]) -> Result:
-        # Wait until the thread of a plain function says something.
+        """Wait for the next message from the thread of a blocking workflow function."""
         self._computing += 1
         try:
             return await self.world.listen(thread)
@@ -298,14 +315,15 @@ class Execution:
             self._computing -= 1
 
     async def _make(self, row: str, branch: str, making: Making, branches: Branches) -> Step:
-        # An earlier process may have made it, and ended before it could store that.
+        """Execute a step that is not in the journal."""
+        # An earlier worker may have executed it, and crashed before recording that.
         may_be_done = self.claim.start > 1 and row not in self._live
         if branches.is_closed:
             if may_be_done:
                 self._add_undo(branch, making, None, float("inf"))
             raise _Cancelled
         if self._steps >= STEPS_MAX:
-            raise Halted(f"it has {STEPS_MAX} steps, the most that it may have. Divide it")
+            raise Halted(f"it has {STEPS_MAX} steps, which is the limit. Split it into several workflows")
         self._making += 1
         try:
             step = await self._repeat(branch, "action", making, branches, is_unsure=may_be_done)
@@ -327,7 +345,7 @@ class Execution:
         *,
         is_unsure: bool = False,
     ) -> Step:
-        # Make a step until its outcome is clear, and store that.
+        """Retry an action or compensation until its outcome is definite, and record that."""
         attempts = 0
         while True:
             if self.is_leaving:
@@ -381,6 +399,7 @@ class Execution:
         )
 
     async def _wait_after(self, error: Exception, attempts: int, place: str, name: str) -> None:
+        """Log a failed attempt, flag the workflow after too many, and back off."""
         text = f"{type(error).__name__}: {_text(error)}"
         logger.warning(
             "workflow %s: %s, %s, has failed %d times: %s",
@@ -398,7 +417,7 @@ class Execution:
         await self.world.sleep(pause_s * random.uniform(0.5, 1))
 
     def _to_data(self, value: Any, what: str) -> str:
-        # Raises Halted.
+        """Serialize a result. Raises Halted if it is not JSON, or too large."""
         try:
             data = to_json(value, what)
         except NotStorable as error:
@@ -406,7 +425,7 @@ class Execution:
         if len(data) > DATA_BYTES_MAX or self._bytes + len(data) > ALL_DATA_BYTES_MAX:
             raise Halted(
                 f"{what} has {len(data)} bytes as JSON. One may have {DATA_BYTES_MAX}, and all together"
-                f" {ALL_DATA_BYTES_MAX}. Store it elsewhere, and return where"
+                f" {ALL_DATA_BYTES_MAX}. Store it elsewhere, and return a reference"
             )
         return data
 
@@ -415,7 +434,7 @@ class Execution:
             return self._to_data(value, f"the result of {making.kind} {making.name}")
         except Halted as error:
             raise _ResultLost(
-                f"{error}. Step {branch} was made, and would be made again: change the code, and then say"
+                f"{error}. Step {branch} was executed, and a retry executes it again: fix the code, then run"
                 f" `quorumlog tx retry {self.gid}` if that does no harm, or `tx rollback`"
             ) from None
 
@@ -424,8 +443,8 @@ class Execution:
         if left:
             first = min(left, key=lambda step: step.revision)
             raise Halted(
-                f"the code has changed: step {first.branch} was {first.kind} {first.name}, and now {event}"
-                " without it. A process with the old code can continue"
+                f"nondeterminism: step {first.branch} was {first.kind} {first.name}, and now {event}"
+                " without it. A worker with the old code can resume it"
             )
 
     # --- the end --------------------------------------------------------------------------------------------
@@ -433,7 +452,7 @@ class Execution:
     async def _roll_back(self, reason: str) -> Ended:
         await self._come_to_the_end("its function ends")
         self.branches.close()
-        while self._making:  # in a row that the function has left
+        while self._making:  # in a branch that the function has abandoned
             await self.world.sleep(TURN_S)
         if self._undos and not self.claim.is_aborting:
             await self.persist(lambda: self._journal.end(self.claim, "aborting", reason))
@@ -444,21 +463,21 @@ class Execution:
         return Ended(False, reason)
 
     async def _undo(self, undo: _Undo) -> None:
-        async def make() -> None:  # whatever it returns
+        async def make() -> None:  # discards the result, which need not be JSON
             await undo.make(undo.result)
 
         making = Making("undo", undo.name, make)
         await self._repeat(undo.branch, "compensate", making, Branches())
 
     async def event(self, name: str, until_unix_ms: float) -> list[Json]:
-        # Return what the workflow is told, in a list; an empty one if it is not told until then.
+        """Wait for an event, and return its value in a list; an empty list if the deadline passes first."""
         told = self._told.setdefault(name, asyncio.Event())
         while True:
             told.clear()
             data = await self.persist(lambda: self._journal.event(self.claim, name))
             if data is not None:
                 return [json.loads(data)]
-            if name in self.received:  # by another branch: the journal tells it only once
+            if name in self.received:  # by another branch: the journal delivers it only once
                 return [self.received[name]]
             left_s = (until_unix_ms - self.world.unix_ms()) / 1000
             if left_s <= 0:
@@ -468,20 +487,19 @@ class Execution:
                     await told.wait()
 
     def tell(self, name: str) -> None:
-        # Say that there is an event.
+        """Wake the branches that wait for the event `name`."""
         if name in self._told:
             self._told[name].set()
 
     async def persist(self, store: Callable[[], Awaitable[Result]]) -> Result:
-        # Store something in the journal, however long that takes. Raises Gone if another process runs
-        # the workflow.
+        """Retry a journal request until it succeeds. Raises Gone if this worker has lost the workflow."""
         while True:
             try:
                 with self._working():
                     return await store()
             except Replaced:
                 self._go()
-            except (Unavailable, OutcomeUnknown, Rejected) as error:  # an operator may change the reason
+            except (Unavailable, OutcomeUnknown, Rejected) as error:  # an operator may fix the cause
                 logger.warning("workflow %s waits for the coordinator: %s", self.gid, error)
                 if self.is_leaving:
                     self._go()
@@ -492,8 +510,11 @@ class Execution:
 
 
 def raise_first(errors: Sequence[BaseException]) -> None:
-    # Raise what has ended branches, always the same: what stops the workflow, or the refusal that was stored
-    # first. Others were only told to stop.
+    """Raise one of the errors of concurrent branches, chosen deterministically.
+
+    An error that blocks the workflow comes first, then the earliest recorded refusal, and last the
+    cancellations that those caused.
+    """
 
     def order(error: BaseException) -> tuple[int, int]:
         if isinstance(error, _Cancelled):
@@ -507,7 +528,7 @@ def raise_first(errors: Sequence[BaseException]) -> None:
 
 
 async def _uncancelled(waiting: Awaitable[Result]) -> Result:
-    # Wait for the code of a user. If that awaits something that is cancelled, this task goes on.
+    """Await user code. A cancellation that is not this task's own becomes a RuntimeError."""
     try:
         return await waiting
     except asyncio.CancelledError as error:
@@ -518,15 +539,15 @@ async def _uncancelled(waiting: Awaitable[Result]) -> Result:
 
 
 def _text(error: BaseException) -> str:
-    # Return what an error says, so that it can be stored.
+    """Return the message of an error, in a form that can be stored."""
     text = error.reason if isinstance(error, RolledBack) else str(error)
     return text.encode(errors="replace").decode()
 
 
 def _way(step: Step | Making) -> str:
-    # Return what must be the same when a workflow is continued. A service may have moved to another host.
+    """Return the part of a step's name that must match on replay. The host of a URL may change."""
     return urlsplit(step.name).path if step.kind == "post" else step.name
 
 
 class _ResultLost(Halted):
-    """A step was made, but its result cannot be stored."""
+    """A step was executed, but its result cannot be stored."""

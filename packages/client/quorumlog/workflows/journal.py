@@ -1,6 +1,7 @@
-# What workflows need of the coordinator: it keeps what they have done, and knows who runs them.
-#
-# `HttpJournal` asks a real one. Tests may pass another `Journal`, in memory.
+"""The worker's protocol with the coordinator, which records each workflow's steps and tracks its owner.
+
+`HttpJournal` talks to a real coordinator. Tests may substitute an in-memory `Journal`.
+"""
 
 from __future__ import annotations
 
@@ -13,34 +14,34 @@ from ..nodes import Nodes, content_of, message_of
 
 
 class Replaced(Exception):
-    """Another process runs the workflow now, or it has ended. What was to be stored is not."""
+    """The write was fenced: another worker owns the workflow now, or it has ended. Nothing was stored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    # How a step has ended.
+    """The recorded outcome of a step."""
 
     branch: str
-    """Its place in the workflow, such as 02."""
+    """The step id, such as 02."""
     op: str
-    """`action`; `compensate` if it undoes that."""
+    """`action`, or `compensate` for its compensation."""
     kind: str
-    """The method of `Run` that made it."""
+    """The kind of step, usually the method of `Run` that executed it."""
     name: str
-    """Of the function that it called, or its URL."""
+    """The name of the function that it called, or its URL."""
     status: Literal["succeed", "failed"]
     data: str
-    """The result as JSON; if it was refused, why."""
+    """The result as JSON, or the reason for the refusal."""
     is_unsure: bool = False
     """Refused, but an earlier attempt may have had an effect."""
     undo: str = ""
-    """What will undo it, if anything does."""
+    """The name of its compensation, if any."""
     revision: int = 0
-    """Steps were stored in this order."""
+    """Increases in the order in which steps were recorded."""
 
 
 class Times(NamedTuple):
-    # What people want to know of a step.
+    """A step's timing and number of attempts, for operators."""
 
     began_unix_ms: int
     ended_unix_ms: int
@@ -48,7 +49,7 @@ class Times(NamedTuple):
 
 
 class Limits(NamedTuple):
-    # Limits of one function, for all processes of the service together. 0 for none.
+    """The concurrency and rate limits of one function, across all workers. 0 means no limit."""
 
     at_once: int = 0
     per_minute: int = 0
@@ -58,16 +59,16 @@ NO_LIMITS: Final = Limits()
 
 
 class Schedule(NamedTuple):
-    """When a workflow begins by itself.
+    """When to start a workflow periodically. Pass it to `Workflow.schedule`.
 
-    `cron` is like `30 3 * * mon-fri`: minute, hour, day of the month, month, day of the week. It may also be
-    `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`. `@every 10m` is due whenever Unix time is a
-    multiple of that.
-
-    `zone` is a time zone, such as Europe/Berlin. If its clocks skip or repeat a time, that is due once.
-
-    `missed` says what begins late if no process of the service, or no cluster, ran for over a minute: the
-    `last` time that was missed, `all` of them, or `none`.
+    Attributes:
+        cron: A cron expression such as `30 3 * * mon-fri`: minute, hour, day of the month, month and day of
+            the week. Also `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`, or an interval such as
+            `@every 10m`, which is due whenever Unix time is a multiple of it.
+        zone: An IANA time zone, such as "Europe/Berlin". Defaults to "UTC". A time that daylight saving skips
+            or repeats is due once.
+        missed: The catch-up policy after no worker, or no cluster, ran for over a minute: start only the
+            "last" missed run (the default), "all" of them, or "none".
     """
 
     cron: str
@@ -76,109 +77,115 @@ class Schedule(NamedTuple):
 
 
 class Claim(NamedTuple):
-    # The right to run a workflow.
+    """A worker's right to run a workflow, with the history to replay. `number` is its fencing token."""
 
     gid: str
     number: int
     start: int
-    """How many processes have run it, this one included."""
+    """How many workers have run it, including this one."""
     function: str
     arguments: str
     steps: Sequence[Step]
-    """What earlier ones have stored, in this order."""
+    """What earlier workers have recorded, in order."""
     rollback_reason: str = ""
     is_aborting: bool = False
     """Whether it has to be rolled back."""
     due_unix_s: int = 0
-    """For which time a schedule has begun it; 0 if none has."""
+    """The scheduled time of this run; 0 if no schedule started it."""
 
 
 class Ended(NamedTuple):
-    # How a workflow has ended.
+    """The final outcome of a workflow."""
 
     succeeded: bool
     text: str
-    """The result as JSON; if it was rolled back, why."""
+    """The result as JSON, or the reason for the rollback."""
     is_stopped: bool = False
-    """Whether an operator ended it as it was."""
+    """Whether an operator stopped it without compensation."""
 
 
 class Busy(NamedTuple):
-    # Another process runs the workflow.
+    """The workflow cannot be claimed: another worker owns it, it is queued, or it is blocked."""
 
     trouble: str = ""
-    """Why nobody can, until a person has acted."""
+    """The last error, if the workflow is blocked until an operator intervenes."""
 
 
 Found: TypeAlias = Claim | Ended | Busy
 
 
 class News(NamedTuple):
+    """The response to a heartbeat."""
+
     free: Sequence[str]
-    """Workflows that this process can take over."""
+    """Workflows that this worker can take over."""
     events: Sequence[tuple[str, str]]
-    """Events for workflows of this process: the id, and the name of the event."""
+    """Events for this worker's workflows, as pairs of workflow id and event name."""
     ended: Sequence[str]
-    """Workflows for which it waits, and that have ended, and its own that another process may have."""
+    """Awaited workflows that have ended, and this worker's own that it may have lost."""
 
 
 Stop: TypeAlias = Literal["", "here", "everywhere"]
-"""Where a workflow stops: where its code is as here, or until a person has acted."""
+"""Where a workflow is blocked: on this worker only, or on all until an operator intervenes."""
 
 
 class Journal(Protocol):
-    # All methods raise Unavailable and OutcomeUnknown. Then repeat them: nothing is stored twice.
+    """The coordinator, as a worker sees it.
 
-    # Begin a workflow, or continue it if nobody runs it. It is busy until its turn comes. Raises
-    # Rejected.
-    async def begin(self, gid: str, function: str, arguments: str, limits: Limits = NO_LIMITS) -> Found: ...
+    Every method may raise Unavailable or OutcomeUnknown. All are idempotent, so retry them.
+    """
 
-    # Begin workflows at certain times from now on. Raises Rejected.
+    async def begin(self, gid: str, function: str, arguments: str, limits: Limits = NO_LIMITS) -> Found:
+        """Start a workflow, or claim it if it has no owner. It is `Busy` while queued. Raises Rejected."""
+
     async def schedule(
         self, name: str, when: Schedule, function: str, arguments: str, limits: Limits = NO_LIMITS
-    ) -> None: ...
+    ) -> None:
+        """Create or update a schedule. Raises Rejected."""
 
-    # Begin no more of them. Raises Rejected.
-    async def unschedule(self, name: str) -> None: ...
+    async def unschedule(self, name: str) -> None:
+        """Remove a schedule. Raises Rejected."""
 
-    # Take over a workflow.
-    async def claim(self, gid: str) -> Found: ...
+    async def claim(self, gid: str) -> Found:
+        """Take over a workflow, unless it has a live owner or has ended."""
 
-    # Store how a step has ended, and return its revision. Raises Replaced.
-    async def store(self, claim: Claim, step: Step, times: Times) -> int: ...
+    async def store(self, claim: Claim, step: Step, times: Times) -> int:
+        """Record the outcome of a step, and return its revision. Raises Replaced."""
 
-    # Store how the workflow has ended, or that it is being rolled back. Raises Replaced.
-    async def end(
-        self, claim: Claim, status: Literal["succeed", "aborting", "failed"], text: str
-    ) -> None: ...
+    async def end(self, claim: Claim, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
+        """Record the outcome of the workflow, or that its rollback has begun. Raises Replaced."""
 
-    # Say why a person is needed; "" if none is any more. Raises Replaced.
-    async def report(self, claim: Claim, trouble: str, stop: Stop = "") -> None: ...
+    async def report(self, claim: Claim, trouble: str, stop: Stop = "") -> None:
+        """Flag the workflow for attention with its last error; "" clears the flag. Raises Replaced."""
 
-    # Tell a workflow something, as JSON. Raises Rejected.
-    async def send(self, gid: str, event: str, data: str) -> None: ...
+    async def send(self, gid: str, event: str, data: str) -> None:
+        """Send an event, whose value is JSON, to a workflow. Raises Rejected."""
 
-    # Have a workflow rolled back. Raises Rejected if it has succeeded.
-    async def cancel(self, gid: str, reason: str) -> None: ...
+    async def cancel(self, gid: str, reason: str) -> None:
+        """Request the rollback of a workflow. Raises Rejected if it has succeeded."""
 
-    # Return what a workflow was told, as JSON; None if it has received that, or was not told yet.
-    async def event(self, claim: Claim, event: str) -> str | None: ...
+    async def event(self, claim: Claim, event: str) -> str | None:
+        """Return the value of an event as JSON; None if it has not been sent, or was already received."""
 
-    # Say that this process lives, for which workflows it waits, and some of its `own`. Return the news. If
-    # there are none, `wait` for some, for about a second.
-    async def renew(self, waits: Iterable[str], own: Sequence[str] = (), *, wait: bool = True) -> News: ...
+    async def renew(self, waits: Iterable[str], own: Sequence[str] = (), *, wait: bool = True) -> News:
+        """Send a heartbeat, and return what has changed. With `wait`, long-poll for about a second.
 
-    # Say that this process ends.
-    async def leave(self) -> None: ...
+        `waits` are the workflows whose end this worker awaits, and `own` a sample of those that it runs.
+        """
+
+    async def leave(self) -> None:
+        """Announce that this worker is shutting down, so that others can take over at once."""
 
 
 class HttpJournal:
-    # Implements `Journal`.
+    """A `Journal` on the coordinator's HTTP API."""
 
     def __init__(self, nodes: Nodes, renewals: Nodes, service: str, process: str, patience_s: float) -> None:
-        # `renewals`: the same nodes with connections of their own, so that no other request delays the news
-        # that this process lives. `process`: an id that no other start of the program has. `patience_s`: how
-        # long it may be silent before others take its workflows over.
+        """Create the journal of one worker.
+
+        `renewals` are the same nodes with separate connections, so that no other request delays a heartbeat.
+        `process` is an id that is unique to this start of the worker, and `patience_s` its heartbeat timeout.
+        """
         self._nodes = nodes
         self._renewals = renewals
         self._who = {"service": service, "process": process}
@@ -243,7 +250,7 @@ class HttpJournal:
         await self._tell("leave", {})
 
     async def _tell(self, what: str, body: Mapping[str, Any], nodes: Nodes | None = None) -> dict[str, Any]:
-        reply = await (nodes or self._nodes).tell(f"/v1/workflows/{what}", {**self._who, **body})
+        reply = await (nodes or self._nodes).post_native(f"/v1/workflows/{what}", {**self._who, **body})
         content = content_of(reply)
         if reply.status == 410:
             raise Replaced

@@ -1,4 +1,4 @@
-# Values that come back from JSON get the types that functions promise, if these are models of pydantic.
+"""Restores pydantic models from stored JSON, according to the annotations of a function."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..values import validator
 
 
 class HasFunction:
-    # What runs a function, and returns its result: a workflow.
+    """The base class of workflows, whose methods return the result of their `function`."""
 
     function: Callable[..., Any]
 
@@ -26,7 +26,7 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
 
 
 def restored(function: Callable[..., Any], result: Any) -> Any:
-    # Return the result of a function as that would return it.
+    """Convert a stored result to the function's return type, if that involves a pydantic model."""
     signature = _signature(function)
     validate = validator(signature.return_annotation) if signature else None
     return validate(result) if validate and result is not None else result
@@ -35,7 +35,7 @@ def restored(function: Callable[..., Any], result: Any) -> Any:
 def restored_arguments(
     function: Callable[..., Any], positional: list[Any], named: dict[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
-    # Return the arguments of a workflow without its first, as they were given.
+    """Convert the stored arguments of a workflow, those after `run`, to their annotated pydantic models."""
     signature = _signature(function)
     if signature is None:
         return positional, named

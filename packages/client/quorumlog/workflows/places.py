@@ -1,7 +1,8 @@
-# How many workflows run at once in a process. The others stand in line.
-#
-# A workflow that waits for another one keeps its thread, but lends its place to those for which workflows
-# wait. Otherwise all places could belong to workflows that wait for others in line, and none would go on.
+"""Limits how many workflows run concurrently in a worker. Each holds a slot (a "place"), and the rest queue.
+
+A workflow that waits for a child workflow keeps its thread, but lends its slot to awaited workflows.
+Otherwise parents could hold all slots while their children are queued, which would be a deadlock.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +16,13 @@ from typing import Final
 from ..databases import WrongUse
 
 _RUNNING: Final[ContextVar[str]] = ContextVar("workflow", default="")
-"""The workflow whose function or step runs here."""
+"""The id of the workflow whose function or step runs in the current context."""
 _IS_TRANSACTION: Final[ContextVar[bool]] = ContextVar("is_transaction", default=False)
 
 
 @contextmanager
 def transaction() -> Iterator[None]:
-    # Let nothing here wait for a workflow: that may need what the transaction of a database has locked.
+    """Forbid waiting for a workflow in the block: it may need locks that this database transaction holds."""
     token = _IS_TRANSACTION.set(True)
     try:
         yield
@@ -30,19 +31,21 @@ def transaction() -> Iterator[None]:
 
 
 class Places:
+    """The concurrency slots of one worker, and the queues of workflows that wait for one."""
+
     def __init__(self, number: float) -> None:
         self._free = number
-        """Less than 0 while some are lent."""
+        """Negative while slots are lent."""
         self._waiting: Counter[str] = Counter()
         """The workflows that wait for others. One may wait for several."""
         self._awaited: Counter[str] = Counter()
-        """Those for which they wait."""
+        """The workflows that they wait for."""
         self._line: dict[str, asyncio.Event] = {}
         self._awaited_line: dict[str, asyncio.Event] = {}
 
     @asynccontextmanager
     async def one(self, gid: str) -> AsyncIterator[None]:
-        # Wait for a place for a workflow, which then runs in this task.
+        """Wait for a slot, and hold it while the workflow `gid` runs in this task."""
         turn = asyncio.Event()
         line = self._awaited_line if gid in self._awaited else self._line
         line[gid] = turn
@@ -50,7 +53,7 @@ class Places:
         try:
             await turn.wait()
             _RUNNING.set(gid)
-            _IS_TRANSACTION.set(False)  # that of who has begun it
+            _IS_TRANSACTION.set(False)  # the context was copied from whoever started it
             yield
         finally:
             self._line.pop(gid, None)
@@ -60,7 +63,7 @@ class Places:
 
     @contextmanager
     def lent(self, gid: str) -> Iterator[None]:
-        # Lend the place of the workflow that runs here, if any, while it waits for the workflow `gid`.
+        """Lend the current workflow's slot, if there is one, while it waits for the workflow `gid`."""
         if _IS_TRANSACTION.get():
             raise WrongUse(
                 f"it must not wait for workflow {gid}, which may need what it has locked. Run that in a step"

@@ -1,4 +1,4 @@
-# What a workflow can do. Each method is a step: its result is stored before the next one begins.
+"""`Run`, the API of a workflow function. Each step's result is recorded before the next step begins."""
 
 from __future__ import annotations
 
@@ -33,16 +33,22 @@ Third = TypeVar("Third")
 Arguments = TypeVarTuple("Arguments")
 
 CLOCKS_S: Final = 5.0
-"""So much the clocks of two machines may differ."""
+"""The clock skew between two machines that is tolerated."""
 KIND: Final = "workflow"
-"""What participants and barriers get as the type of the transaction."""
+"""The `trans_type` that participants and barriers get."""
 
 
 class Run:
-    """One workflow, for its function. Pass it on to functions that make steps."""
+    """The context of one running workflow. The function gets it as its first argument.
+
+    Each method is a *step*: the coordinator records its result. After a crash, another worker replays the
+    function from its beginning, and recorded steps return their results without running again. So the
+    function must be deterministic: use steps for all I/O, clocks and random numbers. Pass the `Run` on to
+    helper functions that execute steps.
+    """
 
     def __init__(self, execution: Execution, row: str = "", branches: Branches | None = None) -> None:
-        # `row`: the beginning of the places of its steps, if it is one of several `branches`.
+        """Internal: the worker creates it. In a concurrent branch, `row` is the prefix of its step ids."""
         self._execution = execution
         self._row = row
         self._branches = branches or execution.branches
@@ -50,24 +56,24 @@ class Run:
         """The number of steps so far."""
 
     async def call(self, function: Callable[..., Awaitable[Result]], *args: Any, **kwargs: Any) -> Result:
-        # Run a function with this. If it waits for another workflow, it need not make a step for that.
+        """Internal: call a workflow function with this context, in which it may await child workflows."""
         WAIT.set(self._branches.unless_closed)
         return await function(self, *args, **kwargs)
 
     @property
     def id(self) -> str:
-        """The id under which the workflow was begun."""
+        """The workflow id: the `gid` with which it was started."""
         return self._execution.gid
 
     @property
     def due(self) -> datetime | None:
-        """The time for which a schedule has begun it, in UTC; None if somebody else has."""
+        """The scheduled time of this run, in UTC; None if no schedule started it."""
         due = self._execution.claim.due_unix_s
         return datetime.fromtimestamp(due, UTC) if due else None
 
     @property
     def logger(self) -> logging.LoggerAdapter[logging.Logger]:
-        """A logger for the workflow. It is silent about what an earlier process has logged already."""
+        """A logger that prefixes messages with the workflow id, and is silent during replay."""
         return _Logger(logger, self._execution)
 
     @overload
@@ -87,13 +93,28 @@ class Run:
     async def step(
         self, function: Callable[..., Any], *arguments: *Arguments, undo: Callable[..., object] | None = None
     ) -> Any:
-        """Call any function, and return its result, which must be JSON. One without `async` runs in a thread.
+        """Call a function as a step, record its result, and return it.
 
-        It runs at least once: if this process dies before the result is stored, it runs again. If it raises
-        Refused, it has done nothing, and will not be repeated. After any other exception it is.
+        The step runs at least once: it runs again if the worker crashes before its result is recorded, so
+        make it idempotent. If it raises anything but `Refused`, it is retried with exponential backoff from
+        0.5 to 60 seconds, without limit. There is no timeout.
 
-        `undo` gets the same arguments if the workflow is rolled back. If it has a keyword-only parameter
-        `result`, it also gets the result, or None if nobody knows that.
+        Args:
+            function: The function to call. One defined with `def` runs in a thread. Its name identifies the
+                step on replay.
+            *arguments: Its arguments. They are not recorded.
+            undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
+                keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
+                whether the step took effect. By default there is no compensation.
+
+        Returns:
+            The result after a round trip through JSON, as a pydantic model if `function` is annotated to
+            return one. It may have up to 400,000 bytes.
+
+        Raises:
+            Refused: `function` raised it to say that it did nothing and must not be retried. Unless the
+                workflow catches it, the workflow is rolled back.
+            TypeError: `function` or `undo` does not accept these arguments.
         """
         _check_call(function, arguments)
         if undo is not None:
@@ -126,10 +147,26 @@ class Run:
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
     ) -> Any:
-        """Do `work` exactly once, in a transaction of your own database, and return its result.
+        """Run `work` in a transaction of your own database as a step, exactly once, and return its result.
 
-        `work` gets a cursor or a connection before the arguments, as behind a `Barrier`, and must not commit.
-        `undo` is as for `step`, and gets a cursor or a connection, too.
+        A `Barrier` records the result in the same transaction, so a retry after a crash does not apply the
+        work again. Its table is created if it is missing. Failures are retried as in `step`.
+
+        Args:
+            connect: The service's database: a function that opens a connection, such as `lambda:
+                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+                `django.db.connection`.
+            work: Called as `work(handle, *arguments)` with a cursor, connection or session. It returns a JSON
+                value of up to 65,535 bytes, and must neither commit nor roll back.
+            *arguments: Its further arguments.
+            undo: The compensation, which is called in the same way and exactly once if the workflow is rolled
+                back after `work` committed. If it has a keyword-only parameter `result`, it also gets the
+                result, or None if that was not recorded. By default there is no compensation.
+
+        Raises:
+            Refused: `work` raised it, and its changes were rolled back. Unless the workflow catches it, the
+                workflow is rolled back.
+            TypeError: `connect` is not a database, or `work` or `undo` does not accept these arguments.
         """
         check_source(connect)
         _check_call(work, (None, *arguments))
@@ -148,7 +185,7 @@ class Run:
         undo: Callable[..., Any] | None,
         call: Callable[..., Any],
     ) -> Any:
-        # Make a step of a function. `call` calls that, or what undoes it.
+        """Execute a function as a step. `call` invokes the function or its compensation."""
         branch = self._next()
         making = Making(
             kind,
@@ -172,11 +209,26 @@ class Run:
                 return await call(lambda: barrier.call(connect, work))
 
     async def post(self, url: str, payload: Any = None, *, undo: str = "") -> Json:
-        """Call another service, and return its answer. Status 409 is a refusal.
+        """Call another service with POST as a step, and return its response.
 
-        The call has the parameters of a participant. So one with a barrier does its work exactly once, and
-        undoes it at the URL `undo`, which gets the same payload. Any other can tell a repeated call by the
-        parameters `gid` and `branch_id`.
+        The call is retried with backoff until it succeeds or is refused, and each attempt times out after
+        eight seconds. It has the query parameters of a call from the coordinator, so a participant with a
+        barrier applies it exactly once. Any other service can use `gid` and `branch_id` as an idempotency
+        key.
+
+        Args:
+            url: The URL to call. Its path identifies the step on replay.
+            payload: The body. Any JSON value or pydantic model. The default, None, is sent as `{}`.
+            undo: The URL of the compensation, which gets the same payload if the workflow is rolled back. By
+                default there is none.
+
+        Returns:
+            The body of the response as parsed JSON, as text if it is not JSON, or None if it is empty.
+
+        Raises:
+            Refused: The service responded with 409. Unless the workflow catches it, the workflow is rolled
+                back.
+            ValueError: A URL is invalid, or the payload is not JSON.
         """
         for called in filter(None, (url, undo)):
             split_url(called)
@@ -203,14 +255,14 @@ class Run:
         return await self._step(making, branch)
 
     async def sleep(self, seconds: float) -> None:
-        """Wait, also over the end of this process."""
+        """Sleep durably for `seconds`: the wake-up time is recorded, and survives restarts."""
         world = self._execution.world
         wake_unix_ms = await self._step(Making("sleep", "pause", self._after(seconds)))
         if self._execution.has_more(self._row):
-            return  # it is over, whatever the clock says here
+            return  # a later step is recorded, so the sleep is over whatever this clock says
         left_s = max(0, wake_unix_ms - world.unix_ms()) / 1000
         if self._branches.is_closed and left_s <= CLOCKS_S:
-            return  # perhaps it was over elsewhere. Then the next step may have been made, and must be undone
+            return  # another worker may have woken up and executed the next step, which needs compensation
         await self._branches.unless_closed(world.sleep(left_s))
 
     @overload
@@ -228,9 +280,11 @@ class Run:
     @overload
     async def gather(self, *functions: Callable[[Run], Awaitable[Result]]) -> tuple[Result, ...]: ...
     async def gather(self, *functions: Callable[[Run], Awaitable[Any]]) -> tuple[Any, ...]:
-        """Run functions side by side, each with a `Run` of its own. Return their results in the same order.
+        """Run `functions` concurrently, and return their results as a tuple in the same order.
 
-        If one raises an exception, the others make no further step, and then it is raised here.
+        Each is an async function that gets its own `Run` as its only argument. They must not share mutable
+        state, since they may interleave differently on replay. If one raises, the others execute no further
+        step, and the exception is raised here. Raises TypeError if there is no function.
         """
         async with self._side_by_side(functions) as tasks:
             await asyncio.wait(tasks)
@@ -239,8 +293,13 @@ class Run:
     async def as_finished(
         self, *functions: Callable[[Run], Awaitable[Result]]
     ) -> AsyncGenerator[tuple[int, Result], None]:
-        """Run functions side by side. Yield the number of each, from 0, and its result, in the order in which
-        they finish. If you leave the loop, the others make no further step."""
+        """Run `functions` concurrently, and yield `(index, result)` as each finishes.
+
+        This is the durable form of `asyncio.as_completed`: the order is recorded, so it is the same on
+        replay. Iterate with `async for`. Each function gets its own `Run` as its only argument, and indexes
+        start at 0. If you leave the loop or one raises, the others execute no further step. Raises TypeError
+        if there is no function.
+        """
         async with self._side_by_side(functions) as tasks:
             left = {*range(len(tasks))}
 
@@ -258,7 +317,7 @@ class Run:
     async def _side_by_side(
         self, functions: Sequence[Callable[[Run], Awaitable[Result]]]
     ) -> AsyncIterator[list[asyncio.Task[Result]]]:
-        # Begin functions side by side, and wait for their end. Raises what was raised first.
+        """Start a concurrent branch for each function, and wait for all on exit. Raises as `raise_first`."""
         if not functions:
             raise TypeError("pass at least one function")
         for function in functions:
@@ -288,22 +347,30 @@ class Run:
             raise
         except GeneratorExit:
             raise
-        except BaseException as error:  # perhaps of a branch that ended only because of another one
+        except BaseException as error:  # may come from a branch that a sibling's failure cancelled
             raised.append(error)
         finally:
             branches.close()
             try:
                 await asyncio.wait(tasks)
             finally:
-                for task in tasks:  # if this one is cancelled only now
+                for task in tasks:  # in case this task is cancelled while it waits
                     task.cancel()
         raised += filter(None, (task.exception() for task in tasks))
         raise_first(raised)
 
     async def event(self, name: str, *, timeout_s: float | None = None) -> Json:
-        """Wait until somebody tells the workflow something under this name, and return that.
+        """Wait durably for an event, a signal that `Workflow.send` sends, and return its JSON value.
 
-        Raises TimeoutError after `timeout_s`. Another call with the same name returns the same.
+        The event may be sent before the workflow waits for it. Each name carries one value: waiting for it
+        again returns the same.
+
+        Args:
+            name: The name of the event.
+            timeout_s: How long to wait in seconds, across restarts. The default, None, waits forever.
+
+        Raises:
+            TimeoutError: The event did not arrive in time.
         """
         execution = self._execution
         if name in execution.received:
@@ -316,7 +383,7 @@ class Run:
         making = Making("event", name, lambda: execution.event(name, until), is_work=False)
         told = await self._step(making)
         if not told:
-            raise TimeoutError(f"workflow {self.id} was not told {name} in time")
+            raise TimeoutError(f"workflow {self.id} timed out waiting for the event {name}")
         execution.received[name] = told[0]
         execution.tell(name)  # to other branches that wait for it
         return told[0]
@@ -330,12 +397,12 @@ class Run:
         return wake
 
     async def now(self) -> datetime:
-        """Return the time in UTC, always the same for the same workflow."""
+        """Return the current time in UTC. It is recorded, so a replay returns the same time."""
         unix_ms = await self._step(Making("now", "the time", self._after(0)))
         return datetime.fromtimestamp(unix_ms / 1000, UTC)
 
     async def uuid(self) -> uuid.UUID:
-        """Return a random UUID, always the same for the same workflow."""
+        """Return a random UUID. It is recorded, so a replay returns the same one."""
 
         async def draw() -> Json:
             return str(uuid.uuid4())
@@ -343,11 +410,11 @@ class Run:
         return uuid.UUID(await self._step(Making("uuid", "a random id", draw)))
 
     async def listen(self, thread: Future[Result]) -> Result:
-        # Wait for a thread that runs a part of the workflow (`SyncRun`).
+        """Internal: wait for the next message from the thread of a blocking workflow function."""
         return await self._execution.listen(thread)
 
     def _next(self) -> str:
-        # Return the place of the next step.
+        """Return the id of the next step."""
         self._places += 1
         return f"{self._row}{self._places:02}"
 
@@ -356,6 +423,8 @@ class Run:
 
 
 class _Logger(logging.LoggerAdapter[logging.Logger]):
+    """Prefixes messages with the workflow id, and drops them during replay."""
+
     def __init__(self, logger: logging.Logger, execution: Execution) -> None:
         super().__init__(logger, {"workflow": execution.gid})
         self._execution = execution
@@ -374,17 +443,16 @@ def name_of(function: Callable[..., Any]) -> str:
 
 
 def _check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_undo: bool = False) -> None:
-    # Raises TypeError if the function does not take these arguments. A step would fail for ever because of
-    # that.
+    """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
     if not callable(function):
         raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
-    with suppress(ValueError):  # some of those in C have no signature
+    with suppress(ValueError):  # some functions written in C have no signature
         named = _with_result(function, None) if is_undo else {}
         inspect.signature(function, follow_wrapped=False).bind(*arguments, **named)
 
 
 def _with_result(undo: Callable[..., object], result: Json) -> dict[str, Json]:
-    # Return the arguments by name of a function that undoes a step with this result.
+    """Return the keyword arguments of a compensation: `result`, if it asks for that."""
     parameter = inspect.signature(undo).parameters.get("result")
     is_wanted = parameter is not None and parameter.kind is parameter.KEYWORD_ONLY
     return {"result": result} if is_wanted else {}

@@ -1,7 +1,8 @@
-# Threads for the functions of steps, which may block.
-#
-# Only some of them run at once. But any may wait for others: it runs a workflow, or calls a service that
-# does. So one that waits lets the next one begin, and no number of them can block each other.
+"""The thread pool for step functions, which may block.
+
+Only a limited number run concurrently. But a step may wait for other steps, by running a child workflow or
+calling a service that does. So a waiting step gives up its slot, and the pool cannot deadlock.
+"""
 
 from __future__ import annotations
 
@@ -18,29 +19,34 @@ from .execution import Gone
 Result = TypeVar("Result")
 
 AT_ONCE_MAX: Final = 32
-"""Most steps need a connection to a database, which has a limit of these."""
+"""Concurrent steps. Most need a database connection, and databases limit those."""
 STEP_S: Final = 5.0
-"""A step that takes longer waits for something, and does not count any more."""
+"""A step that takes longer is assumed to be waiting, and gives up its slot."""
 IDLE_S: Final = 10.0
-"""Then a thread without work ends."""
+"""How long an idle thread lives."""
 
 
 class StepThreads:
+    """Runs the blocking step functions of one worker."""
+
     def __init__(self) -> None:
         self._places = asyncio.Semaphore(AT_ONCE_MAX)
         self._is_closed = False
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
-        """Where threads without work wait for some. Databases such as Django's keep a connection in each."""
+        """The queues of idle threads. Threads are reused because Django, for one, keeps a connection in
+        each."""
 
     def close(self) -> None:
-        # Begin no further function.
+        """Start no further function."""
         self._is_closed = True
-        self._places.release()  # to those who wait for a place, one after the other
+        self._places.release()  # wakes the waiters, one after the other
 
     async def call(self, function: Callable[[], Result]) -> Result:
-        # Return the result of a function. If this is cancelled, the function ends first: nobody can stop it,
-        # and what undoes it must not come before. A second cancelling leaves it alone. Raises Gone if this is
-        # closed before the function begins.
+        """Run a function in a thread, and return its result. Raises Gone if the pool closes before it starts.
+
+        A cancellation waits for the function, since a thread cannot be interrupted and a compensation must
+        not overtake it. A second cancellation abandons it.
+        """
         await self._places.acquire()
         if self._is_closed:
             self._places.release()
@@ -80,7 +86,7 @@ class StepThreads:
             work = self._idle.pop()
         except IndexError:
             work = SimpleQueue()
-            # A program may end while steps run. The next start repeats them.
+            # A program may end while steps run. The next worker retries them.
             Thread(target=self._work, args=[work], daemon=True, name="step").start()
         work.put(run)
         return ended
@@ -93,13 +99,13 @@ class StepThreads:
             except Empty:
                 try:
                     self._idle.remove(work)
-                except ValueError:  # there is some just now
+                except ValueError:  # a caller has just taken this thread
                     continue
                 return
 
 
 class _Step:
-    # A step whose function runs in a thread.
+    """A step whose function runs in a thread."""
 
     def __init__(self, leave_place: Callable[[], None]) -> None:
         self._leave_place = leave_place
@@ -132,8 +138,10 @@ _HERE: Final = _Here()
 
 
 def may_wait_for(future: Future[Result]) -> Future[Result]:
-    # Return a future for which the function of a step may wait in this thread. If the step is cancelled, so
-    # is the future.
+    """Return `future`, and tie it to the step that runs in this thread, if any.
+
+    That step gives up its slot, and cancelling it cancels the future.
+    """
     if _HERE.step is not None:
         _HERE.step.waits_for(future)
     return future

@@ -1,7 +1,13 @@
-# Runs a plain function as a coroutine: in a thread of its own, whose waiting the event loop does.
-#
-# The thread says for which coroutine it waits. The task that runs it awaits that, and answers with the
-# result.
+"""Runs a blocking workflow function as a coroutine: it has its own thread, and the event loop awaits for it.
+
+    the thread                                  the task that runs it
+    ------------------------------------------  ---------------------------------------------------------
+    computes                                    waits for a message
+    `wait(coroutine)`: sends that, and blocks   awaits the coroutine, and replies with its result or error
+    returns                                     returns the same
+
+So the engine always runs on the event loop, whichever kind of function the workflow is.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ Result = TypeVar("Result")
 
 
 class Said(NamedTuple):
-    # What a thread says: for what it waits, or None at its end. Then `answer` has the result.
+    """A message from the thread: what to await, or None when it has ended and `answer` holds its result."""
 
     waits_for: Awaitable[Any] | None
     answer: Future[Any]
@@ -24,13 +30,13 @@ class Said(NamedTuple):
 
 
 class Waiting:
-    # The side of the thread.
+    """The thread's end of the channel to the event loop."""
 
     def __init__(self, first: Future[Said]) -> None:
         self._next = first
 
     def wait(self, waits_for: Awaitable[Result]) -> Result:
-        # Return the result of a coroutine, which the event loop runs.
+        """Have the event loop await something, and block until its result is there."""
         answer: Future[Result] = Future()
         self.say(waits_for, answer)
         return answer.result()
@@ -43,7 +49,7 @@ class Waiting:
 async def in_thread(
     function: Callable[[Waiting], Result], listen: Callable[[Future[Said]], Awaitable[Said]]
 ) -> Result:
-    # Return the result of a plain function. `listen` waits until its thread says something.
+    """Run a blocking function in a new thread, and return its result. `listen` awaits its next message."""
     first: Future[Said] = Future()
     waiting = Waiting(first)
 
@@ -57,7 +63,7 @@ async def in_thread(
             ended.set_exception(error)
         waiting.say(None, ended)
 
-    # A program may end while workflows wait. The next start continues them.
+    # A program may end while workflows wait. The next worker resumes them.
     Thread(target=copy_context().run, args=[run], daemon=True, name="workflow").start()
     next_said = first
     while True:
@@ -77,7 +83,7 @@ async def in_thread(
 
 
 def _cancel(future: Future[Said]) -> None:
-    # Let a thread end to which nobody listens any more.
+    """Answer every further message with CancelledError, so that an abandoned thread ends."""
     said = future.result()
     if said.waits_for is not None:
         said.next.add_done_callback(_cancel)

@@ -1,7 +1,7 @@
-"""One run of a workflow, with the faults that a test wants: processes die, steps fail or refuse.
+"""One simulated run of a workflow with injected faults: workers crash, and steps fail or refuse.
 
-Each step has four events: it begins, it is made, its outcome is sent, it is stored. The end of
-the workflow has the last two. At any of them the process can die. Another one then continues, a while later.
+Each step has four events: it begins, it finishes, its outcome is sent to the journal, and that is stored. The
+end of the workflow has the last two. The worker can crash at any event, and another one resumes later.
 """
 
 from __future__ import annotations
@@ -27,57 +27,59 @@ from ..workflows.execution import Branches, Execution, Making
 from ..workflows.journal import NO_LIMITS, Claim, Ended, Found, Limits, News, Schedule, Step, Stop, Times
 from ..workflows.models import restored_arguments
 from ..workflows.run import Run
-from .clocks import Clocks, Dice, in_step
+from .clocks import BiasedRandom, Clocks, in_step
 from .virtual_loop import VirtualLoop, run_virtually
 
 Result = TypeVar("Result")
 
 GID: Final = "test-1"
-ABSENCE_S: Final = 43_139.7
-"""Between the death of a process and the next one. Half a day, less a minute and a second, shows who decides
-by the clock."""
+DOWNTIME_S: Final = 43_139.7
+"""The time from a crash to the next worker. Half a day less a minute changes the hour, minute and second,
+which exposes code that branches on the clock."""
 STARTS_MAX: Final = 10
 FAILURES_MAX: Final = 8
-"""More than the faults of a test cause."""
+"""Failures of one step after which a run is given up. Injected faults cause fewer."""
 TURNS_MAX: Final = 100_000
-"""Of the event loop between two events: a step may ask every second for a day whether something has come."""
+"""Iterations of the event loop between two events: enough for a step that polls every second for a day."""
 BEGAN_UNIX_S: Final = 1_700_000_000.0
 
 Service: TypeAlias = Callable[[Mapping[str, str], bytes], Response | Awaitable[Response]]
 """Takes the query and the body of a call, such as `functools.partial(answer_call, connect, work)`."""
 
-Kind: TypeAlias = Literal["dies", "refuses", "fails", "is late", "is lost"]
+Kind: TypeAlias = Literal["crash", "refusal", "failure", "late call", "lost response"]
 
 
 class Fault(NamedTuple):
-    """What goes wrong at the event with this number."""
+    """A fault to inject at the event with the index `at`."""
 
     at: int
     kind: Kind
 
 
 class Event(NamedTuple):
+    """A point in a run at which a fault can be injected."""
+
     text: str
-    place: str
-    """In which workflow, and at which of its steps."""
+    step_id: str
+    """The id of the workflow, and of the step if there is one."""
     is_step: bool = False
-    """Whether a step begins, which can refuse, or fail before it does anything."""
+    """Whether a step begins here, and so can refuse, or fail before it has any effect."""
     is_sent: bool = False
-    """Whether it goes to another service, and can be under way for long."""
-    is_made: bool = False
-    """Whether a step was made, and its answer can get lost."""
+    """Whether this is a call to another service, which the network can delay."""
+    is_finished: bool = False
+    """Whether a step has just finished, and its response can be lost."""
 
 
-class Died(BaseException):
-    """The process has died. Whatever it still does has no effect."""
+class Crashed(BaseException):
+    """The simulated worker has crashed. Nothing that it still does has any effect."""
 
 
-class Hopeless(BaseException):
-    """A step fails again and again without a fault of the test."""
+class CannotFinish(BaseException):
+    """The workflow cannot finish, for a reason other than an injected fault."""
 
 
-class Stage:
-    """Implements the journal and the world of the engine."""
+class Simulation:
+    """Implements the engine's `Journal` and `World` in memory, injects faults, and records a trace."""
 
     def __init__(
         self,
@@ -89,47 +91,47 @@ class Stage:
     ) -> None:
         self._faults = {fault.at: fault.kind for fault in faults}
         self._services = services
-        self.told = events
+        self.sent_events = events
         self._is_saga = is_saga
         self.events: list[Event] = []
-        self.story: list[str] = []
+        self.trace: list[str] = []
         self.clocks = Clocks(self._unix_s)
         self._is_dead = False
         self._refuses: set[str] = set()
         """Steps that refuse when they are called again."""
         self._late: dict[str, Callable[[], Awaitable[Json]]] = {}
-        """Calls that are still under way."""
-        self._kept: dict[str, _Kept] = {}
-        """The workflow, and others that it runs."""
+        """Delayed calls, which arrive after the workflow has ended."""
+        self._records: dict[str, _Record] = {}
+        """The journal of the workflow and of its child workflows, by id."""
         self._failure: Exception | None = None
-        """The last one of a step."""
+        """The last exception that a step raised."""
         self.awaited: list[str] = []
-        """What is awaited, and never comes."""
+        """The names of events that the workflow awaits, but that never arrive."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        """Threads ask it for the time, too."""
+        """Stored because other threads read its clock too."""
 
-    async def play(self, function: Callable[..., Awaitable[Any]], arguments: Sequence[Any]) -> Ended:
-        """Run the function, in one process after the other, until it has ended."""
+    async def run_to_end(self, function: Callable[..., Awaitable[Any]], arguments: Sequence[Any]) -> Ended:
+        """Run the workflow to its end, with a new worker after each crash."""
         self._loop = asyncio.get_running_loop()
         self._limit_turns()
         for start in range(STARTS_MAX):
             if start:
-                await asyncio.sleep(ABSENCE_S)
-                self.story.append("    another process continues half a day later")
+                await asyncio.sleep(DOWNTIME_S)
+                self.trace.append("    another worker resumes half a day later")
             self._is_dead = False
-            self.clocks.dice = Dice(start)
-            with suppress(Died):
+            self.clocks.random_source = BiasedRandom(start)
+            with suppress(Crashed):
                 ended = await self.run(GID, function, arguments)
                 for name, make in self._late.items():
-                    self.story.append(f"    {name} arrives only now")
-                    with suppress(Exception):  # nobody hears of it
+                    self.trace.append(f"    {name} arrives only now")
+                    with suppress(Exception):  # the caller is gone
                         await _in_step(make)
                 return ended
             left = asyncio.all_tasks() - {asyncio.current_task()}
             for task in left:
                 task.cancel()
             await asyncio.gather(*left, return_exceptions=True)
-        raise Hopeless(f"it has not ended after {STARTS_MAX} starts")
+        raise CannotFinish(f"it has not ended after {STARTS_MAX} starts")
 
     async def run(
         self,
@@ -138,23 +140,23 @@ class Stage:
         positional: Sequence[Any],
         named: Mapping[str, Any] = MappingProxyType({}),
     ) -> Ended:
-        """Run a workflow once, or continue it, unless it has ended."""
-        kept = self._kept.setdefault(gid, _Kept(Claim(gid, 0, 0, "", "", ())))
-        async with kept.runs:
-            if kept.ended is None:
-                kept.claim = kept.claim._replace(start=kept.claim.start + 1, steps=[*kept.steps])
-                execution = _Observed(kept.claim, self, is_saga=self._is_saga)
+        """Start or resume a workflow, unless it has ended, and return its outcome."""
+        record = self._records.setdefault(gid, _Record(Claim(gid, 0, 0, "", "", ())))
+        async with record.runs:
+            if record.ended is None:
+                record.claim = record.claim._replace(start=record.claim.start + 1, steps=[*record.steps])
+                execution = _Observed(record.claim, self, is_saga=self._is_saga)
                 token = in_step.set(False)
                 try:
                     await execution.run(partial(function, Run(execution), *positional, **named))
                 finally:
                     in_step.reset(token)
-        assert kept.ended is not None
-        return kept.ended
+        assert record.ended is not None
+        return record.ended
 
     @contextmanager
-    def running_others(self) -> Iterator[None]:
-        """Run the workflows here that others run, in whatever way."""
+    def running_children(self) -> Iterator[None]:
+        """Redirect child workflows into this simulation, however they are started."""
 
         async def result(flows: Workflows, gid: str, name: str, arguments: str, limits: Limits) -> Ended:
             function = flows._functions[name]
@@ -169,7 +171,7 @@ class Stage:
             yield
 
     def _run_for_thread(self, coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
-        """Run a coroutine to its end for code that blocks. The event loop around that stands still."""
+        """Run a coroutine to completion for blocking code. The outer event loop is suspended meanwhile."""
         ended: Future[Result] = Future()
         around, running = self._loop, asyncio._get_running_loop()
         assert isinstance(around, VirtualLoop)
@@ -195,50 +197,51 @@ class Stage:
         if isinstance(self._loop, VirtualLoop):
             self._loop.limit_turns(TURNS_MAX)
 
-    def _happens(self, event: Event) -> Kind | None:
-        """Note an event, and return what goes wrong then. Raises Died."""
+    def _reach(self, event: Event) -> Kind | None:
+        """Record an event, and return the fault to inject there, if any. Raises Crashed for a crash."""
         if self._is_dead:
-            raise Died
+            raise Crashed
         self._limit_turns()
         kind = self._faults.get(len(self.events))
         self.events.append(event)
-        self.story.append(f"    {event.text}")
-        if kind == "dies":
+        self.trace.append(f"    {event.text}")
+        if kind == "crash":
             self._is_dead = True
-            self.story[-1] += " <- here the process dies"
-            raise Died
+            self.trace[-1] += " <- the worker crashes here"
+            raise Crashed
         return kind
 
     async def make(
-        self, name: str, place: str, make: Callable[[], Awaitable[Json]], *, may_refuse: bool, is_sent: bool
+        self, name: str, step_id: str, make: Callable[[], Awaitable[Json]], *, may_refuse: bool, is_sent: bool
     ) -> Json:
-        kind = self._happens(Event(f"{name} begins", place, is_step=may_refuse, is_sent=is_sent))
-        if kind == "refuses" or name in self._refuses:
-            self.story[-1] += " <- it refuses"
-            raise Refused("the test lets it refuse")
-        if kind == "fails":
-            self.story[-1] += " <- it fails before it does anything, and then refuses"
+        """Execute one attempt of a step, with the faults that are due before and after it."""
+        kind = self._reach(Event(f"{name} begins", step_id, is_step=may_refuse, is_sent=is_sent))
+        if kind == "refusal" or name in self._refuses:
+            self.trace[-1] += " <- it refuses"
+            raise Refused("refusal injected by the test")
+        if kind == "failure":
+            self.trace[-1] += " <- it fails before it does anything, and then refuses"
             self._refuses.add(name)
-            raise ConnectionError("the test lets it fail")
-        if kind == "is late":
-            self.story[-1] += " <- no answer comes, so it is called again, and then refuses"
+            raise ConnectionError("failure injected by the test")
+        if kind == "late call":
+            self.trace[-1] += " <- the call is delayed, so it is retried, and then refuses"
             self._refuses.add(name)
             self._late[name] = make
-            raise ConnectionError("the test lets it be late")
+            raise ConnectionError("delay injected by the test")
         try:
             result = await _in_step(make)
         except Exception as error:
-            self.story.append(f"    {name}: {type(error).__name__}: {error}")
-            if self.story[-4:-2] == self.story[-2:]:  # again and again
-                del self.story[-2:]
+            self.trace.append(f"    {name}: {type(error).__name__}: {error}")
+            if self.trace[-4:-2] == self.trace[-2:]:  # collapse identical retries
+                del self.trace[-2:]
             self._failure = error
             raise
-        if self._happens(Event(f"{name} is done", place, is_made=may_refuse)) == "is lost":
-            self.story[-1] += " <- nobody hears of it, so it is called again"
-            raise ConnectionError("the test loses the answer")
+        if self._reach(Event(f"{name} is done", step_id, is_finished=may_refuse)) == "lost response":
+            self.trace[-1] += " <- the response is lost, so it is retried"
+            raise ConnectionError("lost response injected by the test")
         return result
 
-    # The world
+    # `World`
 
     def _unix_s(self) -> float:
         assert self._loop is not None
@@ -251,23 +254,23 @@ class Stage:
         await asyncio.sleep(seconds)
 
     async def call(self, function: Callable[[], Any]) -> Any:
-        result = (_method_of_another(function) or function)()
+        result = (_child_workflow_method(function) or function)()
         return await result if inspect.isawaitable(result) else result
 
     async def listen(self, thread: Future[Result]) -> Result:
-        return thread.result()  # time stands still until it is in a step, so each run is the same
+        return thread.result()  # block until the thread reaches a step, so that runs are deterministic
 
     async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
         if url not in self._services:
-            raise Hopeless(f"nobody answers at {url}: name it in `services`")
+            raise CannotFinish(f"nobody answers at {url}: name it in `services`")
         answer = self._services[url](params, payload.encode())
         response = await answer if inspect.isawaitable(answer) else answer
         return Reply(response.status, response.body)
 
-    # The journal
+    # `Journal`
 
     async def begin(self, gid: str, function: str, arguments: str, limits: Limits = NO_LIMITS) -> Found:
-        return self._kept[gid].claim
+        return self._records[gid].claim
 
     async def schedule(
         self, name: str, when: Schedule, function: str, arguments: str, limits: Limits = NO_LIMITS
@@ -278,30 +281,30 @@ class Stage:
         pass
 
     async def claim(self, gid: str) -> Found:
-        return self._kept[gid].claim
+        return self._records[gid].claim
 
     async def store(self, claim: Claim, step: Step, times: Times) -> int:
         what = f"the {'outcome' if step.status == 'succeed' else 'refusal'} of {step.name}"
-        place = f"{claim.gid}/{step.branch}"
-        self._happens(Event(f"{what} is sent to the journal", place))
-        steps = self._kept[claim.gid].steps
+        step_id = f"{claim.gid}/{step.branch}"
+        self._reach(Event(f"{what} is sent to the journal", step_id))
+        steps = self._records[claim.gid].steps
         steps.append(replace(step, revision=len(steps) + 1))
-        self._happens(Event(f"{what} is stored", place))
+        self._reach(Event(f"{what} is stored", step_id))
         return len(steps)
 
     async def end(self, claim: Claim, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
-        what = "the decision to undo all steps" if status == "aborting" else "the end"
-        self._happens(Event(f"{what} is sent to the journal", claim.gid))
-        kept = self._kept[claim.gid]
+        what = "the decision to roll back" if status == "aborting" else "the end"
+        self._reach(Event(f"{what} is sent to the journal", claim.gid))
+        record = self._records[claim.gid]
         if status == "aborting":
-            kept.claim = kept.claim._replace(rollback_reason=text, is_aborting=True)
+            record.claim = record.claim._replace(rollback_reason=text, is_aborting=True)
         else:
-            kept.ended = Ended(status == "succeed", text)
-        self._happens(Event(f"{what} is stored", claim.gid))
+            record.ended = Ended(status == "succeed", text)
+        self._reach(Event(f"{what} is stored", claim.gid))
 
     async def report(self, claim: Claim, trouble: str, stop: Stop = "") -> None:
         if trouble and not stop:
-            raise Hopeless(trouble) from self._failure
+            raise CannotFinish(trouble) from self._failure
 
     async def send(self, gid: str, event: str, data: str) -> None:
         pass
@@ -310,7 +313,7 @@ class Stage:
         pass
 
     async def event(self, claim: Claim, event: str) -> str | None:
-        return json.dumps(self.told[event]) if event in self.told else None
+        return json.dumps(self.sent_events[event]) if event in self.sent_events else None
 
     async def renew(self, waits: Iterable[str], own: Sequence[str] = (), *, wait: bool = False) -> News:
         return News((), (), ())
@@ -320,7 +323,7 @@ class Stage:
 
 
 async def _in_step(make: Callable[[], Awaitable[Json]]) -> Json:
-    """Make a step, which may read clocks."""
+    """Execute a step, inside which reading clocks is allowed."""
     token = in_step.set(True)
     try:
         return await make()
@@ -329,8 +332,8 @@ async def _in_step(make: Callable[[], Awaitable[Json]]) -> Json:
 
 
 @dataclass
-class _Kept:
-    """What the journal has of a workflow."""
+class _Record:
+    """The journal's record of one workflow."""
 
     claim: Claim
     steps: list[Step] = field(default_factory=list)
@@ -339,34 +342,34 @@ class _Kept:
     """Several steps may run the same workflow. All but the first wait for its result."""
 
 
-def _method_of_another(function: Callable[[], Any]) -> Callable[[], Any] | None:
-    """Return the asynchronous form of a method of a plain workflow. So others can go on meanwhile."""
+def _child_workflow_method(function: Callable[[], Any]) -> Callable[[], Any] | None:
+    """Return the asynchronous form of a workflow's method; None for any other function."""
     # Most methods of a `SyncWorkflow` wrap those of its `Workflow`.
     method = inspect.unwrap(function.func if isinstance(function, partial) else function)
-    another = getattr(method, "__self__", None)
-    if isinstance(another, SyncWorkflow):
-        another = another._workflow
-    if not isinstance(another, Workflow):
+    child = getattr(method, "__self__", None)
+    if isinstance(child, SyncWorkflow):
+        child = child._workflow
+    if not isinstance(child, Workflow):
         return None
-    here = getattr(another, method.__name__)
+    here = getattr(child, method.__name__)
     return partial(here, *function.args, **function.keywords) if isinstance(function, partial) else here
 
 
 class _Observed(Execution):
-    """Tells the stage when a step begins and is made."""
+    """An execution that routes every attempt of a step through the simulation."""
 
-    def __init__(self, claim: Claim, stage: Stage, *, is_saga: bool) -> None:
-        super().__init__(claim, stage, stage, FAILURES_MAX)
-        self._stage = stage
+    def __init__(self, claim: Claim, simulation: Simulation, *, is_saga: bool) -> None:
+        super().__init__(claim, simulation, simulation, FAILURES_MAX)
+        self._simulation = simulation
         self._is_saga = is_saga
 
     async def event(self, name: str, until_unix_ms: float) -> list[Json]:
-        if name in self._stage.told:
+        if name in self._simulation.sent_events:
             return await super().event(name, until_unix_ms)
         if until_unix_ms == float("inf"):
-            self._stage.awaited.append(name)
+            self._simulation.awaited.append(name)
             await asyncio.Event().wait()
-        await asyncio.sleep((until_unix_ms - self._stage.unix_ms()) / 1000)
+        await asyncio.sleep((until_unix_ms - self._simulation.unix_ms()) / 1000)
         return []
 
     async def _repeat(
@@ -378,13 +381,15 @@ class _Observed(Execution):
         *,
         is_unsure: bool = False,
     ) -> Step:
-        name = making.name if op == "action" else f"{making.name} (undo)"
+        name = making.name if op == "action" else f"{making.name} (compensation)"
 
         async def observed() -> Json:
             is_call = op == "action" and making.kind in ("step", "transaction", "post")
             is_sent = is_call and making.kind == "post"
-            place = f"{self.gid}/{branch}"
-            return await self._stage.make(name, place, making.make, may_refuse=is_call, is_sent=is_sent)
+            step_id = f"{self.gid}/{branch}"
+            return await self._simulation.make(
+                name, step_id, making.make, may_refuse=is_call, is_sent=is_sent
+            )
 
         # A saga also compensates the step that has refused.
         is_unsure |= self._is_saga

@@ -1,0 +1,147 @@
+"""`Database`, the interface that the adapter of each driver implements."""
+
+from __future__ import annotations
+
+import inspect
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, ClassVar, Final, TypeAlias, TypeVar
+
+Result = TypeVar("Result")
+
+Work: TypeAlias = Callable[[Any], Any]
+"""A function that gets a cursor, connection or session in an open transaction, and returns a JSON value. It
+must neither commit nor roll back. After a conflict with another transaction, it is rolled back and
+retried."""
+
+LOCK_TIMEOUT_S: Final = 5
+"""How long a statement waits for a lock. Two distributed transactions can deadlock across databases, where no
+database detects it. And a service whose threads all wait could not receive the decisions that free them."""
+
+_MARKERS: Final = {"qmark": "?", "format": "%s", "numeric": ":{}", "named": ":p{}", "pyformat": "%(p{})s"}
+"""The marker of a numbered parameter, for each `paramstyle` of the DB-API."""
+
+
+class WrongUse(TypeError, ValueError):
+    """The program uses its database in a way that cannot work, so a retry would not help."""
+
+
+class RowExists(Exception):
+    """An insert failed because another transaction has just stored a row with the same key."""
+
+
+class Database(ABC):
+    """A connection and its current transaction. Its coroutines suspend only if `is_asynchronous` is true."""
+
+    is_asynchronous: ClassVar[bool] = False
+    is_thread_local: ClassVar[bool] = False
+    """Whether this is a proxy behind which each thread has its own connection."""
+    is_mysql: bool = False
+    is_sqlite: bool = False
+    is_postgres: bool = False
+    """This and `is_mysql` are reliable only after `begin`."""
+    disconnects: bool = False
+    """Whether the connection is closed after use, or by `disconnect`. Otherwise it may return to a pool."""
+    handle: Any = None
+    """The cursor, connection or session that the work gets."""
+
+    @abstractmethod
+    async def begin(self) -> None:
+        """Begin a transaction. Raises ValueError if one is open already, or if autocommit is on."""
+
+    async def restart(self) -> None:
+        """End the transaction, which has only read, and begin a new one.
+
+        MySQL gives a transaction a snapshot as of its first read. MariaDB then refuses to update a row that
+        has changed since, which a busy row nearly always has.
+        """
+        await self.rollback()
+        await self.begin()
+
+    async def limit_lock_waits(self) -> None:
+        """Limit lock waits to LOCK_TIMEOUT_S, unless the service has set its own limit.
+
+        By default, PostgreSQL waits forever, and MySQL for 50 seconds.
+        """
+        if self.is_postgres:
+            await self.select(
+                f"SELECT set_config('lock_timeout', '{LOCK_TIMEOUT_S}s', true)"
+                " WHERE current_setting('lock_timeout') = '0'"
+            )
+        elif self.is_mysql and self.disconnects:
+            limit = "@@SESSION.innodb_lock_wait_timeout"
+            await self.execute(f"SET {limit} = IF({limit} = 50, {LOCK_TIMEOUT_S}, {limit})")
+
+    @abstractmethod
+    async def join(self) -> None:
+        """Join the transaction that the caller will commit. Raises ValueError under autocommit."""
+
+    @abstractmethod
+    async def commit(self) -> None: ...
+
+    @abstractmethod
+    async def rollback(self) -> None: ...
+
+    @abstractmethod
+    async def execute(self, sql: str, *values: str | int) -> int:
+        """Run a statement with a `?` for each value. Return the number of rows that it updated or deleted.
+
+        Raises RowExists.
+        """
+
+    @abstractmethod
+    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
+        """Run a query, and return its rows."""
+
+    @abstractmethod
+    async def command(self, sql: str) -> None:
+        """Run a statement outside any transaction."""
+
+    async def disconnect(self) -> None:  # noqa: B027 - most end with their use
+        """Take the connection out of its pool, and close it."""
+
+    @abstractmethod
+    def driver_error(self, error: BaseException) -> BaseException | None:
+        """Return the driver's own exception if `error` is one or wraps one, and otherwise None."""
+
+    async def set_savepoint(self) -> None:
+        """Set a savepoint. If the work commits, its name appears in the driver's error and explains it."""
+        await self.execute("SAVEPOINT work_must_not_commit")
+
+    async def release_savepoint(self) -> None:
+        await self.execute("RELEASE SAVEPOINT work_must_not_commit")
+
+    async def roll_back_to_savepoint(self) -> None:
+        await self.execute("ROLLBACK TO SAVEPOINT work_must_not_commit")
+
+    def close(self) -> None:  # noqa: B027 - most have nothing to do
+        """Release what was opened for a transaction, such as a cursor. The connection stays open."""
+
+    async def do(self, work: Work) -> Any:
+        """Run the work and return its result. Raises WrongUse if only one of it and the driver is async."""
+        answer = work(self.handle)
+        if inspect.isawaitable(answer) == self.is_asynchronous:
+            answer = await answer if self.is_asynchronous else answer
+            return None if hasattr(answer, "fetchall") else answer  # `lambda cursor: cursor.execute(...)`
+        if inspect.iscoroutine(answer):
+            answer.close()
+        kind = type(self.handle)
+        name = f"{kind.__module__.partition('.')[0]}.{kind.__name__}"
+        if self.is_asynchronous:
+            raise WrongUse(
+                f"{name} is asynchronous: define the work with `async def`, and await its statements"
+            )
+        raise WrongUse(
+            f"{name} is not asynchronous: define the work with `def`, or use create_async_engine of"
+            " SQLAlchemy"
+        )
+
+
+def bind(paramstyle: str, sql: str, values: Sequence[Any]) -> tuple[str, Sequence[Any] | Mapping[str, Any]]:
+    """Convert `sql`, which has a `?` for each value, and the values to a driver's parameter style."""
+    marker = _MARKERS[paramstyle]
+    first, *others = sql.split("?")
+    text = first + "".join(marker.format(number) + part for number, part in enumerate(others, 1))
+    if paramstyle in ("named", "pyformat"):
+        return text, {f"p{number}": value for number, value in enumerate(values, 1)}
+    return text, values

@@ -1,0 +1,82 @@
+"""Runs a transaction and retries it after conflicts, which it recognizes by the drivers' error codes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from ..backoff import backoff_s
+from ..io import BlockingIo, LoopIo
+from .base import Database, Result, RowExists
+
+ATTEMPTS_MAX: Final = 16
+BACKOFF_S_MIN: Final = 0.002
+BACKOFF_S_MAX: Final = 0.25
+"""With this limit, all attempts together back off for about a second. Most callers time out after three."""
+
+_CONFLICTS: Final = frozenset(
+    {
+        1020,  # MariaDB: a row was changed after this transaction had read (`innodb_snapshot_isolation`)
+        1213,  # MySQL and MariaDB: a deadlock
+        "40001",  # PostgreSQL and others: a serialization failure
+        "40P01",  # PostgreSQL: a deadlock
+    }
+)
+"""Errors that roll the transaction back, and after which an immediate retry may succeed."""
+
+_WRONG_TYPES: Final = frozenset(
+    {
+        1292,  # MySQL and MariaDB: a string that is not a number
+        "42883",  # PostgreSQL: a number for a text column. Class 22 covers the opposite
+    }
+)
+
+
+async def transact(database: Database, body: Callable[[Database], Awaitable[Result]]) -> Result:
+    """Run `body` in a new transaction, commit, and return its result. Any error rolls the transaction back.
+
+    After a conflict with another transaction, it is retried with backoff. That includes inserting a row that
+    the other one has just stored: the retry finds that row. So no statement needs to ignore duplicates, for
+    which every database has its own syntax.
+    """
+    io = LoopIo() if database.is_asynchronous else BlockingIo()
+    attempts = 0
+    while True:
+        attempts += 1
+        try:
+            await database.begin()
+            try:
+                result = await body(database)
+                await database.commit()
+                return result
+            except BaseException as error:
+                await database.rollback()
+                if attempts == ATTEMPTS_MAX or not _is_conflict(database, error):
+                    raise
+        finally:
+            database.close()
+        await io.sleep(backoff_s(attempts - 1, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX, jitter=1))
+
+
+def _is_conflict(database: Database, error: BaseException) -> bool:
+    return isinstance(error, RowExists) or not _CONFLICTS.isdisjoint(_codes(database, error))
+
+
+def is_wrong_type(database: Database, error: BaseException) -> bool:
+    """Return whether the error says that a value does not match the type of its column."""
+    return any(
+        code in _WRONG_TYPES or (isinstance(code, str) and re.fullmatch("22...", code))
+        for code in _codes(database, error)
+    )
+
+
+def _codes(database: Database, error: BaseException) -> set[int | str]:
+    """Return the error codes of a driver's exception. Each driver keeps them in a different attribute."""
+    found = database.driver_error(error)
+    if found is None:
+        return set()
+    first = found.args[0] if found.args else None
+    codes = [first.get("C") if isinstance(first, dict) else first]
+    codes += (getattr(found, name, None) for name in ("errno", "sqlstate", "pgcode"))
+    return {code for code in codes if isinstance(code, int | str)}

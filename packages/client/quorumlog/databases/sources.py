@@ -1,0 +1,199 @@
+"""Turns what a service passes as its database into an open `Database`, with the adapter for its driver."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import (
+    AbstractAsyncContextManager,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+    nullcontext,
+)
+from functools import reduce
+from importlib import import_module
+from typing import Any, Final, Protocol, TypeAlias
+
+from ..io import run
+from .base import Database, Result, WrongUse
+
+Source: TypeAlias = Any
+"""A function that opens a connection, such as `lambda: sqlite3.connect("shop.db")` or a sessionmaker; an
+engine; a pool; or Django's `connection`. An open connection also works where only one thread uses it."""
+
+
+class _AsyncEngine(Protocol):
+    @property
+    def sync_engine(self) -> Any: ...
+
+
+class _AsyncSession(Protocol):
+    @property
+    def sync_session(self) -> Any: ...
+
+
+class _AsyncPool(Protocol):
+    def acquire(self) -> Any: ...
+
+
+class _AsyncpgConnection(Protocol):
+    def fetchval(self, query: str) -> Awaitable[Any]: ...
+
+
+AsyncSource: TypeAlias = (
+    _AsyncEngine
+    | _AsyncSession
+    | _AsyncPool
+    | _AsyncpgConnection
+    | Callable[[], Awaitable[Any] | _AsyncSession]
+)
+"""An asynchronous `Source`. Functions that are given one return a coroutine."""
+
+SUPPORTED: Final = (
+    "a function that opens a connection, such as `lambda: sqlite3.connect(path)` or"
+    " `lambda: psycopg.connect(url)`; an engine or a sessionmaker of SQLAlchemy; a pool of asyncpg; or"
+    " Django's `connection`"
+)
+
+
+def check_source(source: Source) -> None:
+    """Raise WrongUse unless `source` can give each concurrent request its own connection."""
+    database = _recognize(source)
+    if database is not None:
+        if not database.is_thread_local:
+            raise WrongUse(
+                f"each request needs its own connection, but this one would be shared. Pass {SUPPORTED}"
+            )
+        return
+    opener = _opener(source)
+    try:
+        parameters = inspect.signature(opener).parameters.values()
+    except ValueError:  # some functions written in C have no signature
+        return
+    if any(
+        each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+        for each in parameters
+    ):
+        raise WrongUse(f"the database must be one that opens without arguments. Pass {SUPPORTED}")
+
+
+def load_source(name: str) -> Source:
+    """Import a source named as MODULE:NAME, the way WSGI servers import an application.
+
+    Raises ImportError, AttributeError, TypeError or ValueError.
+    """
+    module, _, path = name.partition(":")
+    if not module or not path:
+        raise ValueError("not like MODULE:NAME")
+    sys.path.insert(0, "")  # the current directory, where the service is
+    source = reduce(getattr, path.split("."), import_module(module))
+    check_source(source)
+    return source
+
+
+def use(source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
+    """Run `body` on a connection from `source`. Return its result, or a coroutine if that is asynchronous.
+
+    The connection is closed afterwards, unless it was open already.
+    """
+    opening, is_asynchronous = open_database(source)
+
+    async def do() -> Result:
+        async with opening as database:
+            return await body(database)
+
+    return do() if is_asynchronous else run(do())
+
+
+def open_database(source: Source) -> tuple[AbstractAsyncContextManager[Database], bool]:
+    """Return an async context manager that yields a `Database`, and whether that is asynchronous.
+
+    If it is not, the context manager never suspends. It closes the connection on exit, unless that was open
+    already.
+    """
+    database = _recognize(source)
+    if database is not None:
+        return nullcontext(database), database.is_asynchronous
+    opened = _opener(source)()
+    return _opened(opened), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
+
+
+def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
+    """Run `body` in the transaction that the caller has open on a connection, cursor or session.
+
+    Returns its result, or a coroutine if the handle is asynchronous.
+    """
+    if hasattr(handle, "registry") and callable(handle):  # a scoped_session of SQLAlchemy
+        handle = handle()
+    database = _recognize(handle)
+    if database is None:  # a cursor of Django or of another driver
+        database = _recognize(getattr(handle, "db", None) or getattr(handle, "connection", None))
+    if database is None:
+        raise WrongUse(
+            f"{type(handle).__name__} has no open transaction. Pass the connection, the cursor or the session"
+            " with which you change your data"
+        )
+
+    async def joined(database: Database) -> Result:
+        try:
+            await database.join()
+            return await body(database)
+        finally:
+            database.close()
+
+    return joined(database) if database.is_asynchronous else run(joined(database))
+
+
+@asynccontextmanager
+async def _opened(opened: Any) -> AsyncIterator[Database]:
+    if hasattr(opened, "__aenter__"):
+        async with opened as connection:
+            yield _known(connection)
+    elif inspect.isawaitable(opened):  # asyncpg.connect()
+        connection = await opened
+        try:
+            yield _known(connection)
+        finally:
+            await connection.close()
+    else:
+        # Such as `pool.connection` of psycopg.
+        is_lent = _recognize(opened) is None and hasattr(opened, "__enter__")
+        with opened if is_lent else closing(opened) as connection:
+            database = _known(connection)
+            database.disconnects |= not is_lent
+            yield database
+
+
+def _opener(source: Source) -> Callable[[], Any]:
+    """Return a function that returns a connection, or a context manager or awaitable that yields one."""
+    if inspect.isgeneratorfunction(source):  # `get_session`, as FastAPI's dependencies are written
+        return contextmanager(source)
+    if inspect.isasyncgenfunction(source):
+        return asynccontextmanager(source)
+    openers = (source, getattr(source, "connect", None), getattr(source, "acquire", None))
+    opener: Callable[[], Any] | None = next(filter(callable, openers), None)
+    if opener is not None:
+        return opener
+    raise WrongUse(f"{type(source).__name__} is not a database. Pass {SUPPORTED}")
+
+
+def _known(connection: Any) -> Database:
+    database = _recognize(connection)
+    if database is None:
+        raise WrongUse(
+            f"{type(connection).__name__} is not a connection that a barrier can use. Pass {SUPPORTED}"
+        )
+    return database
+
+
+def _recognize(connection: Any) -> Database | None:
+    """Return the adapter for an open connection; None if `connection` is something else."""
+    for kind in type(connection).__mro__:
+        library = kind.__module__.partition(".")[0]
+        if library in ("asyncpg", "django", "sqlalchemy"):  # import an adapter only if its library is in use
+            found: Database | None = import_module(f".{library}", __package__).recognize(connection)
+            return found
+    recognized: Database | None = import_module(".dbapi", __package__).recognize(connection)
+    return recognized

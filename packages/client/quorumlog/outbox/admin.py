@@ -1,0 +1,154 @@
+"""What operators do with an outbox: inspect its backlog, and retry or drop messages."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Final, NamedTuple, overload
+
+from ..databases import AsyncSource, Database, Source
+from .table import (
+    KEEP_S,
+    now_ms,
+    run_transaction,
+)
+
+STUCK_MAX: Final = 100
+"""Stuck messages in one status report."""
+
+
+class Stuck(NamedTuple):
+    """A pending message whose last attempt did not succeed. It blocks the later messages of its key.
+
+    Attributes:
+        id: The message id, for `retry` and `drop`.
+        key: Its ordering key, or "".
+        url: Its destination.
+        state: "waiting" (for delivery), "asking" (checking back) or "reversing" (compensating).
+        failures: The number of failed attempts in this state.
+        reason: The last error.
+        behind: How many later messages of the same key are blocked.
+    """
+
+    id: str
+    key: str
+    url: str
+    state: str
+    failures: int
+    reason: str
+    behind: int
+
+
+class Status(NamedTuple):
+    """The backlog of an outbox.
+
+    Attributes:
+        waiting: The number of pending messages.
+        oldest_s: The age of the oldest one in seconds; 0 if there is none.
+        stuck: The pending messages whose last attempt did not succeed, oldest first, at most 100.
+    """
+
+    waiting: int
+    oldest_s: float
+    stuck: list[Stuck]
+
+
+@overload
+def status(connection: AsyncSource) -> Awaitable[Status]: ...
+@overload
+def status(connection: Source) -> Status: ...
+def status(connection: Source) -> Status | Awaitable[Status]:
+    """Return the backlog: how many messages are pending, the age of the oldest, and which are stuck and why.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+    """
+
+    async def look(database: Database) -> Status:
+        [(waiting, oldest)] = await database.select(
+            "SELECT COUNT(*), MIN(created_unix_ms) FROM quorumlog_outbox WHERE is_open = 1"
+        )
+        stuck = await database.select(
+            "SELECT id, message_key, url, state, failures, reason,"
+            " (SELECT COUNT(*) FROM quorumlog_outbox later WHERE later.message_key = stuck.message_key"
+            " AND later.is_open = 1 AND later.number > stuck.number)"
+            " FROM quorumlog_outbox stuck WHERE is_open = 1 AND reason <> '' ORDER BY number LIMIT ?",
+            STUCK_MAX,
+        )
+        rows = [Stuck(*row) for row in stuck]
+        return Status(
+            waiting,
+            max(0, now_ms() - oldest) / 1000 if waiting else 0.0,
+            [row._replace(key="") if row.key == row.id else row for row in rows],
+        )
+
+    return run_transaction(connection, look)
+
+
+@overload
+def retry(connection: AsyncSource, message_id: str) -> Awaitable[bool]: ...
+@overload
+def retry(connection: Source, message_id: str) -> bool: ...
+def retry(connection: Source, message_id: str) -> bool | Awaitable[bool]:
+    """Skip the backoff of a message, so that a relay retries it at its next poll.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+        message_id: The id that `add` returned, or that `status` lists.
+
+    Returns:
+        Whether the message is still pending.
+    """
+
+    async def make_due(database: Database) -> bool:
+        """Make the message due now, unless it is leased: then an attempt is in flight already."""
+        await database.execute(
+            "UPDATE quorumlog_outbox SET due_unix_ms = ? WHERE id = ? AND is_open = 1 AND lease = ''",
+            now_ms(),
+            message_id,
+        )
+        return await _is_open(database, message_id)
+
+    return run_transaction(connection, make_due)
+
+
+@overload
+def drop(connection: AsyncSource, message_id: str) -> Awaitable[bool]: ...
+@overload
+def drop(connection: Source, message_id: str) -> bool: ...
+def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
+    """Abandon a message without compensation, which unblocks the next one of its key.
+
+    An attempt that is already in flight may still succeed.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
+            result.
+        message_id: The id that `add` returned, or that `status` lists.
+
+    Returns:
+        Whether the message was still pending.
+    """
+
+    async def abandon(database: Database) -> bool:
+        was_open = await _is_open(database, message_id)
+        await database.execute(
+            "UPDATE quorumlog_outbox SET state = 'dropped', is_open = 0, lease = '', due_unix_ms = ?"
+            " WHERE id = ? AND is_open = 1",
+            now_ms() + int(KEEP_S * 1000),
+            message_id,
+        )
+        return was_open
+
+    return run_transaction(connection, abandon)
+
+
+async def _is_open(database: Database, message_id: str) -> bool:
+    rows = await database.select(
+        "SELECT number FROM quorumlog_outbox WHERE id = ? AND is_open = 1", message_id
+    )
+    return bool(rows)
