@@ -1,4 +1,4 @@
-"""Repairs the index of transactions by model. This module exists only for upgrades from release c5f6273.
+"""Repairs the index of transactions by model. This is needed because of release c5f6273.
 
 That release does not know the index. Its nodes create transactions without an entry, and its executor removes
 transactions without deleting their entries. Therefore:
@@ -8,7 +8,8 @@ transactions without deleting their entries. Therefore:
   registry carries this forward to the new epoch. An executor of c5f6273 does not, so after it the two epochs
   differ. The primary executor then compares the index with the status index, and corrects it.
 
-Until that is done, searches by model do not use this index.
+Until that is done, searches by model do not use this index. A new cluster has no key `models` either, so its
+first primary makes the same comparison once.
 """
 
 from __future__ import annotations
