@@ -1,6 +1,6 @@
-# A container image on Debian, in which the program is not root
+# A container image on Debian, that runs as a non-root user
 #
-# In a copy of the sources: docker build -t quorumlog -f deploy/Dockerfile .
+# In a clone: docker build -t quorumlog -f deploy/Dockerfile .
 
 FROM python:3.13-slim-trixie AS build
 RUN apt-get update \

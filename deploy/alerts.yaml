@@ -1,10 +1,10 @@
-# Alerts of Prometheus for distributed transactions. etcd's alerts cover the members
+# Prometheus alerts for distributed transactions. etcd's alerts cover the members
 groups:
   - name: distributed transactions
     rules:
       - alert: TransactionsNeedAttention
         expr: max by (job) (quorumlog_transactions_attention) > 0
-        annotations: {summary: "{{ $value }} transactions need a person. For the reasons: quorumlog tx list --attention"}
+        annotations: {summary: "{{ $value }} transactions need attention. For the reasons: quorumlog tx list --attention"}
       - alert: ParticipantFails
         expr: max by (job, participant) (quorumlog_participants_failing_seconds) > 300
         annotations: {summary: "Repair {{ $labels.participant }}, then run quorumlog tx retry --attention"}

@@ -1,6 +1,6 @@
 # Three members in containers, to try out
 #
-# In a copy of the sources: docker compose -f deploy/compose.yaml up --wait
+# In a clone: docker compose -f deploy/compose.yaml up --wait
 #
 # Clients on this machine reach them at 127.0.0.1:2379, :2389 and :2399, and begin transactions at
 # 127.0.0.1:36789, :36799 and :36809. Transactions call services on this machine at host.docker.internal.

@@ -1,4 +1,4 @@
-"""Environment variables, and the damage that files and tools do to them.
+"""Reads environment variables, and detects common ways in which files and tools mangle them.
 
 A `.env` file with Windows line endings leaves a carriage return at the end of each value. `docker run
 --env-file` leaves quotes around it. A compose file passes an unset variable as an empty one. And nothing
@@ -48,7 +48,7 @@ def given(environ: Mapping[str, str], name: str) -> str | None:
 
 
 def plain_setting(environ: Mapping[str, str], name: str) -> str | None:
-    """Like `given`, but without the quotes, blanks and line end that an environment file leaves around the
+    """Like `given`, but without the quotes, spaces and line ending that an environment file leaves around the
     value. For settings in which these cannot be meant."""
     return unquoted(given(environ, name) or "") or None
 
@@ -58,7 +58,7 @@ def stray_part(text: str) -> str | None:
     if any(unicodedata.category(character) == "Cc" for character in text):
         return "a control character"
     if text != text.strip():
-        return "a blank at its beginning or end"
+        return "a space at its beginning or end"
     if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
         return "quotes around it"
     return None
@@ -66,7 +66,7 @@ def stray_part(text: str) -> str | None:
 
 def unknown_variables(environ: Mapping[str, str], settings: Collection[str]) -> Iterator[str]:
     """Yield a warning for each unknown variable with our prefix. `settings`: the variables of `serve`."""
-    import difflib  # takes 5 ms, which other commands save
+    import difflib  # imported late: it takes 5 ms, and only `serve` needs it
 
     known = _OTHER_VARIABLES.union(settings)
     endings = [name.removeprefix(ENV_PREFIX) for name in known]

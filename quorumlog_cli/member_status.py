@@ -18,7 +18,7 @@ async def ask_members(client: Client) -> tuple[Answers, tuple[Member, ...]]:
     here = {endpoint: answer for endpoint, answer in answers.items() if not isinstance(answer, ClientError)}
     if not here:
         return answers, ()
-    # Others may know an old list: a member that was cut off, or one that has lost its data.
+    # Other members may have a stale list, such as a member that was cut off, or one that has lost its data.
     newest = max(here, key=lambda endpoint: here[endpoint].raft_applied_index)
     async with client.elsewhere([newest]) as one:
         members = (await one.member_list(linearizable=False)).members

@@ -1,1 +1,1 @@
-"""Backup and recovery: restore a backup, read the data of a stopped member, make a new cluster of it."""
+"""Backup and recovery: restore a backup, read the data of a stopped member, turn it into a new cluster."""

@@ -7,9 +7,9 @@ from glob import escape, glob
 from typing import Final
 
 KEPT_PREFIX: Final = "old-cluster-"
-"""How the name of the directory begins to which the old data moves."""
+"""The name prefix of the directory that keeps the old data."""
 NEW: Final = "new"
-"""The new member in that directory, until it is in use."""
+"""The subdirectory of that directory in which the new member is staged."""
 IDENTITY: Final = "identity.json"
 
 
@@ -26,6 +26,6 @@ def interruption(data_dir: str) -> str:
     if unfinished(data_dir) is None:
         return ""
     return (
-        f"{data_dir}: force-new-cluster was interrupted here. What to do: run it again, by "
-        f"quorumlog force-new-cluster --data-dir {data_dir}"
+        f"{data_dir}: force-new-cluster was interrupted here. What to do: run it again, by quorumlog "
+        f"force-new-cluster --data-dir {data_dir}"
     )

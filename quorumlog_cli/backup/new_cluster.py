@@ -1,4 +1,4 @@
-"""Makes a member whose cluster has lost its majority for good the only member of a new one.
+"""Turns a member whose cluster has permanently lost its majority into the only member of a new cluster.
 
 This saves a backup of the member and restores it in the same data directory, so that the member starts with
 the flags that it had:
@@ -12,8 +12,8 @@ Like every restored cluster, the new one has its own cluster id, incarnation, em
 it admits no member of the old cluster (restore.py).
 
 After a crash before the old identity has moved, the old member is as it was. After a later one `serve`
-refuses the directory, because the identity is missing or does not fit the log; `finish` continues from
-there. Once the old log has moved, the directory is that of the new member.
+refuses the directory, because the identity is missing or does not fit the log; `finish` resumes from there.
+Once the old log has moved, the directory is that of the new member.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def own_entry(stopped: Stopped) -> InitialMember:
     info = logged_members(stopped.found).get(node_id)
     if info is None or not info.peer_urls or directory.is_removed:
         raise StorageError(
-            f"{directory.path} is that of a member which was removed from its cluster. What to do: save a "
+            f"{directory.path} belongs to a member that was removed from its cluster. What to do: save a "
             "backup of it (quorumlog snapshot save --data-dir), and restore that"
         )
     if node_id in directory.members:
@@ -77,7 +77,7 @@ def prepare(stopped: Stopped) -> tuple[str, SnapshotSummary]:
         node_id = member_id(own.peer_urls, NO_TOKEN)
         summary = build(file, size_bytes, node_id, {node_id: own}, new, 0)
     kept = os.path.join(directory.path, f"{KEPT_PREFIX}{directory.identity.cluster_id:x}")
-    shutil.rmtree(os.path.join(kept, NEW), ignore_errors=True)  # of an attempt that changed nothing
+    shutil.rmtree(os.path.join(kept, NEW), ignore_errors=True)  # left by an earlier attempt
     os.makedirs(kept, 0o700, exist_ok=True)
     give_to_owner(os.path.join(directory.path, IDENTITY), kept, new)
     sync_directory(new)

@@ -1,4 +1,4 @@
-"""A file that appears complete or not at all: it is written as NAME.part, synced, and then renamed.
+"""A file that is written atomically: it is written as NAME.part, synced, and then renamed.
 
 After a crash before the rename NAME is as it was, and the next attempt overwrites NAME.part. After the
 rename NAME is complete; the name is durable once the directory is synced.

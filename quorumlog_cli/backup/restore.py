@@ -37,7 +37,7 @@ LOST_AND_FOUND: Final = "lost+found"
 
 
 def check_is_new(data_dir: str) -> None:
-    """Raise FileExistsError unless there is nothing, or an empty directory, under this name. Raises
+    """Raise FileExistsError unless `data_dir` is missing or an empty directory. Raises
     OSError."""
     if os.path.lexists(data_dir) and not os.path.isdir(data_dir):
         raise FileExistsError(f"{data_dir} is there already, and is not a directory")

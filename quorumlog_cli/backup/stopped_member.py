@@ -28,8 +28,8 @@ def stopped_member(
 ) -> Iterator[Stopped]:
     """Lock the data directory, so that no member starts on it meanwhile, and yield its content.
 
-    `is_served`: clients read it. So it has only what is certainly committed, and takes no space on the disk
-    of the data directory if `work_parent` is on another one.
+    `is_served`: the state is served to clients, so it includes only entries known to be committed. It takes
+    no space on the disk of the data directory if `work_parent` is on another one.
 
     Raises StorageError (also if no member ever used the directory, or one is running), StateError, OSError.
     """
@@ -40,7 +40,7 @@ def stopped_member(
     try:
         held = DataDirectory.open(data_dir)
     except DataDirectoryLocked as error:
-        raise StorageError(f"process {error.holder or '?'} runs on {data_dir}: stop it first") from error
+        raise StorageError(f"process {error.holder or '?'} is using {data_dir}: stop it first") from error
     with closing(held) as directory:
         found = inspect_directory(directory.path, disk=directory.disk)
         with (

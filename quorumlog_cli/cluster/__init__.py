@@ -4,19 +4,19 @@ All files are in one directory. `cluster` has the ports, the token and the numbe
 nI/log and nI/pid belong to node I. A pid file has the process id and its start time in kernel ticks. A signal
 goes only to a process of which both match, so it never hits another one with a recycled id.
 
-Nodes run on their own, and no other process watches them. If a command is killed, the next one finds the
-running nodes by their pid files, and the members by their peer URLs. Only the nodes remember cuts, delays and
-losses.
+No process supervises the nodes. If a command is killed, the next one finds the
+running nodes by their pid files, and the members by their peer URLs. Injected faults exist only in the memory
+of the nodes.
 
     settings     where a cluster is, from the environment
     record       the file `cluster`: ports, and which nodes there are
     node         one node: its files, its addresses and its process
     ports        who holds a port, and which are free
-    names        which node does a user mean?
+    names        resolves the node names that users type
     launch       starts a node
     child        starts processes that do not outlive this one, for demonstrations and tests
     restore      makes the nodes of a new cluster from a backup
-    probe        do nodes serve requests, and who leads?
+    probe        checks whether nodes serve requests, and finds the leader
     members      the members that the cluster lists
     faults       cuts, delays and losses on the links between the nodes
     operations   what the commands do

@@ -24,7 +24,8 @@ def start_child(
 
     `is_piped`: its standard input and output are pipes to the caller, and only its errors go to the file.
 
-    Returns when that is certain, after about 20 ms, so the caller may stop the process (SIGSTOP) at once."""
+    Returns once the parent-death signal is set, after about 20 ms, so the caller may stop the process
+    (SIGSTOP) at once."""
     ready, ready_child = os.pipe()
     guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid()), str(ready_child)]
     try:

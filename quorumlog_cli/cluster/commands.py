@@ -15,10 +15,11 @@ from quorumlog_cli.cluster.names import node_called, numbers
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster, load, locked, name_of
 from quorumlog_cli.cluster.settings import SIZE_MAX, Settings, settings_of
+from quorumlog_cli.commands.demo import DEMOS
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output, OutputError
 from quorumlog_cli.commands.runner import report_output_failure
-from quorumlog_cli.commands.slips import did_you_mean
+from quorumlog_cli.commands.typos import did_you_mean
 
 _WIDTH: Final = 110
 _INDENT: Final = 23
@@ -32,19 +33,19 @@ class Command(NamedTuple):
     run: Callable[..., int | None]
     """Is called with the cluster, the output and the arguments. Returns the exit status; None is 0."""
     changes: bool = True
-    """Whether other commands must wait until it has ended."""
+    """Whether it changes the cluster, and so holds the lock that other such commands wait for."""
 
     def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
-        """Return the arguments for `run`. Raises UsageError, and ClusterError if nobody leads."""
-        places = self.usage.split()
-        least = sum(not place.startswith("[") for place in places)
-        if not given and places[:1] == ["NODE"]:
+        """Return the arguments for `run`. Raises UsageError, and ClusterError if there is no leader."""
+        parameters = self.usage.split()
+        least = sum(not parameter.startswith("[") for parameter in parameters)
+        if not given and parameters[:1] == ["NODE"]:
             raise UsageError(f"which node? Give its number, {numbers(cluster)}, or say leader")
-        if not least <= len(given) <= len(places) and "..." not in self.usage:
+        if not least <= len(given) <= len(parameters) and "..." not in self.usage:
             raise UsageError(f"{name} takes {_IN_WORDS.get(self.usage, self.usage)}")
         return [
-            _READERS.get(place.strip("[]"), _text)(word, cluster)
-            for place, word in zip([*places, *[""] * len(given)], given, strict=False)
+            _READERS.get(parameter.strip("[]"), _text)(word, cluster)
+            for parameter, word in zip([*parameters, *[""] * len(given)], given, strict=False)
         ]
 
 
@@ -79,7 +80,7 @@ _IN_WORDS: Final = {
     "FILE [N]": "the file of a backup, and the number of nodes if that is not 3",
     "NODE": "the number of one node",
     "[NODE]": "the number of one node, or nothing",
-    "GROUPS": 'GROUPS, e.g. "1,2|3,4,5"',
+    "GROUPS": 'GROUPS, e.g. "1|2,3"',
     "[--learner]": "nothing but --learner",
 }
 """Hints for users who gave too many arguments, or too few."""
@@ -125,9 +126,15 @@ def _demo(_: Cluster, __: Output, *arguments: str) -> int:
     return main(["demo", *arguments])
 
 
+def _bench(_: Cluster, __: Output, *arguments: str) -> int:
+    from quorumlog_cli.main import main
+
+    return main(["bench", *arguments])
+
+
 def _faults(make: Callable[..., faults.Requests]) -> Callable[..., int]:
     def run(cluster: Cluster, output: Output, *arguments: Any) -> int:
-        return faults.tell(make(cluster, *arguments), output, cluster.name)
+        return faults.send_and_report(make(cluster, *arguments), output, cluster.name)
 
     return run
 
@@ -136,7 +143,7 @@ def _partition(cluster: Cluster, output: Output, text: str) -> int:
     groups = faults.groups_of(text, cluster)
     words = " | ".join(" ".join(node.name for node in group) for group in groups)
     requests = faults.partition(groups)
-    return faults.tell(requests, output, cluster.name, first_line=f"cut: {words}")
+    return faults.send_and_report(requests, output, cluster.name, first_line=f"cut: {words}")
 
 
 COMMANDS: Final[Mapping[str, Command]] = {
@@ -148,22 +155,23 @@ COMMANDS: Final[Mapping[str, Command]] = {
     ),
     "restore": Command(
         "FILE [N]",
-        "start a new cluster of N nodes (3 by default) that begins with the content of a backup, which "
-        "`snapshot save` wrote",
+        "start a new cluster of N nodes (3 by default) from a backup that `snapshot save` wrote",
         operations.restore,
     ),
     "status": Command(
         "",
-        "show a table of the nodes; exit status 1 unless all of them run",
+        "show a table of the nodes; exit status 1 unless all of them are running",
         operations.status,
         changes=False,
     ),
     "stop": Command("[NODE]", "stop a node cleanly (SIGTERM), or all nodes", operations.stop),
     "kill": Command("NODE", "kill a node (SIGKILL)", _kill),
     "pause": Command("NODE", "freeze a node (SIGSTOP)", _pause),
-    "resume": Command("[NODE]", "let a node continue (SIGCONT), or all paused nodes", _resume),
+    "resume": Command("[NODE]", "resume a paused node (SIGCONT), or all paused nodes", _resume),
     "restart": Command(
-        "NODE", "stop a node if it runs, start it, and wait until it serves requests", operations.restart
+        "NODE",
+        "stop a node if it is running, start it, and wait until it serves requests",
+        operations.restart,
     ),
     "logs": Command(
         "NODE [-f] ...",
@@ -173,55 +181,73 @@ COMMANDS: Final[Mapping[str, Command]] = {
     ),
     "partition": Command(
         "GROUPS",
-        'cut the links between groups of nodes, as in "1,2|3,4,5", and remove all other cuts. Nodes that are '
-        "not named form another group",
+        'partition the network into groups of nodes: "1|2,3" cuts n1 off from n2 and n3. Nodes that are '
+        "not named form one more group. Clients still reach every node. Replaces any earlier partition",
         _partition,
     ),
     "isolate": Command("NODE", "cut a node off from all others", _faults(faults.isolate)),
-    "cut": Command("FROM TO", "drop what one node sends to another, and nothing else", _faults(faults.cut)),
+    "cut": Command(
+        "FROM TO", "drop the messages from node FROM to node TO, in that direction only", _faults(faults.cut)
+    ),
     "slow": Command(
         "NODE MS",
-        "delay everything between a node and the others, in each direction: 0 to 60000 milliseconds, as 100 "
-        "or 100ms; 0 ends it",
+        "delay all messages to and from a node by MS milliseconds (0 to 60000, e.g. 100 or 100ms); 0 removes "
+        "the delay",
         _faults(faults.slow),
     ),
     "flaky": Command(
         "NODE PERCENT",
-        "lose a random share of it: 0 to 100, as 5 or 5%; 0 ends it",
+        "drop a random PERCENT of the messages to and from a node (0 to 100, e.g. 5 or 5%); 0 removes the "
+        "loss",
         _faults(faults.flaky),
     ),
-    "heal": Command("", "remove all these faults", _faults(faults.heal)),
+    "heal": Command("", "remove all partitions, delays and message loss", _faults(faults.heal)),
     "faults": Command(
-        "", "show the faults in force. Nodes forget them when they end", _faults(faults.show), changes=False
+        "",
+        "show the active network faults. A node forgets its own when it stops",
+        _faults(faults.show),
+        changes=False,
     ),
     "add": Command(
         "[--learner]",
-        "add a node and start it. It gets a vote once it has caught up, or none with --learner",
+        "add a node and start it. It becomes a voter once it has caught up; with --learner it stays a "
+        "non-voting learner",
         operations.add,
     ),
     "remove": Command(
-        "NODE", "remove a node from the cluster, with its data but not its log", operations.remove
+        "NODE", "remove a node from the cluster and delete its data; its log file is kept", operations.remove
     ),
     "replace": Command(
         "NODE",
         "replace a node by a new, empty member at the same addresses, as after the loss of its disk. The "
-        "others must be a majority",
+        "other nodes must form a majority",
         operations.replace,
     ),
     "wipe": Command(
         "[NODE]",
-        "end all nodes, and delete the cluster with all its data; or delete the data of one node, which must "
+        "kill all nodes and delete the cluster with all its data; or delete the data of one node, which must "
         "be stopped",
         operations.wipe,
     ),
     "ctl": Command(
-        "ARGS...", "run `quorumlog ARGS...` with the endpoints of this cluster", _ctl, changes=False
+        "ARGS...",
+        "run `quorumlog ARGS...` against this cluster: it tries the nodes in order, unless --endpoints names "
+        "one",
+        _ctl,
+        changes=False,
     ),
     "demo": Command(
         "NAME...",
-        "show what clients experience while something breaks: saga, partition, failover or semisync. The "
-        "demo starts a cluster of its own, and takes less than a minute",
+        f"show what clients see during a failure. NAME is one of {', '.join(DEMOS)}. A demo does not touch "
+        "this cluster, and takes less than a minute",
         _demo,
+        changes=False,
+    ),
+    "bench": Command(
+        "[OPTIONS...]",
+        "measure throughput and latency, and print a table. The benchmark starts a temporary cluster of its "
+        "own, and takes about 30 seconds; `bench --help` lists its options",
+        _bench,
         changes=False,
     ),
 }
@@ -242,12 +268,18 @@ examples:
   {program} status
   {program} stop
 
-Node I serves clients at http://127.0.0.1:P with P = 2379 + 10(I-1), and other members at port P + 1. It
-takes requests for distributed transactions at port 36789 + 10(I-1), or at P + 2 if the first client port is
-not 2379. Their participants may listen anywhere on loopback.
+a network partition, on a cluster with all three nodes running:
+  {program} partition "1|2,3"
+  {program} ctl put a 1 --endpoints 127.0.0.1:2379     fails: n1 is in the minority
+  {program} ctl put a 2 --endpoints 127.0.0.1:2389     succeeds once n2 or n3 is the leader
+  {program} heal
+
+By default, n1 serves clients at 127.0.0.1:2379, peers at port 2380, and distributed transactions at port
+36789. Each further node adds 10 to these ports. With another first client port P, n1 uses P, P + 1 and P + 2.
+Transactions may call services anywhere on loopback.
 
 environment:
-  QUORUMLOG_CLUSTER_DIR       the directory for everything; now {directory}
+  QUORUMLOG_CLUSTER_DIR       the directory for data and logs; currently {directory}
   QUORUMLOG_CLUSTER_PORT      the first client port (default: 2379). Set both to run several clusters
   QUORUMLOG_COORDINATOR_PORT  the first port for distributed transactions
   QUORUMLOG_CLUSTER_LABELS    labels of the nodes for `start`, one word per node: "zone=a zone=b,rack=2"
@@ -279,7 +311,7 @@ def main(arguments: Sequence[str], program: str) -> int:
 
 def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     name, *given = arguments or ["help"]
-    if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in ("ctl", "demo")):
+    if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in ("ctl", "demo", "bench")):
         for line in _help(settings, given if name in _HELP_WORDS else [name]).splitlines():
             output.line(line)
         return 0
@@ -288,7 +320,7 @@ def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     words = command.read(name, given, cluster)
     with locked(settings.directory) if command.changes else contextlib.nullcontext():
         now = _cluster(settings, name)
-        if now != cluster:  # by another command, for which this one had to wait
+        if now != cluster:  # another command changed it while this one waited for the lock
             words = command.read(name, given, now)
         return command.run(now, output, *words) or 0
 
@@ -303,7 +335,7 @@ def _cluster(settings: Settings, name: str) -> Cluster:
             f"with {settings.program} wipe; or keep it, and set QUORUMLOG_CLUSTER_DIR and "
             "QUORUMLOG_CLUSTER_PORT for another one"
         )
-    if cluster.size == 0 and name not in ("start", "restore", "demo"):
+    if cluster.size == 0 and name not in ("start", "restore", "demo", "bench"):
         raise ClusterError(
             f"there is no cluster in {settings.directory}; create one with: {settings.program} start"
         )

@@ -1,4 +1,4 @@
-"""Becomes the given command. The kernel kills it when the parent process dies.
+"""Executes the given command so that the kernel kills it when the parent process dies.
 
     python die_with_parent.py PARENT_PID READY_FD COMMAND ARGS...
 
@@ -27,7 +27,7 @@ def main() -> None:
     if libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
     if os.getppid() != parent:
-        sys.exit("the parent died before its death could be watched")
+        sys.exit("the parent exited before the parent-death signal was set")
     os.execv(command[0], command)  # noqa: S606 (that there is no shell is the point)
 
 

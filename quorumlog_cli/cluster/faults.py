@@ -1,7 +1,7 @@
-"""Puts faults on the links between the nodes.
+"""Injects faults into the links between the nodes.
 
-Both ends of a link are told of a cut. So the cut holds even if one of them cannot be told, or restarts, which
-removes its own faults.
+A cut is set at both ends of a link, so it holds even if one end is unreachable, or restarts and so forgets
+its own faults.
 """
 
 from __future__ import annotations
@@ -10,16 +10,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from kvstore.text.words import split_list
-from quorumlog_cli.cluster.names import node_called
+from quorumlog_cli.cluster.names import no_such_node, node_called
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.cluster.settings import SIZE_MAX
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output, OutputError
 from quorumlog_cli.commands.runner import report_output_failure
 from quorumlog_cli.faults.client import (
     AskError,
     NotRunning,
-    Question,
+    PendingRequest,
     delay_ms,
     describe_counters,
     describe_links,
@@ -40,6 +41,7 @@ def set_of(*links: dict[str, Any]) -> Request:
 def groups_of(text: str, cluster: Cluster) -> list[list[Node]]:
     """Return the groups of "1,2|3,4,5". Nodes that are not named form another group. Raises UsageError."""
     named_groups = [split_list(group) or [""] for group in text.split("|")]
+    _check_size({name for names in named_groups for name in names}, cluster)
     groups = [[node_called(name, cluster) for name in names] for names in named_groups]
     named = [node for group in groups for node in group]
     for node in named:
@@ -50,6 +52,18 @@ def groups_of(text: str, cluster: Cluster) -> list[list[Node]]:
     if len(groups) < 2:
         raise UsageError(f"{text!r} is a single group of all nodes: there is nothing to cut")
     return groups
+
+
+def _check_size(names: set[str], cluster: Cluster) -> None:
+    """Raise UsageError, with the commands that grow the cluster, if the names are those of a larger one."""
+    size = max((n for n in range(1, SIZE_MAX + 1) if names & {f"{n}", f"n{n}"}), default=0)
+    if size > max(cluster.numbers):
+        program = cluster.program
+        raise UsageError(
+            f"{no_such_node(str(size), cluster)}. To get {size} nodes, add {size - len(cluster.numbers)} "
+            f"with `{program} add`, or start over without the data: `{program} wipe`, then `{program} start "
+            f"{size}`"
+        )
 
 
 def partition(groups: Sequence[Sequence[Node]]) -> Requests:
@@ -103,12 +117,12 @@ def show(cluster: Cluster) -> Requests:
 
 def ask(requests: Mapping[Node, Request]) -> Answers:
     """Ask all running nodes at once. Return their answers."""
-    questions: dict[Node, Question] = {}
+    questions: dict[Node, PendingRequest] = {}
     answers: Answers = {}
     for node, request in requests.items():
         if node.state == "running":
             try:
-                questions[node] = Question(str(node.data_dir), request, TIMEOUT_S)
+                questions[node] = PendingRequest(str(node.data_dir), request, TIMEOUT_S)
             except NotRunning:
                 answers[node] = NotRunning("it is still starting, or was started without fault injection")
     for node, question in questions.items():
@@ -119,7 +133,7 @@ def ask(requests: Mapping[Node, Request]) -> Answers:
     return answers
 
 
-def in_force(cluster: Cluster) -> dict[int, str]:
+def active(cluster: Cluster) -> dict[int, str]:
     """Return the faults of each node that answers, as one word: "none" or e.g. cut=n2;slow=100ms:n3."""
     return {
         node.number: describe_links(answer["links"])
@@ -128,10 +142,11 @@ def in_force(cluster: Cluster) -> dict[int, str]:
     }
 
 
-def tell(requests: Requests, output: Output, program: str, *, first_line: str = "") -> int:
-    """Send the requests, say what became of them, and return the exit status.
+def send_and_report(requests: Requests, output: Output, program: str, *, first_line: str = "") -> int:
+    """Send the requests, print each node's result, and return the exit status.
 
-    0: all running nodes were told. 1: one was not. 6 or 141: all were told, and only the output failed."""
+    0: every running node accepted its request. 1: one did not. 6 or 141: all did, and only the output
+    failed."""
     answers = ask(requests)  # and only then report: the reader may be gone, or the disk full
     asks_only = all(request["op"] == "show" for request in requests.values())
     report = _Report(output, program)
@@ -141,7 +156,8 @@ def tell(requests: Requests, output: Output, program: str, *, first_line: str = 
         answer, state = answers.get(node), node.state
         if isinstance(answer, dict) and answer.get("ok"):
             counters = f"  ({describe_counters(answer['counters'])})" if asks_only else ""
-            report.say(f"{node.name}  {describe_links(answer['links'])}{counters}")
+            links = describe_links(answer["links"]) if answer["links"] else "no faults"
+            report.say(f"{node.name}  {links}{counters}")
         elif answer is not None:
             reason = answer if isinstance(answer, AskError) else answer.get("error")
             report.refuse(f"{node.name} could not be {'asked' if asks_only else 'told'}: {reason}")
@@ -162,11 +178,11 @@ class _Report:
         self._was_refused = False
 
     def say(self, text: str) -> None:
-        """Print a line on standard output. If that fails, complaints are still printed."""
+        """Print a line on standard output. If that fails, errors are still printed."""
         if self._failure is None:
             try:
                 self._output.line(text)
-                self._output.flush()  # complaints may follow
+                self._output.flush()  # error messages may follow
             except OutputError as error:
                 self._failure = error
 

@@ -1,4 +1,4 @@
-"""Starts the process of a node, and finds what it has said since."""
+"""Starts the process of a node, and reads its log."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _STARTING: Final = " quorumlog.cluster: starting "
 
 
 def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
-    """Start a node, and write down its process. It continues when this process ends."""
+    """Start a node, and write its pid file. The node outlives this process."""
     node.home.mkdir(exist_ok=True)
     command = [*serve_command(cluster, node), *labels_of(node, environ)]
     with node.log.open("ab") as log:
@@ -26,10 +26,10 @@ def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
         )
-    node.note(process.pid)
+    node.write_pid(process.pid)
 
 
-def last_words(node: Node) -> list[str]:
+def last_log_lines(node: Node) -> list[str]:
     """Return the last lines that this node has written since its last start."""
     lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
     starts = [number for number, line in enumerate(lines) if _STARTING in line]
@@ -37,8 +37,8 @@ def last_words(node: Node) -> list[str]:
 
 
 def _first_line(node: Node) -> str:
-    """Return a line like those that the node writes, for a process that dies before its first one."""
-    import logging  # takes time, which commands that start nothing save
+    """Return the log line that marks a start, even if the process dies before it logs anything."""
+    import logging  # imported late: it is slow, and most commands start no node
 
     from quorumlog_cli.server.log_lines import LineFormatter
 

@@ -14,11 +14,11 @@ from quorumlog_cli.cluster.record import Cluster
 T = TypeVar("T")
 
 REQUEST_S: Final = 5.0
-PAUSE_S: Final = 0.2
+RETRY_INTERVAL_S: Final = 0.2
 
 
 def request(cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: str) -> T:
-    """Let `action` ask the cluster. Raises ClusterError, which begins with `failed`."""
+    """Run `action` with a client of the cluster. Raises ClusterError, whose message begins with `failed`."""
 
     async def connected() -> T:
         endpoints = [node.client_url for node in cluster.nodes]
@@ -28,7 +28,9 @@ def request(cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: 
     try:
         return asyncio.run(connected())
     except OutcomeUnknown as error:
-        raise ClusterError(f"{failed}, or that is unknown: {error.message}; repeat the command") from error
+        raise ClusterError(
+            f"{failed}, or the outcome is unknown: {error.message}; retry the command"
+        ) from error
     except ClientError as error:
         raise ClusterError(f"{failed}: {error.message}") from error
 
@@ -54,7 +56,7 @@ def voters(cluster: Cluster) -> list[Node]:
 
 
 def promote(cluster: Cluster, node: Node, timeout_s: float) -> None:
-    """Give a learner its vote as soon as it has caught up. Raises ClusterError."""
+    """Promote a learner to a voter as soon as it has caught up. Raises ClusterError."""
     member = member_of(cluster, node)
     deadline = time.monotonic() + timeout_s
     while True:
@@ -65,4 +67,4 @@ def promote(cluster: Cluster, node: Node, timeout_s: float) -> None:
             lags = "in sync with leader" in str(error) or isinstance(error.__cause__, Unavailable)
             if not lags or time.monotonic() >= deadline:
                 raise
-        time.sleep(PAUSE_S)
+        time.sleep(RETRY_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Which node does a user mean?"""
+"""Resolves the node names that users type."""
 
 from __future__ import annotations
 
@@ -17,11 +17,17 @@ def node_called(text: str, cluster: Cluster) -> Node:
     for node in cluster.nodes:
         if word in (node.name, str(node.number)):
             return node
-    raise UsageError(f"no node {text!r}: this cluster has {numbers(cluster)}")
+    raise UsageError(no_such_node(text, cluster))
+
+
+def no_such_node(text: str, cluster: Cluster) -> str:
+    """Return the error message for a name that matches no node."""
+    nodes = "nodes" if len(cluster.numbers) > 1 else "only node"
+    return f"no node {text!r}: this cluster has {nodes} {numbers(cluster)}"
 
 
 def numbers(cluster: Cluster) -> str:
-    """Return "1 to 3" or "2 3 4"."""
+    """Return "1 to 3" or "2, 3, 4"."""
     if len(cluster.numbers) > 1 and cluster.numbers == list(range(1, len(cluster.numbers) + 1)):
         return f"1 to {len(cluster.numbers)}"
-    return " ".join(map(str, cluster.numbers))
+    return ", ".join(map(str, cluster.numbers))

@@ -14,7 +14,7 @@ POLL_S: Final = 0.02
 
 
 class ClusterError(Exception):
-    """A command cannot do what it should. The text is for the user."""
+    """A cluster command failed. The message is for the user."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,8 +71,8 @@ class Node:
             return 0, "stopped"
         return pid, "paused" if letter == "T" else "running"
 
-    def note(self, pid: int) -> None:
-        """Write down the process of this node. If it has ended already, its start time is 0."""
+    def write_pid(self, pid: int) -> None:
+        """Write the pid file. If the process has already exited, its start time is 0."""
         self.pid_file.write_text(f"{pid} {process_state(pid)[1]}\n")
 
     @property
@@ -90,7 +90,7 @@ class Node:
         return pid != 0
 
     def wait_for(self, state: State, timeout_s: float) -> bool:
-        """Return whether the node is in this state within the time."""
+        """Wait until the node is in `state`. Return False on a timeout."""
         deadline = time.monotonic() + timeout_s
         while self.state != state:
             if time.monotonic() >= deadline:

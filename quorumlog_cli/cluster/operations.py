@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorumlog_cli.cluster import faults
-from quorumlog_cli.cluster.launch import last_words, launch
+from quorumlog_cli.cluster.launch import last_log_lines, launch
 from quorumlog_cli.cluster.node import ClusterError, Node, State
 from quorumlog_cli.cluster.ports import check_ports
 from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT, Cluster, check_unused
@@ -21,7 +21,7 @@ from quorumlog_cli.commands.output import Output
 START_S: Final = 60.0
 """Enough to replay a long log. If a node dies, the wait ends at once."""
 LOST_DATA: Final = "quorumlog member replace"
-"""The last words of a node that others refuse have this command."""
+"""The last log line of a node that lost its data, and that the others reject, names this command."""
 STOP_S: Final = 20.0
 
 _ROW: Final = "{:<5} {:<8} {:<8} {:<23} {:<23} {:<11} {:>5} {:>9} {}"
@@ -57,7 +57,7 @@ def _how_to_resize(cluster: Cluster, size: int) -> str:
     command = f"{program} add" if size > now else f"{program} remove NODE"
     return (
         f"the cluster in {cluster.directory} has {now} node{'s' * (now > 1)}, not {size}. To keep its data, "
-        f"{change} with `{command}`. To begin anew, delete it with `{program} wipe`"
+        f"{change} with `{command}`. To start over, delete it with `{program} wipe`"
     )
 
 
@@ -69,7 +69,7 @@ def _next_steps(cluster: Cluster) -> str:
 
 
 def _client(cluster: Cluster) -> str:
-    """Return the command that asks this cluster."""
+    """Return the command that sends requests to this cluster."""
     return "quorumlog" if cluster.port == FIRST_PORT else f"{cluster.program} ctl"
 
 
@@ -97,18 +97,18 @@ def restore(cluster: Cluster, output: Output, backup: str, size: int | None = No
         _say(
             output,
             f"Its distributed transactions wait for `{tx} resume`. `{tx} list --stuck 1s` shows what would "
-            "continue. Never resume them in a copy of a cluster that still runs",
+            "resume. Never resume them in a copy of a cluster that still runs",
         )
 
 
 def status(cluster: Cluster, output: Output) -> int:
     """Print a table of the nodes. Return 0 if all of them run, and 1 otherwise."""
-    from quorumlog_cli.cluster.probe import LOOK_S, Serving, ask
+    from quorumlog_cli.cluster.probe import PROBE_TIMEOUT_S, Serving, ask
 
     processes = {node: node.process() for node in cluster.nodes}
     running = [node for node, (_, state) in processes.items() if state == "running"]
-    answers = ask(running, LOOK_S, linearizable=False)
-    links = faults.in_force(cluster)
+    answers = ask(running, PROBE_TIMEOUT_S, linearizable=False)
+    links = faults.active(cluster)
     _say(output, _ROW.format(*_HEADER))
     for node, (pid, state) in processes.items():
         answer = answers.get(node.number)
@@ -121,7 +121,7 @@ def status(cluster: Cluster, output: Output) -> int:
 def stop(cluster: Cluster, output: Output, node: Node | None = None) -> None:
     """Stop one node or all of them, cleanly if possible."""
     nodes = cluster.nodes if node is None else [node]
-    # Tell all nodes before waiting for any, or a leader that stops last would lose its followers first.
+    # Signal all nodes before waiting for any, or a leader that stops last would lose its followers first.
     told = [one for one in nodes if one.signal(signal.SIGTERM)]
     for one in told:
         one.signal(signal.SIGCONT)
@@ -131,7 +131,8 @@ def stop(cluster: Cluster, output: Output, node: Node | None = None) -> None:
 
 
 def _await_end(node: Node, output: Output) -> None:
-    """Wait for a node that was told to stop. It is told only once: on a second SIGTERM it exits at once."""
+    """Wait for a node that got SIGTERM. It gets no second one, which would make it exit without cleaning
+    up."""
     if not node.wait_for("stopped", STOP_S):
         node.signal(signal.SIGKILL)
         _say(output, f"{node.name} did not stop within {STOP_S:g} s: killed")
@@ -140,7 +141,7 @@ def _await_end(node: Node, output: Output) -> None:
 
 def _await_kill(node: Node) -> None:
     if not node.wait_for("stopped", STOP_S):
-        raise ClusterError(f"{node.name} does not end after SIGKILL; its disk may hang")
+        raise ClusterError(f"{node.name} has not exited after SIGKILL; its disk may be hanging")
 
 
 def send(output: Output, node: Node, number: int, expected: State) -> None:
@@ -217,7 +218,7 @@ def remove(cluster: Cluster, output: Output, node: Node) -> None:
     member = member_of(cluster, node)
     if member is not None:  # None if an earlier call was killed after removing it
         request(cluster, lambda client: client.member_remove(member), f"{node.name} was not removed")
-    _end(node, output)  # most removed nodes end by themselves as soon as they learn of it
+    _end(node, output)  # most removed nodes exit by themselves as soon as they learn of it
     check_unused(node)
     cluster.leaves(node.number)
     _remove(node.data_dir)
@@ -301,31 +302,32 @@ def _remove(directory: os.PathLike[str]) -> None:
 
 def has_faults(cluster: Cluster, output: Output) -> bool:
     """Say so if a running node has faults. Linearizable reads may then be slow or impossible."""
-    if all(links == "none" for links in faults.in_force(cluster).values()):
+    if all(links == "none" for links in faults.active(cluster).values()):
         return False
     _say(
         output,
-        f"faults are in force ({cluster.program} faults), and a node that starts has none of its own: "
+        f"network faults are active ({cluster.program} faults), and a node that starts has none of its own: "
         "waiting for serializable reads only",
     )
     return True
 
 
 def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable: bool) -> None:
-    """Show why a node does not serve, if one does not, and raise ClusterError."""
-    from quorumlog_cli.cluster.probe import Silent, ask
+    """Wait until the nodes serve requests. If one does not, print its last log lines and raise
+    ClusterError."""
+    from quorumlog_cli.cluster.probe import NotServing, ask
 
     failed = []
     lost = []
     for number, answer in ask(nodes, START_S, linearizable=linearizable).items():
-        if isinstance(answer, Silent):
+        if isinstance(answer, NotServing):
             failed.append(cluster.node(number))
-            words = last_words(failed[-1])
-            has_said = "Its last words:" if words else "It has said nothing"
-            complain(cluster.name, f"{failed[-1].name} does not serve: {answer.reason}. {has_said}")
-            for line in words:
+            lines = last_log_lines(failed[-1])
+            heading = "Its last log lines:" if lines else "It has logged nothing"
+            complain(cluster.name, f"{failed[-1].name} does not serve: {answer.reason}. {heading}")
+            for line in lines:
                 complain(failed[-1].name, line)
-            if words and LOST_DATA in words[-1]:
+            if lines and LOST_DATA in lines[-1]:
                 lost.append(number)
     if lost:
         commands = ", ".join(f"{cluster.program} replace {number}" for number in lost)

@@ -1,6 +1,6 @@
 """Who holds a port, and which ports are free.
 
-A node that cannot listen should be explained before it starts: `check_ports` says who is in its way.
+Before a node starts, `check_ports` names any process that holds one of its ports.
 
 `port_block` finds free ports, and claims them for this process. Asking the kernel for a port, closing it and
 passing its number on is a race: the kernel takes ports for outgoing connections from the same range, and

@@ -1,4 +1,4 @@
-"""Asks nodes: do they serve requests, and who leads?"""
+"""Checks whether nodes serve requests, and finds the leader."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from quorumlog_cli.cluster.node import ClusterError, Node
 
 ATTEMPT_S_MAX: Final = 2.0
 """A starting node may drop a call, and answer the next one."""
-PAUSE_S: Final = 0.1
-LOOK_S: Final = 5.0
-"""For nodes that should serve already. An election takes a second or two."""
+RETRY_INTERVAL_S: Final = 0.1
+PROBE_TIMEOUT_S: Final = 5.0
+"""The timeout for nodes that should already be serving. An election takes a second or two."""
 
 
 class Serving(NamedTuple):
@@ -23,27 +23,27 @@ class Serving(NamedTuple):
     applied: int
 
 
-class Silent(NamedTuple):
+class NotServing(NamedTuple):
     reason: str
 
 
-def ask(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[int, Serving | Silent]:
-    """Read from all nodes at once, until each answers or the time is over. Return the answers by number.
+def ask(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[int, Serving | NotServing]:
+    """Read from all nodes at once, until each answers or the timeout expires. Return the answers by number.
 
-    A learner need only answer a serializable read. Nobody waits for a node whose process has ended: otherwise
-    a server that refuses to start would cost the whole time before the user learns why."""
+    A learner need only answer a serializable read. A node whose process has exited fails immediately, so that
+    the user need not wait for the timeout to learn why it did not start."""
     deadline = time.monotonic() + timeout_s
 
-    async def all_of_them() -> list[Serving | Silent]:
+    async def all_of_them() -> list[Serving | NotServing]:
         return await asyncio.gather(*(_ask(node, deadline, linearizable) for node in nodes))
 
     return dict(zip((node.number for node in nodes), asyncio.run(all_of_them()), strict=True))
 
 
-async def _ask(node: Node, deadline: float, linearizable: bool) -> Serving | Silent:
+async def _ask(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
     reason = "its process has ended"
     while node.state != "stopped":
-        attempt_s = min(ATTEMPT_S_MAX, max(PAUSE_S, deadline - time.monotonic()))
+        attempt_s = min(ATTEMPT_S_MAX, max(RETRY_INTERVAL_S, deadline - time.monotonic()))
         try:
             async with Client(node.client_url, timeout_s=attempt_s) as client:
                 status = await client.status(client.endpoints[0])
@@ -54,15 +54,15 @@ async def _ask(node: Node, deadline: float, linearizable: bool) -> Serving | Sil
             return Serving(role, status.raft_term, status.raft_applied_index)
         except ClientError as error:
             reason = error.message
-        if time.monotonic() + PAUSE_S >= deadline:
+        if time.monotonic() + RETRY_INTERVAL_S >= deadline:
             break
-        await asyncio.sleep(PAUSE_S)
-    return Silent(reason)
+        await asyncio.sleep(RETRY_INTERVAL_S)
+    return NotServing(reason)
 
 
 def leader(nodes: Sequence[Node]) -> Node:
     """Return the node that leads. Wait for an election if there may be one. Raises ClusterError."""
-    deadline = time.monotonic() + LOOK_S
+    deadline = time.monotonic() + PROBE_TIMEOUT_S
     while True:
         running = [node for node in nodes if node.state == "running"]
         answers = ask(running, ATTEMPT_S_MAX, linearizable=False)
@@ -77,15 +77,17 @@ def leader(nodes: Sequence[Node]) -> Node:
         if 2 * len(running) <= len(nodes):
             raise ClusterError(f"there is no leader: {len(running)} of {len(nodes)} nodes run, no majority")
         if time.monotonic() >= deadline:
-            raise ClusterError("there is no leader: either an election is under way, or there is no majority")
-        time.sleep(PAUSE_S)
+            raise ClusterError(
+                "there is no leader: either an election is in progress, or there is no majority"
+            )
+        time.sleep(RETRY_INTERVAL_S)
 
 
 def has_key(node: Node, key: str) -> bool:
     """Return whether a node has a key. If it does not answer, that counts as no."""
 
     async def get() -> bool:
-        async with Client(node.client_url, timeout_s=LOOK_S) as client:
+        async with Client(node.client_url, timeout_s=PROBE_TIMEOUT_S) as client:
             return await client.get(key, serializable=True) is not None
 
     try:

@@ -1,6 +1,6 @@
 """The file `cluster`: the ports of a local cluster, and which nodes it has.
 
-cluster.sh has written this file since before there was this module, so its form stays.
+Clusters created by earlier releases have this file too, so its format must not change.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ class Cluster:
 
     @property
     def name(self) -> str:
-        """The name with which complaints begin."""
+        """The prefix of error messages."""
         return name_of(self.program)
 
     @property
     def restoring(self) -> Path:
-        """Where nodes are built from a backup. What lies there is deleted, so the name must be ours alone."""
+        """Where nodes are built from a backup. Its content is deleted, so the name must be ours alone."""
         return self.directory / "cluster.restoring"
 
     @property
@@ -147,7 +147,7 @@ def locked(directory: Path) -> Iterator[None]:
         deadline = time.monotonic() + LOCK_S
         while not _try_lock(handle):
             if time.monotonic() >= deadline:
-                raise ClusterError(f"another command has been working in {directory} for {LOCK_S} seconds")
+                raise ClusterError(f"another command has held the lock on {directory} for {LOCK_S} seconds")
             time.sleep(POLL_S)
         yield
     finally:

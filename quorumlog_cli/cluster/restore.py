@@ -3,7 +3,7 @@
     DIR/cluster.restoring/nI/     the nodes are built here, which takes as long as the backup is large
     DIR/nI/                       then they move here
 
-If the command is killed before the nodes move, there is no cluster yet, and the next `restore` begins anew.
+If the command is killed before the nodes move, there is no cluster yet, and the next `restore` starts over.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def restore_nodes(cluster: Cluster, backup: str) -> SnapshotSummary:
         for node in cluster.nodes
     }
     work, moved = cluster.restoring, list[Path]()
-    shutil.rmtree(work, ignore_errors=True)  # of a command that was killed
+    shutil.rmtree(work, ignore_errors=True)  # left by a command that was killed
     try:
         with open(backup, "rb") as file:
             for node, member in zip(cluster.nodes, members, strict=True):

@@ -12,7 +12,7 @@ from quorumlog_cli.commands.exits import UsageError
 from quorumlog_cli.environment import given, plain_setting
 
 SIZE_MAX: Final = 9
-"""Nodes of a cluster. Each has a number of one digit."""
+"""The most nodes that a local cluster can have: node numbers are single digits."""
 
 PORTS_PER_NODE: Final = 10
 
@@ -24,7 +24,7 @@ SOURCE_TREE: Final = _ABOVE if (_ABOVE / "cluster.sh").exists() else None
 """The source tree, or None if the package is installed."""
 
 PROGRAM: Final = "./cluster.sh" if SOURCE_TREE else "quorumlog cluster"
-"""What a reader of a page should type to run the commands of this package."""
+"""The command that reports tell their readers to type."""
 
 
 class Settings(NamedTuple):
@@ -33,7 +33,7 @@ class Settings(NamedTuple):
     """The first client port, if the user chose one."""
     coordinator_port: int | None = None
     program: str = "quorumlog cluster"
-    """What the user typed to get here. Hints name it."""
+    """The command as the user typed it, for hints in messages."""
 
 
 def settings_of(environ: Mapping[str, str], program: str) -> Settings:

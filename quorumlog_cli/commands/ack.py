@@ -19,62 +19,68 @@ if TYPE_CHECKING:
     from kvstore.client import AckMember, AckSettings, AckStatus, Client, ClientError, LeaderAck
 
 _ACK_HELP = """\
-A write always needs a majority that has it on disk. The ack policy demands more: further members, or
-members with certain labels. `quorumlog manual ack-policy` explains it.
+Semi-sync replication: make writes wait for more acknowledgements than Raft needs.
+
+Raft commits a write once a majority of the members has it on disk. The ack policy can also require a number
+of replicas, or replicas with certain labels, before the client gets its reply, as MySQL's semi-synchronous
+replication does. It is off by default. See `quorumlog manual ack-policy`.
 """
 
 _SHOW_HELP = """\
-Print the policy, its state, whether it is met now, the progress of each member, and the counters of each
-endpoint. APPLIED is known only while the policy is on and demands the stage `applied`.
+Print the semi-sync ack policy, its state, whether it is met now, the replication progress of each member, and
+the counters of each endpoint. APPLIED is known only while the policy is on and requires the stage `applied`.
+
+The state is `sync` (the policy is enforced), `degraded` (it timed out, and a majority is enough), or
+`recovering` (it is met again, but not yet for --recover-hold).
 
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
 """
 
 _COUNTERS_HELP = """\
-counters (as MySQL's, without Rpl_semi_sync_source_; a member counts the writes of its own clients):
-  clients                   members besides the leader that count and are in contact
-  yes_tx, no_tx             writes that met the policy, or their own demand, and writes that did not. Puts
-                            that shared an entry of the log count once
-  policy_failed_tx          those of no_tx that were answered with an error
-  no_times                  changes to `degraded`
-  state_changes_total       all changes of the state
-  wait_sessions             writes that wait now
+counters (named like MySQL's Rpl_semi_sync_source_* variables; a member counts the writes of its own clients):
+  clients                   connected members, besides the leader, that count towards the policy
+  yes_tx, no_tx             writes that met the policy or their own --ack options, and writes that did not.
+                            Puts that shared a log entry count once
+  policy_failed_tx          the writes in no_tx that failed with an error
+  no_times                  transitions to `degraded`
+  state_changes_total       all state transitions
+  wait_sessions             writes that are waiting now
   tx_waits, tx_..._time_us  writes that had to wait, and for how long
   net_waits, net_...        acknowledgements that arrived while a write waited, and the time until each
   wait_timeouts             waits that timed out
   wait_pos_backtraverse     acknowledgements that arrived out of order
-  timefunc_failures         how often the clock went back
-  wait_histogram_...        how long all writes waited, also those that did not have to
-  leader_acked_tx           writes that only the leader had acknowledged
-  leader_ack_lost           how many of them were lost. A process that ended no longer counts its own
-  leader_ack_unknown        how many of them the log no longer covers
+  timefunc_failures         how often the clock went backwards
+  wait_histogram_...        wait times of all writes, including those that did not have to wait
+  leader_acked_tx           writes acknowledged by the leader alone (`put --ack leader`)
+  leader_ack_lost           how many of those were lost. A member that crashed no longer counts its own
+  leader_ack_unknown        how many of those are too old for the log to tell
 """
 
 MET_WAIT_S: Final = 0.5
 """How long `ack set` waits for the policy to be met. The entry with the change is still on its way to the
 members. Healthy members need much less, and for others there is no point in waiting."""
-MET_PAUSE_S: Final = 0.1
+MET_POLL_S: Final = 0.1
 
 _SET_HELP = """\
-Change the policy of the whole cluster. Settings that you leave out stay as they are. The cluster refuses a
-policy that its members and their labels cannot meet.
+Change the semi-sync ack policy of the whole cluster. Settings that you leave out stay as they are. The
+cluster refuses a policy that its members and their labels cannot meet.
 
-At first nothing is demanded, and the other settings are: --stage persisted --wait-point after_apply
+A new cluster requires only a majority, and its other settings are: --stage persisted --wait-point after_apply
 --wait-timeout 3s --on-timeout fail --wait-no-replica --recover-hold 5s --no-count-learners
 """
 
 _SET_EXAMPLES = """\
 examples:
-  quorumlog ack set --replicas 2                            two members besides the leader
-  quorumlog ack set --require zone=dr:1                     and one in zone dr
-  quorumlog ack set --require zone:2 --on-timeout degrade   two zones; while only one is up, a majority
-  quorumlog ack set --wait-point before_apply               nobody sees a write before the policy is met
-  quorumlog ack set --off
+  quorumlog ack set --replicas 2                            wait for two members besides the leader
+  quorumlog ack set --require zone=dr:1                     also wait for one member labelled zone=dr
+  quorumlog ack set --require zone:2 --on-timeout degrade   two zones; fall back to a majority if one is down
+  quorumlog ack set --wait-point before_apply               hide each write until the policy is met
+  quorumlog ack set --off                                   require only a majority again
 """
 
 _LABELS_HELP = """\
-Replace all labels of MEMBER, a name or an id in hexadecimal. Without labels, print those that it has. If the
-member is started with --labels, these apply again after its next start.
+Replace all labels of MEMBER, a name or an id in hexadecimal. Without NAME=VALUE, print its labels. `ack set
+--require` refers to them. If the member runs with --labels, those apply again after its next restart.
 """
 
 _LABELS_EXAMPLES = """\
@@ -85,7 +91,7 @@ examples:
 """
 
 _CONFIRM_HELP = """\
-Print what became of a write that only the leader had acknowledged: committed, lost, pending (not decided
+Print the outcome of a write that only the leader had acknowledged: committed, lost, pending (not decided
 yet), or unknown (the log no longer reaches back that far). TERM and INDEX are those that `put --ack leader`
 printed.
 
@@ -97,7 +103,7 @@ def add_arguments(subparsers: Any) -> None:
     """Register ack and its commands."""
     ack = subparsers.add_parser(
         "ack",
-        help="demand more acknowledgements than a majority",
+        help="semi-sync replication: require more acknowledgements than a majority",
         description=_ACK_HELP,
         epilog=_SET_EXAMPLES,
     )
@@ -119,28 +125,33 @@ def add_arguments(subparsers: Any) -> None:
     labels.add_argument("labels", metavar="NAME=VALUE", nargs="*", type=_label)
     labels.add_argument("--none", action="store_true", help="remove all its labels")
 
-    confirm = add_command(commands, "ack confirm", run_confirm, "print what became of a write", _CONFIRM_HELP)
+    confirm = add_command(
+        commands, "ack confirm", run_confirm, "print the outcome of a `put --ack leader`", _CONFIRM_HELP
+    )
     confirm.add_argument("term", metavar="TERM", type=count)
     confirm.add_argument("index", metavar="INDEX", type=count)
 
 
 def _add_settings(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--off", action="store_true", help="demand no more than a majority")
-    parser.add_argument("--replicas", metavar="N", type=replicas, help="demand N members besides the leader")
+    parser.add_argument("--off", action="store_true", help="turn semi-sync off: require only a majority")
+    parser.add_argument(
+        "--replicas", metavar="N", type=replicas, help="wait for N members besides the leader"
+    )
     parser.add_argument(
         "--require",
         metavar="RULE",
         type=_rule,
         action="append",
-        help="zone=dr:1 demands one member with this label, zone:2 members with two different values of it. "
-        "The leader counts. May be repeated; replaces all earlier rules",
+        help="zone=dr:1 waits for one member labelled zone=dr; zone:2 waits for members in two different "
+        "zones. The leader counts. May be given several times; replaces all earlier rules",
     )
     parser.add_argument("--no-require", action="store_true", help="remove all rules on labels")
     parser.add_argument(
         "--stage",
         type=word,
         choices=("persisted", "applied"),
-        help="what a member must have done with the write before it counts",
+        help="when a member counts: once it has the write on disk (persisted), or once its readers can see "
+        "it (applied)",
     )
     parser.add_argument(
         "--wait-point",
@@ -155,17 +166,24 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         "--on-timeout",
         type=word,
         choices=("fail", "degrade"),
-        help="fail: answer the write with `committed, ack policy unmet`; degrade: from then on accept a "
-        "majority, until the policy has been met again for --recover-hold",
+        help="fail: the write is committed, but returns the error `committed, ack policy unmet`; degrade: "
+        "fall back to a majority, until the policy has been met again for --recover-hold",
     )
     parser.add_argument(
         "--wait-no-replica",
         action=argparse.BooleanOptionalAction,
         help="whether writes wait even while too few members are up to meet the policy",
     )
-    parser.add_argument("--recover-hold", metavar="TIME", type=duration_s, help="see --on-timeout")
     parser.add_argument(
-        "--count-learners", action=argparse.BooleanOptionalAction, help="whether learners count"
+        "--recover-hold",
+        metavar="TIME",
+        type=duration_s,
+        help="how long a degraded policy must be met again before it is enforced again",
+    )
+    parser.add_argument(
+        "--count-learners",
+        action=argparse.BooleanOptionalAction,
+        help="whether learners (non-voting members) count towards the policy",
     )
 
 
@@ -179,7 +197,7 @@ def run_set(args: argparse.Namespace) -> Exit:
             output.json({**_settings_json(now), "state": state, "met": is_met})
         else:
             met = {None: "", True: "; met now", False: "; not met now"}[is_met]
-            output.line(f"{_policy_text(now)}; {state}{met}")
+            output.line(f"{_policy_text(now)}; {state}{met}" if now.is_on else _policy_text(now))
         return Exit.OK
 
     return run(args, action, is_write=True)
@@ -197,7 +215,7 @@ async def _is_met(client: Client, settings: AckSettings) -> bool | None:
         is_met = _best(known).is_met if known else None
         if is_met or loop.time() > until_s:
             return is_met
-        await asyncio.sleep(MET_PAUSE_S)
+        await asyncio.sleep(MET_POLL_S)
 
 
 def _settings_of(args: argparse.Namespace) -> AckSettings:
@@ -324,7 +342,7 @@ async def _leaderless(client: Client) -> list[str]:
 
 
 def _best(answers: Mapping[str, AckStatus]) -> AckStatus:
-    """Return the leader's own answer, or the newest of those that know something."""
+    """Return the leader's own answer, or else the most recent view of the leader's state."""
     return max(
         answers.values(),
         key=lambda answer: (
@@ -338,9 +356,11 @@ def _best(answers: Mapping[str, AckStatus]) -> AckStatus:
 
 def _print_status(output: Output, status: AckStatus) -> None:
     output.line(f"policy: {_policy_text(status.settings)}")
-    known = status.settings.is_on and status.leader
-    met = ("yes" if status.is_met else "no") if known else "-"
-    output.line(f"state: {status.state}, met now: {met}, acknowledged by {status.acked} besides the leader")
+    if status.settings.is_on:
+        met = ("yes" if status.is_met else "no") if status.leader else "-"
+        output.line(
+            f"state: {status.state}, met now: {met}, acknowledged by {status.acked} besides the leader"
+        )
     header = ("ID", "NAME", "ROLE", "LABELS", "HEARD", "PERSISTED", "APPLIED", "LAG", "LAG BYTES", "LAST ACK")
     rows = [_member_cells(member, tells_applied=status.tells_applied) for member in status.members]
     if output.is_table:
@@ -394,9 +414,9 @@ def _policy_text(settings: AckSettings) -> str:
     asked += [str(rule) for rule in settings.rules or ()]
     return (
         f"{' and '.join(asked)}, {settings.stage}, {settings.wait_point}, {settings.on_timeout} after "
-        f"{settings.wait_timeout_ms} ms, {'wait' if settings.wait_no_replica else 'do not wait'} for members "
-        f"that are not there, recovered after {settings.recover_hold_ms} ms"
-        f"{', learners count' if settings.counts_learners else ''}"
+        f"{settings.wait_timeout_ms} ms, {'wait' if settings.wait_no_replica else 'do not wait'} if too few "
+        f"members are up, recover hold {settings.recover_hold_ms} "
+        f"ms{', learners count' if settings.counts_learners else ''}"
     )
 
 

@@ -31,13 +31,15 @@ def replicas(text: str) -> int:
 
 
 def add_ack_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("more acknowledgements than a majority (quorumlog only)")
+    group = parser.add_argument_group(
+        "semi-sync: more acknowledgements than a majority (not supported by etcd)"
+    )
     group.add_argument(
         "--ack-replicas",
         metavar="N",
         type=replicas,
         default=None,
-        help="wait for N members besides the leader, or for more if the cluster's ack policy demands it; "
+        help="wait for N members besides the leader, or for more if the cluster's ack policy requires it; "
         "print whether they acknowledged",
     )
     group.add_argument(
@@ -62,14 +64,14 @@ def ack_wish(args: argparse.Namespace) -> AckWish | None:
     from kvstore.client import AckWish
 
     if args.ack_timeout and args.ack_timeout >= args.timeout:
-        raise UsageError("--ack-timeout must be shorter than --timeout, or the command ends first")
+        raise UsageError("--ack-timeout must be shorter than --timeout, or the command times out first")
     if args.ack_replicas == 0 and (args.ack_stage or args.ack_timeout):
         raise UsageError("--ack-replicas 0 asks no member, so --ack-stage and --ack-timeout have no effect")
     return AckWish(args.ack_replicas or 0, args.ack_stage, args.ack_timeout)
 
 
 async def or_unmet_json(output: Output, write: Awaitable[T]) -> T:
-    """Return the result of `write`. If the policy was not met, the write is done all the same: then print
+    """Return the result of `write`. If the policy was not met, the write is still committed: print
     the JSON for programs before the error is raised."""
     from kvstore.client import PolicyUnmet
 

@@ -13,14 +13,14 @@ from kvstore.text import durations
 from kvstore.text.autocorrect import option_meant, quoted_meant
 from kvstore.text.words import plain
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.slips import did_you_mean
+from quorumlog_cli.commands.typos import did_you_mean
 from quorumlog_cli.environment import ENV_PREFIX, plain_setting
 
 DEFAULT_ENDPOINTS: Final = "127.0.0.1:2379"
 ENDPOINTS_VARIABLE: Final = "QUORUMLOG_ENDPOINTS"
 TLS_OPTIONS: Final = {
-    "cacert": "authority of the members' certificates, in PEM, if the system does not trust it",
-    "cert": "your certificate, if the members ask for one",
+    "cacert": "CA certificate (PEM) for verifying the members, if the system does not trust their CA",
+    "cert": "client certificate, if the members require one",
     "key": "private key of --cert",
 }
 DEFAULT_TIMEOUT_S: Final = 5.0
@@ -100,9 +100,9 @@ class CommandParser(Parser):
     def _hint_for_words(self, words: Sequence[str]) -> str:
         """Say where surplus words belong."""
         if self.takes_program:
-            return ": write -- before a program, and quotes around a name with blanks"
+            return ": write -- before a program, and quotes around a name with spaces"
         if any(not action.option_strings for action in self._actions):
-            return ": a text with blanks needs quotes"
+            return ": an argument with spaces needs quotes"
         return f": did you mean '--endpoints {words[0]}'?" if ":" in words[0] else ""
 
     def _options_first(self, args: Sequence[str]) -> list[str]:
@@ -133,7 +133,7 @@ class CommandParser(Parser):
         if meant is not None:
             way = "give it in hexadecimal with --hex" if self.takes_program else "write it after --"
             self.error(
-                f"{arg!r} has a typographic dash or blank: did you mean {meant!r}? If it is a key or value, "
+                f"{arg!r} has a typographic dash or space: did you mean {meant!r}? If it is a key or value, "
                 f"{way}"
             )
 
@@ -158,7 +158,7 @@ def add_command(
     *,
     asks_endpoints: bool = True,
 ) -> CommandParser:
-    """Register a command with the options that all have. `name`: all of it, such as `lease grant`."""
+    """Register a command with the global options. `name` is its full name, such as `lease grant`."""
     parser = subparsers.add_parser(
         name.rpartition(" ")[2],
         help=summary,
@@ -174,7 +174,7 @@ def add_command(
 def add_global_options(
     parser: argparse.ArgumentParser, *, with_defaults: bool, asks_endpoints: bool = True
 ) -> None:
-    """Add the options that may stand before or after the command's name.
+    """Add the options that may come before or after the command's name.
 
     Only the outer parser has defaults: those of the inner one would overwrite what was given before the
     command. A command that asks no endpoint accepts these options silently, for scripts that always give
@@ -189,8 +189,8 @@ def add_global_options(
         "--endpoints",
         metavar="HOST:PORT,...",
         default=default(None),
-        help=f"members to ask, in this order (environment: {ENDPOINTS_VARIABLE}; "
-        f"default: {DEFAULT_ENDPOINTS})"
+        help=f"members to contact, tried in this order (environment: {ENDPOINTS_VARIABLE}; default: "
+        f"{DEFAULT_ENDPOINTS})"
         if asks_endpoints
         else argparse.SUPPRESS,
     )
@@ -207,7 +207,7 @@ def add_global_options(
         metavar="TIME",
         type=duration_s,
         default=default(DEFAULT_TIMEOUT_S),
-        help=f"time limit for a request, e.g. 5, 5s, 500ms (default: {DEFAULT_TIMEOUT_S:g} s)",
+        help=f"request timeout, e.g. 5, 5s, 500ms (default: {DEFAULT_TIMEOUT_S:g} s)",
     )
     group.add_argument(
         "-o",

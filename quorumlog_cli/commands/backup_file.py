@@ -29,7 +29,7 @@ def check_backup(path: str) -> tuple[SnapshotSummary, int]:
 
 
 def read_through(file: BinaryIO, name: str) -> tuple[SnapshotSummary, int]:
-    """Like `check_backup`, for an open file that stands at its beginning. Raises UsageError, OSError."""
+    """Like `check_backup`, for an open file positioned at its start. Raises UsageError, OSError."""
     from kvstore.mvcc.keys import LATEST
     from kvstore.snapshots.backup import SnapshotDamaged, SnapshotReader, SnapshotVersionUnknown
 

@@ -1,4 +1,5 @@
-"""check-history: checks whether a store was linearizable and lost nothing, by what its clients were told.
+"""check-history: checks whether a store was linearizable and lost nothing, from the responses that its
+clients got.
 
 kvstore.checking does the checks. This module collects their input: the history, logs in data directories, and
 reads of all keys, from files or from running members.
@@ -28,10 +29,10 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 _HELP = """\
-Check a history: a record of what clients asked a cluster and what it answered (FILE, or - for standard
-input; see `quorumlog manual histories`). Is it linearizable? Is every acknowledged write there, and nothing
-that nobody wrote? Were watches told of every change, and did leases last as long as they should? With more
-evidence the check finds more:
+Check a history: a record of the requests that clients sent to a cluster, and of its responses (FILE, or - for
+standard input; see `quorumlog manual histories`). Is it linearizable? Is every acknowledged write there, and
+nothing that nobody wrote? Did watches receive every change, and did leases last as long as they should? With
+more evidence the check finds more:
 
   --log DIR        data directory of a stopped member, or a copy of it. It shows what became of writes whose
                    outcome was unknown. Give the directories of all members.
@@ -48,10 +49,10 @@ examples:
 
 exit status:
   0  correct
-  1  wrong: the store broke its promise, or the history does not cover a single store from the beginning
+  1  wrong: the store violated a guarantee, or the history does not cover a single store from the beginning
   2  bad argument, or an unreadable file or data directory; nothing was checked
   3  a member did not answer; nothing was checked
-  4  not decided: no fault was found, but a check could not be finished. Do not count this as a pass
+  4  not decided: no violation was found, but a check could not be finished. Do not count this as a pass
   6  checked, but the output could not be written
 """
 
@@ -66,7 +67,7 @@ def add_arguments(subparsers: Any) -> None:
         subparsers,
         "check-history",
         run_check,
-        "check a record of requests and answers for consistency",
+        "check a recorded history of requests for linearizability",
         _HELP,
         _EXAMPLES,
     )
@@ -80,8 +81,8 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "--wgl",
         action="store_true",
-        help="also search for a valid order of the calls on each key, without trusting revisions (slow for "
-        "long histories)",
+        help="also search for a valid order of the calls on each key (the Wing-Gong-Lowe algorithm), without "
+        "trusting revisions (slow for long histories)",
     )
     parser.add_argument(
         "--steps-max",
@@ -90,7 +91,7 @@ def add_arguments(subparsers: Any) -> None:
         help="give up that search after N steps on a key: not decided (1 or more; default: 3000000)",
     )
     parser.add_argument(
-        "--html", metavar="OUT", help="draw the history to this HTML file, with its faults marked"
+        "--html", metavar="OUT", help="draw the history to this HTML file, with the violations marked"
     )
 
 
@@ -240,7 +241,7 @@ def _ask_members(args: argparse.Namespace, evidence: Evidence, progress: Progres
 
 
 async def _state_of(member: Client, revision: int, timeout_s: float) -> State:
-    """Read all keys of one member. While it lags behind `revision`, ask again until the time limit."""
+    """Read all keys of one member. While it lags behind `revision`, retry until the timeout."""
     import asyncio
 
     from kvstore.checking.acknowledged import State

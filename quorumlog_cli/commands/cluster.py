@@ -1,4 +1,4 @@
-"""cluster: a cluster on this machine. quorumlog_cli/cluster has all of it."""
+"""cluster: a cluster on this machine. quorumlog_cli.cluster implements it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument("-h", "--help", action="store_true")
     # `ctl` and `logs` pass on any options, so argparse must not look for them after a command. The
-    # choices are for the completion of shells: argparse does not check them here.
+    # choices are for shell completion: argparse does not check them here.
     parser.add_argument("arguments", nargs=argparse.REMAINDER, choices=list(COMMANDS))
     parser.set_defaults(run=run)
 

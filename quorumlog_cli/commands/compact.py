@@ -22,12 +22,12 @@ _EXAMPLES = """\
 examples:
   quorumlog compact                              everything that was overwritten or deleted so far
   quorumlog compact 4711                         reads at revision 4711 and later still work
-  quorumlog compact --physical --timeout 10m     wait until the asked member has freed the space
+  quorumlog compact --physical --timeout 10m     wait until the contacted member has freed the space
 """
 
 _DEFRAG_HELP = """\
-Make every endpoint give unused space back to its disk. Members of quorumlog do this by themselves after a
-compaction, and serve meanwhile. A member of etcd needs the command, and serves nobody until it is done.
+Make every endpoint give unused space back to its disk. A quorumlog member does this automatically after a
+compaction, and keeps serving. An etcd member needs this command, and blocks all requests until it is done.
 """
 
 _DEFRAG_EXAMPLES = """\
@@ -45,7 +45,7 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument("revision", metavar="REVISION", nargs="?", type=count)
     parser.add_argument(
-        "--physical", action="store_true", help="wait until the asked member has freed the space"
+        "--physical", action="store_true", help="wait until the contacted member has freed the space"
     )
 
     add_command(
@@ -79,7 +79,7 @@ def run_defrag(args: argparse.Namespace) -> Exit:
         from kvstore.client import ClientError
 
         failed = []
-        for endpoint in client.endpoints:  # one after the other: a member of etcd pauses
+        for endpoint in client.endpoints:  # one after the other: an etcd member blocks meanwhile
             try:
                 await client.defragment(endpoint)
             except ClientError as error:

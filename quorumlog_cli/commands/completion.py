@@ -16,7 +16,7 @@ SHELLS: Final = ("bash", "zsh", "fish")
 
 _HELP = """\
 Print the script with which SHELL completes commands, options, values and file names. Save it where your shell
-looks for such scripts, and begin a new shell. After an upgrade, save it again.
+looks for such scripts, and start a new shell. After an upgrade, save it again.
 """
 
 _EXAMPLES = """\
@@ -34,7 +34,7 @@ def add_arguments(subparsers: Any) -> None:
         subparsers,
         "completion",
         run_completion,
-        "print a script for your shell",
+        "print a shell completion script",
         _HELP,
         _EXAMPLES,
         asks_endpoints=False,

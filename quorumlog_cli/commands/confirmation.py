@@ -22,14 +22,14 @@ def check_confirmation(args: argparse.Namespace) -> None:
 
 
 def tell(warning: Iterable[str]) -> None:
-    """Say what will happen to somebody who need not confirm it."""
+    """Print the warning without asking for a confirmation."""
     if sys.stderr is not None:
         print(*map(printable, warning), sep="\n", file=sys.stderr, flush=True)
 
 
 def confirms(warning: Iterable[str]) -> bool:
     """Ask the user at the terminal. Anything but yes means no."""
-    print(*map(printable, warning), "Go on? [y/N] ", sep="\n", end="", file=sys.stderr, flush=True)
+    print(*map(printable, warning), "Continue? [y/N] ", sep="\n", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 

@@ -1,4 +1,4 @@
-"""demo: shows what clients experience while something breaks."""
+"""demo: shows what clients see during a failure."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from quorumlog_cli.commands.arguments import add_global_options
 from quorumlog_cli.commands.exits import UsageError
 
 _HELP: Final = """\
-Start a cluster of its own, break something, show what clients are told meanwhile, check it, and end all of
-it. This takes less than a minute.
+Inject a failure, show what clients see meanwhile, check the result, and clean up. A demo uses a temporary
+cluster or a simulation, never your own cluster, and takes less than a minute.
 
-  saga        orders from two services, kills the node that works on it, and lets another one finish
-  3pc         shows in a model, without a cluster, where two-phase and three-phase commit fail
-  patterns    shows what two-phase commit, XA, TCC, sagas and others leave behind when something breaks, and
-              leaves a page on which you choose what breaks, and when
+Distributed transactions:
+  saga        runs an order across two services, kills the node that executes it, and lets another finish it
+  3pc         shows in a model where two-phase and three-phase commit fail
+  patterns    compares the state in which 2PC, 3PC, XA, TCC, sagas and messages leave an order after a
+              failure, and writes an HTML page on which you choose what fails, and when
 
-The others show which nodes answer and which refuse, and leave an HTML file with a picture:
-
-  partition   cuts five nodes into two and three, with the leader on the small side
+The Raft log. These show which nodes serve and which refuse, and write an HTML report with a timeline:
+  partition   partitions five nodes into two and three, with the leader in the minority
   failover    kills the leader under load
-  semisync    demands that all replicas have each write, and loses one
+  semisync    requires every replica to acknowledge each write (semi-sync), and then kills one
 """
 
 _EXAMPLES: Final = """\
@@ -31,7 +31,7 @@ examples:
   quorumlog demo patterns --cut order --step 4
 """
 
-_STORIES: Final = ("saga", "3pc", "patterns", "partition", "failover", "semisync")
+DEMOS: Final = ("saga", "3pc", "patterns", "partition", "failover", "semisync")
 _BREAKABLE: Final = ("coordinator", "order", "stock", "payment")
 
 
@@ -39,17 +39,18 @@ def add_arguments(subparsers: Any) -> None:
     """Register demo."""
     parser = subparsers.add_parser(
         "demo",
-        help="show what clients experience while something breaks",
+        help="show what clients see during a failure",
         description=_HELP,
         epilog=_EXAMPLES,
     )
-    parser.add_argument("name", choices=_STORIES, metavar="|".join(_STORIES))
+    parser.add_argument("name", choices=DEMOS, metavar="|".join(DEMOS))
     parser.add_argument(
         "--report",
         metavar="FILE",
-        help="where the HTML goes (default: demo-NAME.html here, or in build/ of a source tree)",
+        help="where to write the HTML report (default: demo-NAME.html in build/ of a clone, or else in the "
+        "current directory)",
     )
-    parser.add_argument("--short", action="store_true", help="as short as it can be: for tests")
+    parser.add_argument("--short", action="store_true", help="shorten every phase, for tests")
     of_patterns = parser.add_argument_group(
         "options of patterns (with -o json, it prints what happens as JSON)"
     )
@@ -65,8 +66,8 @@ def add_arguments(subparsers: Any) -> None:
         "--step",
         type=int,
         choices=range(1, 5),
-        help="when: after the part of order (1), stock (2) or payment (3), or when order has heard "
-        "that all are ready (4)",
+        help="when the failure happens: after the order service (1), stock (2) or payment (3) has done its "
+        "part, or when the order service has learned that all are prepared (4)",
     )
     add_global_options(parser, with_defaults=False, asks_endpoints=False)
     parser.set_defaults(run=run_demo)

@@ -26,7 +26,7 @@ _EPILOG = """\
 examples:
   quorumlog doctor --endpoints 10.0.0.1:2379
   quorumlog doctor n1.data
-  quorumlog doctor -o json                      # for a monitor
+  quorumlog doctor -o json                      # for monitoring
 
 exit status:
   0  all is well, or the findings can wait (in JSON: "urgent": false)
@@ -35,7 +35,7 @@ exit status:
   3  no member answers
 """
 
-_SOUND = "the log is sound, and the disk has room. If the member still ends, its last log lines say why"
+_SOUND = "the log is sound, and the disk has room. If the member still exits, its last log lines say why"
 """The doctor does not open the state: that would change it."""
 
 

@@ -1,6 +1,6 @@
 """How a command ends: its exit status, and one line on standard error.
 
-The status tells a script what it may do next. Above all, 4 is never confused with 1 or 3: repeating a write
+The status tells a script what it may do next. Above all, 4 is never confused with 1 or 3: retrying a write
 whose outcome is unknown may apply it twice. 130 and 141 are what a shell reports for a program that SIGINT or
 SIGPIPE ended.
 """
@@ -23,11 +23,11 @@ class Exit(IntEnum):
 
     OK = 0
     REFUSED = 1
-    """The server refused the request, and applied nothing. Repeating it does not help."""
+    """The server refused the request, and applied nothing. Retrying does not help."""
     USAGE = 2
     """An argument is wrong, or an input cannot be read. Nothing was sent."""
     UNAVAILABLE = 3
-    """No member could serve the request, and nothing was applied. It may be repeated."""
+    """No member could serve the request, and nothing was applied. It is safe to retry."""
     UNKNOWN = 4
     """A write was sent and its outcome is unknown."""
     NEGATIVE = 5
@@ -35,7 +35,8 @@ class Exit(IntEnum):
     AFTERWARDS = 6
     """The request was carried out, but something after it failed, such as the output."""
     UNMET = 7
-    """A write is committed, but fewer members acknowledged it than the ack policy or this request demands."""
+    """A write is committed, but fewer members acknowledged it than the ack policy or this request
+    requires."""
     INTERRUPTED = 130
     READER_GONE = 141
 
@@ -43,13 +44,13 @@ class Exit(IntEnum):
 EXIT_STATUS_HELP: Final = """\
 exit status:
   0  done
-  1  refused by the server: nothing was applied, and repeating does not help
+  1  refused by the server: nothing was applied, and retrying does not help
   2  bad argument or unreadable input: nothing was sent
-  3  unavailable (no endpoint reachable, no leader, no majority): nothing was applied, try again later
+  3  unavailable (no endpoint reachable, no leader, no majority): nothing was applied, safe to retry
   4  outcome unknown: a write was sent, and may or may not be applied
   5  the answer is no (only with --fail-if-missing, --fail-if-false)
-  6  carried out, but something after that failed (e.g. the output could not be written)
-  7  committed, but the ack policy was not met in time, or that is unknown: do not repeat the write
+  6  the request succeeded, but a later step failed (e.g. the output could not be written)
+  7  committed, but the ack policy was not met in time, or that is unknown: do not retry the write
   130 interrupted, 141 the output was closed by its reader
 """
 
@@ -82,7 +83,7 @@ def report_failure(command: str, error: ClientError) -> Exit:
 
 
 def _hint(error: ClientError) -> str:
-    """Return which command may help."""
+    """Return a hint that names a helpful command, or ""."""
     text = error.message
     if text.startswith("cannot reach 127.0.0.1:") and text.endswith("connection refused"):
         return (

@@ -1,4 +1,4 @@
-"""fault show, cut, slow, flaky and heal: disturb the links of a member that runs on this machine.
+"""fault show, cut, slow, flaky and heal: inject network faults into a member on this machine.
 
 The commands talk to the member through the socket in its data directory.
 """
@@ -18,7 +18,7 @@ from quorumlog_cli.faults.client import (
     LOSS_PERCENT_MAX,
     NoAnswer,
     NotRunning,
-    Question,
+    PendingRequest,
     delay_ms,
     describe_counters,
     loss_percent,
@@ -26,19 +26,19 @@ from quorumlog_cli.faults.client import (
 )
 
 _HELP = """\
-Disturb everything that a member on this machine exchanges with other members: messages, forwarded requests
-and snapshots. DIR is its data directory. The member must run with --enable-fault-injection. It forgets all
-faults when it ends.
+Inject network faults into the traffic between a member on this machine and its peers: Raft messages,
+forwarded requests and snapshots. DIR is its data directory. The member must run with
+--enable-fault-injection, and forgets all faults when it stops.
 
-To cut a link, telling the member at one end is enough. If you tell both, the cut also survives a restart of
-one. For a whole local cluster use
-`quorumlog cluster partition`, `isolate`, `cut`, `slow`, `flaky` and `heal`.
+To cut a link, it is enough to inject the fault at one end. If you inject it at both, the cut also survives a
+restart of one. For a whole local cluster, use `quorumlog cluster partition`, `isolate`, `cut`, `slow`,
+`flaky` and `heal`.
 """
 _EPILOG = """\
 examples:
   quorumlog fault cut --data-dir n1.data n2 n3
   quorumlog fault cut --data-dir n1.data --direction out http://10.0.0.2:2380
-  quorumlog fault slow --data-dir n1.data 200           # to and from all others; 0 ends it
+  quorumlog fault slow --data-dir n1.data 200           # to and from all peers; 0 removes the delay
   quorumlog fault flaky --data-dir n1.data 5 n2
   quorumlog fault heal --data-dir n1.data
 
@@ -47,7 +47,7 @@ exit status:
   1  refused by the member, e.g. because it knows no such peer; nothing was changed
   2  bad argument
   3  no member with fault injection runs in this directory, or it did not answer `show`; nothing was changed
-  4  no answer: a paused member may still obey when it continues
+  4  no answer: a paused member may still apply the change when it resumes
   6  done, but the output could not be written
 """
 
@@ -58,7 +58,7 @@ def add_arguments(subparsers: Any) -> None:
     """Register fault and its commands."""
     fault = subparsers.add_parser(
         "fault",
-        help="cut, slow down or lose messages between members, for tests",
+        help="inject network faults between members, for tests",
         description=_HELP,
         epilog=_EPILOG,
     )
@@ -67,26 +67,29 @@ def add_arguments(subparsers: Any) -> None:
     def add(name: str, text: str, run: Any) -> argparse.ArgumentParser:
         parser = add_command(commands, f"fault {name}", run, text, _HELP, _EPILOG, asks_endpoints=False)
         parser.add_argument(
-            "--data-dir", metavar="DIR", required=True, help="data directory of the member to disturb"
+            "--data-dir",
+            metavar="DIR",
+            required=True,
+            help="data directory of the member to inject faults into",
         )
         return parser
 
-    add("show", "show the faults in force, and what they did", run_show)
-    cut = add("cut", "drop everything", run_cut)
+    add("show", "show the active faults, and how many messages they affected", run_show)
+    cut = add("cut", "drop all messages", run_cut)
     cut.add_argument("--only", action="store_true", help="remove all other cuts")
-    slow = add("slow", "delay everything, and keep its order", run_slow)
+    slow = add("slow", "delay all messages, keeping their order", run_slow)
     slow.add_argument(
         "delay_ms",
         metavar="MILLISECONDS",
         type=_argument(delay_ms),
-        help=f"0 to {DELAY_MS_MAX}, e.g. 100 or 100ms; 0 ends it",
+        help=f"0 to {DELAY_MS_MAX}, e.g. 100 or 100ms; 0 removes the delay",
     )
-    flaky = add("flaky", "lose a random share", run_flaky)
+    flaky = add("flaky", "drop a random percentage of the messages", run_flaky)
     flaky.add_argument(
         "loss_percent",
         metavar="PERCENT",
         type=_argument(loss_percent),
-        help=f"0 to {LOSS_PERCENT_MAX}, e.g. 5, 2.5 or 5%%; 0 ends it",
+        help=f"0 to {LOSS_PERCENT_MAX}, e.g. 5, 2.5 or 5%%; 0 removes the loss",
     )
     for parser, peers in ((cut, "+"), (slow, "*"), (flaky, "*")):
         parser.add_argument(
@@ -137,7 +140,7 @@ def _set(args: argparse.Namespace, first: list[dict[str, Any]], change: dict[str
 def _ask(args: argparse.Namespace, request: Mapping[str, Any]) -> Exit:
     command = f"quorumlog {args.command}"
     try:
-        answer = Question(args.data_dir, request, args.timeout).answer()
+        answer = PendingRequest(args.data_dir, request, args.timeout).answer()
     except NotRunning as error:
         complain(command, str(error))
         return Exit.UNAVAILABLE

@@ -1,4 +1,4 @@
-"""force-new-cluster: lets a member continue alone after its cluster has lost the majority for good."""
+"""force-new-cluster: lets a member continue alone after its cluster has permanently lost quorum."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 _HELP = """\
 Turn the stopped member in --data-dir into the only member of a new cluster, after the majority of the old
-one was lost for good. It keeps everything in its log, including writes of which it did not know whether
-they were committed. Start it with the flags that it had. Members of the old cluster cannot talk to it. The
-old data is kept.
+one was permanently lost. It keeps everything in its log, including writes that it did not know to be
+committed. Start it with the flags that it had. Members of the old cluster cannot talk to it. The old data is
+kept.
 
 Never do this while a majority can still come back: you would have two clusters with different data.
 """
@@ -29,9 +29,9 @@ example:
   quorumlog force-new-cluster --data-dir n1.data
 exit status:
   0  done
-  1  refused: the member runs, its data is damaged, or the directory has none; nothing was changed
+  1  refused: the member is running, its data is damaged, or the directory has none; nothing was changed
   2  bad argument, or no confirmation
-  6  the disk failed. Repair it and run the command again: it continues where it stopped
+  6  the disk failed. Repair it and run the command again: it resumes where it stopped
 """
 
 
@@ -40,7 +40,7 @@ def add_arguments(subparsers: Any) -> None:
         subparsers,
         "force-new-cluster",
         run_force,
-        "let one member continue alone when the majority is lost for good",
+        "recover from a permanent loss of quorum, with one surviving member",
         _HELP,
         _EPILOG,
     )
@@ -82,7 +82,7 @@ def run_force(args: argparse.Namespace) -> Exit:
 
 
 def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
-    """Carry it out. Return the result as JSON fields and as lines; None without a confirmation."""
+    """Create the new cluster. Return the result as JSON fields and as lines; None without a confirmation."""
     from quorumlog_cli.backup import new_cluster
     from quorumlog_cli.backup.interrupted import unfinished
     from quorumlog_cli.backup.stopped_member import stopped_member

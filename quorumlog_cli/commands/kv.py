@@ -82,8 +82,8 @@ def add_arguments(subparsers: Any) -> None:
         type=word,
         choices=("l", "s"),
         default="l",
-        help="l: linearizable, sees every write that was acknowledged before (default); "
-        "s: serializable, reads the state of one member, which may be old",
+        help="l: linearizable, sees every write that was acknowledged before (default); s: serializable, "
+        "reads the state of one member, which may be stale",
     )
     get.add_argument(
         "--print-value-only",

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 _HELP = """\
-Keys with a lease are deleted when nobody renews it in time. LEASE is the id that `grant` prints.
+A lease has a time to live (TTL). Unless it is renewed in time, it expires, and its keys are deleted. LEASE is
+the id that `grant` prints.
 """
 
 _EXAMPLES = """\
@@ -28,17 +29,22 @@ example:
 
 def add_arguments(subparsers: Any) -> None:
     """Register lease with its commands."""
-    lease = subparsers.add_parser("lease", help="let keys expire", description=_HELP, epilog=_EXAMPLES)
+    lease = subparsers.add_parser(
+        "lease", help="manage leases, which make keys expire", description=_HELP, epilog=_EXAMPLES
+    )
     commands = lease.add_subparsers(title="commands", dest="lease_command", metavar="COMMAND", required=True)
 
     grant = add_command(commands, "lease grant", run_grant, "grant a lease, and print its id")
     grant.add_argument(
-        "ttl_s", metavar="SECONDS", type=whole_seconds, help="how long it lives without a renewal"
+        "ttl_s",
+        metavar="SECONDS",
+        type=whole_seconds,
+        help="time to live: the lease expires this long after its last renewal",
     )
     keep_alive = add_command(commands, "lease keep-alive", run_keep_alive, "renew a lease until interrupted")
-    keep_alive.add_argument("--once", action="store_true", help="renew it a single time")
-    status = add_command(commands, "lease status", run_status, "show what is left of a lease, and its keys")
-    revoke = add_command(commands, "lease revoke", run_revoke, "end a lease, and delete its keys")
+    keep_alive.add_argument("--once", action="store_true", help="renew it once, and exit")
+    status = add_command(commands, "lease status", run_status, "show a lease's remaining time, and its keys")
+    revoke = add_command(commands, "lease revoke", run_revoke, "revoke a lease, and delete its keys")
     for parser in (keep_alive, status, revoke):
         parser.add_argument("lease", metavar="LEASE", type=lease_id)
     add_command(commands, "lease list", run_list, "list all leases")

@@ -1,4 +1,4 @@
-"""lock and elect: hold what only one can have, until interrupted, or while a program runs."""
+"""lock and elect: hold a distributed lock or a leadership, until interrupted or while a program runs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 NOTICE_S: Final = 1.0
-"""After that, somebody at a terminal wants to know why nothing happens."""
+"""After this long, a user at a terminal is told why the command is waiting."""
 
 _LOCK_HELP = """\
 Wait until nobody else has the lock NAME, take it, print its key and its fencing token, and hold it until
@@ -35,7 +35,8 @@ With "-- PROGRAM", run PROGRAM without a shell instead, and release the lock whe
 in its environment, as QUORUMLOG_LOCK_TOKEN. If the lock is lost, PROGRAM is terminated.
 
 The token of each holder is larger than those of all holders before. Send it with every write to other
-systems, and let them refuse smaller ones: a holder may be paused, and go on when somebody else has the lock.
+systems, and let them reject smaller ones: a holder may be paused, and resume after somebody else has taken
+the lock.
 """
 
 _LOCK_EXAMPLES = """\
@@ -45,9 +46,9 @@ examples:
 """
 
 _ELECT_HELP = """\
-Stand for the election NAME, and wait until elected. Then print the key, VALUE and the fencing token, and lead
-until interrupted. VALUE tells others who leads, such as an address. `etcdctl elect` takes part in the same
-elections.
+Campaign in the leader election NAME, and wait until elected. Then print the key, VALUE and the fencing token,
+and lead until interrupted. VALUE tells others who leads, such as an address. `etcdctl elect` takes part in
+the same elections.
 
 With "-- PROGRAM", run PROGRAM without a shell instead, and resign when it ends. It finds the token in its
 environment, as QUORUMLOG_ELECT_TOKEN. If the leadership is lost, PROGRAM is terminated.
@@ -75,13 +76,23 @@ def add_arguments(subparsers: Any) -> None:
             type=whole_seconds,
             default=10,
             metavar="SECONDS",
-            help="how long others wait if this holder dies (10)",
+            help="TTL of the lease: how long others wait if this holder dies (default: 10)",
         )
         return parser
 
-    command("lock", run_lock, "hold a lock, also while a program runs", _LOCK_HELP, _LOCK_EXAMPLES)
+    command(
+        "lock",
+        run_lock,
+        "acquire a distributed lock, optionally to run a program",
+        _LOCK_HELP,
+        _LOCK_EXAMPLES,
+    )
     elect = command(
-        "elect", run_elect, "lead when elected, also while a program runs", _ELECT_HELP, _ELECT_EXAMPLES
+        "elect",
+        run_elect,
+        "campaign in a leader election, optionally to run a program",
+        _ELECT_HELP,
+        _ELECT_EXAMPLES,
     )
     elect.add_argument("value", metavar="VALUE", nargs="?")
     elect.add_argument(
@@ -97,7 +108,7 @@ def run_elect(args: argparse.Namespace) -> Exit:
     if not args.listen:
         return _hold(args, os.fsencode(args.value or ""))
     if args.value is not None or args.program:
-        raise UsageError("--listen takes neither VALUE nor a program: it does not stand for the election")
+        raise UsageError("--listen takes neither VALUE nor a program: it does not campaign")
 
     async def action(client: Client, output: Output) -> Exit:
         async with aclosing(client.watch_leader(os.fsencode(args.name))) as leaders:
@@ -115,7 +126,7 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
         raise UsageError("--ttl must be at least 1")
 
     async def action(client: Client, output: Output) -> Exit:
-        take_sigterm_for_ctrl_c()  # so that who waits leaves the queue
+        take_sigterm_for_ctrl_c()  # so that a waiter leaves the queue
         notice = _say_later(f"quorumlog {args.command}", "waiting: others were first, or no leader answers")
         async with client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl) as held:
             notice.cancel()
@@ -132,7 +143,7 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
 
 
 def _say_later(command: str, text: str) -> TimerHandle:
-    """Say it on a terminal after NOTICE_S, unless that is cancelled."""
+    """Print `text` on a terminal after NOTICE_S, unless that is cancelled."""
     import asyncio
 
     def say() -> None:

@@ -16,7 +16,7 @@ from quorumlog_cli.commands.arguments import add_command
 from quorumlog_cli.commands.exits import Exit, UsageError
 from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.runner import print_locally
-from quorumlog_cli.commands.slips import did_you_mean
+from quorumlog_cli.commands.typos import did_you_mean
 
 _HELP = """\
 Print a page of the manual, or an example file: a unit for systemd, settings, a container, or a program that

@@ -55,8 +55,8 @@ example:
 """
 
 _REMOVE_HELP = """\
-Remove a member for good. Its process ends as soon as it learns of that, and its data directory is useless
-then. The cluster refuses if the reachable members among the remaining ones would be no majority.
+Remove a member permanently. Its process exits as soon as it learns of that, and its data directory is useless
+then. The cluster refuses if the remaining members that are reachable would not form a majority.
 """
 
 _UPDATE_HELP = """\
@@ -65,7 +65,8 @@ Tell the other members a new address of MEMBER. It must listen there: restart it
 """
 
 _PROMOTE_HELP = """\
-Turn a learner into a voter. The cluster refuses while the learner lacks much of the log: try again later.
+Turn a learner into a voter. The cluster refuses while the learner is still far behind the leader: retry
+later.
 """
 
 _REPLACE_HELP = """\
@@ -76,7 +77,7 @@ does not support this: there, remove the old member and add the new one.
 
 _MOVE_HELP = """\
 Hand leadership over to MEMBER, a name or an id in hexadecimal. The command finds the leader itself. A rolling
-restart does not need this: a leader that is stopped by SIGTERM hands over before it ends.
+restart does not need this: a leader that is stopped by SIGTERM hands over before it exits.
 """
 
 _MOVE_EXAMPLES = """\
@@ -110,14 +111,16 @@ def add_arguments(subparsers: Any) -> None:
     _add_peer_urls(add)
     add.add_argument("--learner", action="store_true", help="add it without a vote, until it is promoted")
 
-    remove = add_command(commands, "member remove", run_remove, "remove a member for good", _REMOVE_HELP)
+    remove = add_command(commands, "member remove", run_remove, "remove a member permanently", _REMOVE_HELP)
     remove.add_argument("member", metavar="MEMBER")
 
     update = add_command(commands, "member update", run_update, "change a member's peer URLs", _UPDATE_HELP)
     update.add_argument("member", metavar="MEMBER")
     _add_peer_urls(update)
 
-    promote = add_command(commands, "member promote", run_promote, "give a learner its vote", _PROMOTE_HELP)
+    promote = add_command(
+        commands, "member promote", run_promote, "promote a learner to a voter", _PROMOTE_HELP
+    )
     promote.add_argument("member", metavar="MEMBER")
 
     replace = add_command(
@@ -151,7 +154,7 @@ def _add_list_options(parser: argparse.ArgumentParser) -> None:
         type=word,
         choices=("l", "s"),
         default="l",
-        help="l: linearizable (default); s: as one member knows them, which may be old",
+        help="l: linearizable (default); s: serializable, as one member knows them, which may be stale",
     )
 
 

@@ -8,10 +8,10 @@ from typing import Any
 
 def add_arguments(subparsers: Any) -> None:
     parser = subparsers.add_parser(
-        "outbox", help="deliver messages from a service's own database", add_help=False
+        "outbox", help="relay messages from a service's transactional outbox", add_help=False
     )
     parser.add_argument("-h", "--help", action="store_true")
-    # The choices are for the completion of shells: argparse does not check them here.
+    # The choices are for shell completion: argparse does not check them here.
     parser.add_argument("arguments", nargs=argparse.REMAINDER, choices=["relay", "list", "retry", "drop"])
     parser.set_defaults(run=run)
 

@@ -84,7 +84,7 @@ class Output:
         self.write((text if isinstance(text, bytes) else printable(text).encode()) + b"\n")
 
     def json(self, value: Any) -> None:
-        import json  # takes 5 ms, which plain text saves
+        import json  # imported late: it takes 5 ms, and plain text does not need it
 
         self.line(json.dumps(value, separators=(",", ":")))
 

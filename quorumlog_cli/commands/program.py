@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from asyncio.subprocess import Process
 
 TERMINATE_S_MAX: Final = 5.0
-"""A program that does not end by then is killed: others may have the lock."""
+"""A program that has not exited by then is killed, because another process may hold the lock."""
 
 
 def check_program(program: Sequence[str]) -> None:
@@ -33,7 +33,7 @@ async def run_program(program: Sequence[str], command: str, variables: Mapping[b
     """
     import asyncio
 
-    with sigterm_event() as terminated:  # it may come while the program begins
+    with sigterm_event() as terminated:  # it may arrive while the program starts
         try:
             process = await asyncio.create_subprocess_exec(*program, env={**os.environb, **variables})
         except (OSError, ValueError) as error:  # ValueError: no variable can hold a zero byte

@@ -1,4 +1,4 @@
-"""Shows how far a long command is."""
+"""Shows the progress of a long command."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore.printable import printable
 
-_PAUSE_S: Final = 0.2
+_REDRAW_INTERVAL_S: Final = 0.2
 
 
 class Progress:
@@ -16,18 +16,18 @@ class Progress:
 
     def __init__(self) -> None:
         self._is_shown = sys.stderr is not None and sys.stderr.isatty()
-        self._told_s = time.monotonic()
-        self._is_there = False
+        self._drawn_s = time.monotonic()
+        self._is_drawn = False
 
     def tell(self, text: str) -> None:
         now_s = time.monotonic()
-        if self._is_shown and now_s - self._told_s >= _PAUSE_S:
-            self._told_s, self._is_there = now_s, True
+        if self._is_shown and now_s - self._drawn_s >= _REDRAW_INTERVAL_S:
+            self._drawn_s, self._is_drawn = now_s, True
             print(f"\r\033[K{printable(text)} ", end="", file=sys.stderr, flush=True)
 
     def __enter__(self) -> Progress:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._is_there:
+        if self._is_drawn:
             print("\r\033[K", end="", file=sys.stderr, flush=True)

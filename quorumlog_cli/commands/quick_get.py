@@ -1,8 +1,9 @@
-"""The quick way of `quorumlog get`: one request on a plain connection.
+"""The fast path of `quorumlog get`: one request on a plain connection.
 
-Scripts call `get` often. Without the client and asyncio, the command takes 65 ms of processor time instead of
-140. This way asks only the first endpoint. If the answer is not plainly there, the caller asks again with the
-client, which tries the others and explains failures. Repeating a read does no harm.
+Scripts call `get` often. Without the client and asyncio, the command takes 65 ms of CPU time instead of
+140. The fast path contacts only the first endpoint. Unless it gets a complete, successful response, the
+caller retries with the full client, which tries the other endpoints and explains failures. Reads are
+idempotent, so the retry is safe.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ if TYPE_CHECKING:
 
 _PATH: Final = "/etcdserverpb.KV/Range"
 _SILENCE_S: Final = 0.5
-"""Much longer than a read takes, and much shorter than anybody waits."""
+"""The fast path gives up after this long without data: far longer than a read takes, yet short for a user."""
 _KEYS_MAX: Final = 1000
-"""The client reads more in pages."""
+"""Larger ranges are left to the full client, which paginates."""
 _PLAIN_ENDPOINT: Final = re.compile(r"(?:http://)?([\w.-]+|\[[0-9a-f:]+\]):([0-9]{1,5})", re.ASCII)
 
 

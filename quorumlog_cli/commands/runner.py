@@ -53,7 +53,7 @@ def run(args: argparse.Namespace, action: Action, *, is_write: bool, default_out
 
 
 def print_locally(args: argparse.Namespace, show: Callable[[Output], None], *, default_output: str) -> Exit:
-    """Print a result that is already there."""
+    """Print a result that needs no request, and return the exit status."""
     output = Output(args.output or default_output, is_hex=getattr(args, "hex", False))
     try:
         show(output)

@@ -1,4 +1,4 @@
-"""Shows lines on the whole terminal, again and again."""
+"""A full-screen terminal display that is redrawn in place."""
 
 from __future__ import annotations
 

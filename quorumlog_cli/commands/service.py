@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from kvstore.client import Client, ServiceInstance
 
 _HELP = """\
-Services register their addresses under a name, and others find them. An instance that dies disappears by
-itself.
+Services register their addresses under a name, and others find them. An instance that dies is removed when
+its lease expires.
 """
 
 _REGISTER_HELP = """\
@@ -38,7 +38,10 @@ examples:
 def add_arguments(subparsers: Any) -> None:
     """Register service with its commands."""
     service = subparsers.add_parser(
-        "service", help="register services, and find them", description=_HELP, epilog=_EXAMPLES
+        "service",
+        help="service discovery: register services, and find them",
+        description=_HELP,
+        epilog=_EXAMPLES,
     )
     commands = service.add_subparsers(
         title="commands", dest="service_command", metavar="COMMAND", required=True
@@ -54,14 +57,18 @@ def add_arguments(subparsers: Any) -> None:
     register.takes_program = True
     register.add_argument("address", metavar="ADDRESS")
     register.add_argument(
-        "--label", action="append", default=[], metavar="KEY=VALUE", help="tell more about it; repeatable"
+        "--label",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="attach a label to the instance; may be given several times",
     )
     register.add_argument(
         "--ttl",
         type=whole_seconds,
         default=10,
         metavar="SECONDS",
-        help="how long it is found after it has died (10)",
+        help="TTL of the lease: how long the instance stays registered after it dies (default: 10)",
     )
     add_command(commands, "service list", run_list, "list the instances of all services")
 

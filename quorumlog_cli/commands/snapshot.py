@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from raft import ReplayedLog
 
 _SAVE_HELP = """\
-Save the whole store of the cluster, with its history, to FILE. Writes go on meanwhile. The backup shows the
-store at one moment, and has every write that was acknowledged before the command began. FILE appears only
-once it is complete, verified and on disk; until then it is FILE.part. --timeout limits each piece, not the
-whole transfer.
+Save the whole store of the cluster, with its history, to FILE. Writes continue meanwhile. The backup shows
+the store at one moment, and has every write that was acknowledged before the command began. FILE appears only
+once it is complete, verified and on disk; until then it is FILE.part. --timeout applies to each chunk, not
+the whole transfer.
 
 With --data-dir, save the store of a stopped member from its data directory, without asking the cluster.
-This includes the end of its log, of which the member never knew whether it was committed. The directory is
+This includes the tail of its log, which the member did not know to be committed. The directory is
 not modified.
 """
 _STATUS_HELP = """\

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 _STATUS_HELP = """\
 Ask every endpoint for its own view, and print a row for each: member id, version of etcd's API, role, Raft
-term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" if it does not
-tell: etcd, and the first release). If an endpoint does not answer, its row has the reason.
+term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" for etcd and
+for the first release, which do not report it). If an endpoint does not answer, its row has the reason.
 
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
 """
@@ -28,7 +28,7 @@ _HELP = ": `quorumlog doctor` says what to do"
 _STATUS_EXAMPLES = """\
 examples:
   quorumlog status --endpoints 127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399
-  quorumlog status --cluster                     also the members that are not named
+  quorumlog status --cluster                     all members, not only the endpoints
   quorumlog status -o json
 """
 
@@ -109,7 +109,7 @@ def _status_cells(endpoint: str, answer: MemberStatus | ClientError) -> tuple[st
 
 
 def role(status: MemberStatus) -> str:
-    """Return what a member is in its cluster."""
+    """Return the role of a member in its cluster."""
     if status.is_learner:
         return "learner"
     if not status.leader:

@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from quorumlog_cli.doctor.cluster import Facts
 
 _HELP = """\
-Show the members of a cluster, what they do, how long writes take, and whose disk is the slowest. One endpoint
-is enough: it knows the other members. The display is updated until Ctrl-C; without a terminal it is printed
-once. With -o json, each reading is a line.
+Show the members of a cluster, their request rates, the write latency, and whose disk is the slowest. One
+endpoint is enough: it knows the other members. The display is updated until Ctrl-C; without a terminal it is
+printed once. With -o json, each reading is a line.
 
 All times are means since the last reading. BEHIND counts the entries that a member has not applied yet.
 """
@@ -37,7 +37,7 @@ All times are means since the last reading. BEHIND counts the entries that a mem
 _EXAMPLES = """\
 examples:
   quorumlog top --interval 5s
-  quorumlog top -o json | head -1        a single reading, for a monitor
+  quorumlog top -o json | head -1        a single reading, for monitoring
 """
 
 _SYNCS = "etcd_disk_wal_fsync_duration_seconds"
@@ -48,7 +48,7 @@ _REQUESTS = "grpc_server_handled_total"
 
 @dataclass(frozen=True, slots=True)
 class MemberReading:
-    """What a member did since the last reading. None: it does not say."""
+    """What a member did since the last reading. None: it does not report that figure."""
 
     name: str
     role: str
@@ -73,7 +73,9 @@ class Reading:
 
 def add_arguments(subparsers: Any) -> None:
     """Register top."""
-    parser = add_command(subparsers, "top", run_top, "watch the members of a cluster", _HELP, _EXAMPLES)
+    parser = add_command(
+        subparsers, "top", run_top, "show the load and latency of each member, live", _HELP, _EXAMPLES
+    )
     parser.add_argument(
         "--interval",
         metavar="TIME",
@@ -131,7 +133,7 @@ async def _readings(
 
 
 def compare(before: Facts, now: Facts, passed_s: float, at: datetime) -> Reading:
-    """Return what happened between two looks at a cluster."""
+    """Return what happened between two samples of a cluster."""
     old = {seen.status.header.member_id: seen for seen in before.seen if seen.status}
     names = {member.member_id: member.name or f"{member.member_id:x}" for member in now.members}
     newest = max((seen.status.raft_applied_index for seen in now.seen if seen.status), default=0)
@@ -168,7 +170,7 @@ def compare(before: Facts, now: Facts, passed_s: float, at: datetime) -> Reading
 
 
 def _growth(before: Mapping[str, float], now: Mapping[str, float]) -> Mapping[str, float]:
-    """Return by how much each counter has grown. Those of a process that was started again are left out."""
+    """Return by how much each counter has grown. Those of a process that restarted are left out."""
     return {name: value - before[name] for name, value in now.items() if value >= before.get(name, math.inf)}
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 _HELP = """\
-Compare keys, then carry out one of two lists of operations, all in one atomic step: the first list if every
+Compare keys, then execute one of two lists of operations, all in one atomic step: the first list if every
 comparison holds, the second if not. Print SUCCESS or FAILURE, and the output of each operation after an empty
 line.
 
@@ -37,7 +37,7 @@ Or as text on standard input or in --file. As in etcdctl, it has three blocks, e
 A comparison is TARGET(KEY) OPERATOR OPERAND. TARGET: version (ver), create (c), mod (m), value (val),
 lease (hexadecimal). OPERATOR: = != < >. A missing key has version, create, mod and lease 0.
 An operation is put, get or del with that command's key, value, range and revision options.
-Double quotes keep blanks and allow the escapes \\" \\\\ \\n \\r \\t \\xHH; single quotes keep everything.
+Double quotes keep spaces and allow the escapes \\" \\\\ \\n \\r \\t \\xHH; single quotes keep everything.
 """
 
 _EXAMPLES = """\
@@ -53,14 +53,21 @@ examples:
 
 def add_arguments(subparsers: Any) -> None:
     """Register txn."""
-    parser = add_command(subparsers, "txn", run_txn, "compare and change atomically", _HELP, _EXAMPLES)
+    parser = add_command(
+        subparsers,
+        "txn",
+        run_txn,
+        "compare and change keys atomically (an etcd transaction)",
+        _HELP,
+        _EXAMPLES,
+    )
     parser.add_argument("--compare", metavar="COMPARISON", action="append", default=[], help="a condition")
     parser.add_argument(
         "--then",
         metavar="OPERATION",
         action="append",
         default=[],
-        help="carry it out if all comparisons hold",
+        help="execute it if all comparisons hold",
     )
     parser.add_argument(
         "--else",
@@ -68,7 +75,7 @@ def add_arguments(subparsers: Any) -> None:
         action="append",
         default=[],
         dest="otherwise",
-        help="carry it out if a comparison does not hold",
+        help="execute it if a comparison does not hold",
     )
     parser.add_argument("--file", metavar="FILE", help="read the text form from FILE (-: standard input)")
     parser.add_argument(

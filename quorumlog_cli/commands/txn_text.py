@@ -7,8 +7,8 @@
                                 an empty line
     get k1                      operations if not
 
-Blanks separate words, no-break ones too. Double quotes keep blanks and allow the escapes \\" \\\\ \\n \\r \\t
-and \\xHH; single quotes keep everything as it is. A comma after the last quote of a line counts for nothing.
+Spaces separate words, including no-break spaces. Double quotes keep spaces and allow the escapes \\" \\\\ \\n
+\\r \\t and \\xHH; single quotes keep everything as it is. A comma after the last quote of a line is ignored.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ def parse_operation(line: str, *, is_hex: bool = False) -> Operation:
 
 
 def split_words(line: str) -> list[str]:
-    """Split at blanks outside quotes. Raises UsageError for an unclosed quote."""
+    """Split at spaces outside quotes. Raises UsageError for an unclosed quote."""
     words: list[str] = []
     position = 0
     while True:

@@ -21,28 +21,29 @@ if TYPE_CHECKING:
 
 _INSPECT_HELP = """\
 Print what the data directory DIR of a member holds: its owner, hard state, high-water mark, configurations,
-segments, entries (index, term, kind and size, but no values), every fault with its place, and what a start
-would do. Nothing is modified. You can inspect a running member, but its log changes meanwhile. The state
-(DIR/state) is not read.
+segments, entries (index, term, kind and size, but no values), every problem with its location, and what the
+member would do at startup. Nothing is modified. You can inspect a running member, but its log changes
+meanwhile. The state (DIR/state) is not read.
 
-Of a segment, WHOLE is how far the records are complete, and WRITTEN the last byte that is not zero. If they
-differ, something is incomplete or damaged. Its CHAIN must equal NEXT CHAIN of the segment before.
+For each segment, WHOLE is the offset up to which its records are complete, and WRITTEN its last nonzero byte.
+If they differ, something is incomplete or damaged. CHAIN is a checksum that must equal NEXT CHAIN of the
+previous segment.
 """
 _VERIFY_HELP = """\
-Read the log in the data directory DIR as a start does. Print every fault with its place, and what a start
-would do. Nothing is modified. You can verify a running member; what it writes meanwhile is not checked. The
-state (DIR/state) is not read.
+Read the write-ahead log in the data directory DIR as the member does at startup. Print every problem with its
+location, and what the member would do at startup. Nothing is modified. You can verify a running member; what
+it writes meanwhile is not checked. The state (DIR/state) is not read.
 """
 _EPILOG = """\
 exit status:
-  0  sound. This includes an end that a power cut or kill has torn: a start removes it, and it was never
-     acknowledged
+  0  sound. This includes a torn write at the tail, left by a power cut or kill: it was never acknowledged,
+     and is removed at startup
   1  damaged: a member would refuse to start, or have no vote until it has caught up
   2  bad argument, or DIR is not a data directory
 """
 
 _DAMAGED: Final = Exit.REFUSED
-"""Status 1, with which a member ends on such a directory, too."""
+"""Status 1, with which a member also exits on such a directory."""
 
 _ENTRIES_DEFAULT: Final = 100
 
@@ -58,7 +59,9 @@ _AT_A_START: Final = {
 def add_arguments(subparsers: Any) -> None:
     """Register wal and its commands."""
     wal = subparsers.add_parser(
-        "wal", help="inspect or verify the log of a member", description="The log in a data directory."
+        "wal",
+        help="inspect or verify the write-ahead log of a member",
+        description="Inspect or verify the write-ahead log (WAL) in a member's data directory.",
     )
     commands = wal.add_subparsers(title="commands", dest="wal_command", metavar="COMMAND", required=True)
 

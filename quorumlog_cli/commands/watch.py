@@ -44,7 +44,11 @@ def add_arguments(subparsers: Any) -> None:
     parser.takes_program = True
     define_range(parser)
     parser.add_argument(
-        "--rev", type=count, default=0, metavar="REVISION", help="begin with the changes of this revision"
+        "--rev",
+        type=count,
+        default=0,
+        metavar="REVISION",
+        help="start from this revision, replaying past changes",
     )
     parser.add_argument("--prev-kv", action="store_true", help="also print the previous key and value")
     parser.add_argument("--hex", action="store_true", help="keys and values are hexadecimal")
@@ -78,7 +82,7 @@ def _print(output: Output, event: WatchEvent) -> None:
 
 
 async def _run_program(program: list[str], event: WatchEvent, *, is_hex: bool) -> None:
-    """Run a program for a change. If it fails, say so: the next change comes nevertheless."""
+    """Run a program for a change. If it fails, report that and keep watching."""
     import asyncio
 
     key, value = event.kv.key, event.kv.value

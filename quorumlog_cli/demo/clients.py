@@ -1,7 +1,7 @@
-"""At each node one client writes, one reads, and one reads data that may be old. Another one asks the nodes
-who leads.
+"""The clients of a demo. At each node, one writes, one makes linearizable reads, one makes stale
+(serializable) reads, and one polls the node's role.
 
-What the clients are told goes into two places: into the recording, for people, and into a history, for the
+Their responses go into two places: into the recording, for people, and into a history, for the
 checkers. Each client waits for its answer before it asks again, so a node that refuses slowly is asked less
 often.
 """
@@ -22,27 +22,27 @@ from kvstore.checking.history import Operation, Put, Range, Request
 from kvstore.pb.rpc_pb2 import PutResponse
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.demo.nodes import Nodes, wait_until
-from quorumlog_cli.demo.record import Answer, Kind, Outcome, Recording, Role, Sight
+from quorumlog_cli.demo.record import Answer, Kind, Outcome, Recording, Role, RoleSample
 from quorumlog_cli.history.calls import perform
 from quorumlog_cli.history.rpc import Rpc
 
 KEYS = 12
-PAUSES_S: dict[Kind, float] = {"write": 0.04, "read": 0.08, "stale read": 0.12}
+THINK_TIMES_S: dict[Kind, float] = {"write": 0.04, "read": 0.08, "stale read": 0.12}
 """How long each client pauses after an answer. There are a few hundred calls a second in all, so that even on
-a small machine the nodes have the processors to themselves."""
+a small machine the nodes have the CPUs to themselves."""
 AFTER_ERROR_S = 0.15
 MET_TRAILER = "quorumlog-ack-met"
 CONNECT_TIMEOUT_S = 5.0
 """Right after five nodes were started, the first connection may take this long. That says nothing about the
 nodes."""
-LOOK_EVERY_S = 0.1
+POLL_INTERVAL_S = 0.1
 ACKNOWLEDGED_TIMEOUT_S = 30.0
-LOOK_TIMEOUT_S = 0.5
+POLL_TIMEOUT_S = 0.5
 UNREACHED = "failed to connect to all addresses"
 """Part of grpcio's message if nobody listens: the call was never sent."""
 
 
-class HeedfulRpc(Rpc):
+class TrailerRpc(Rpc):
     """Keeps the trailers of the answer to the last write."""
 
     trailers: Mapping[str, str] = MappingProxyType({})
@@ -73,7 +73,7 @@ class Clients:
     def start(self) -> None:
         for index in range(len(self._cluster.members)):
             self._tasks.append(asyncio.create_task(self._watch(index)))
-            self._tasks += [asyncio.create_task(self._run(index, kind)) for kind in PAUSES_S]
+            self._tasks += [asyncio.create_task(self._run(index, kind)) for kind in THINK_TIMES_S]
 
     async def stop(self) -> None:
         """Let each client finish its call. If one of them raised an error, raise that."""
@@ -126,37 +126,39 @@ class Clients:
     async def write_at_once(self, index: int, number: int) -> None:
         """Send this many writes to a node at once, each from a client of its own. They count like all
         others."""
-        async with HeedfulRpc(self._cluster.members[index].endpoint) as rpc:
+        async with TrailerRpc(self._cluster.members[index].endpoint) as rpc:
 
             async def write(process: int, key: int) -> None:
                 begin_s = self.now_s()
                 request = Put(b"key-%02d" % (key % KEYS), b"client-%d-burst" % process)
                 operation = await self.call(rpc, index, process, request)
-                self._note(operation, "write", begin_s, rpc.trailers)
+                self._record(operation, "write", begin_s, rpc.trailers)
 
             await asyncio.gather(*(write(self.new_process(), key) for key in range(number)))
 
-    def _note(self, operation: Operation, kind: Kind, begin_s: float, trailers: Mapping[str, str]) -> Outcome:
+    def _record(
+        self, operation: Operation, kind: Kind, begin_s: float, trailers: Mapping[str, str]
+    ) -> Outcome:
         """Add the answer to the recording."""
-        words, outcome = _told(operation, trailers)
+        words, outcome = _classify(operation, trailers)
         self._recording.answers.append(Answer(operation.node, kind, begin_s, self.now_s(), outcome, words))
         return outcome
 
     async def _run(self, index: int, kind: Kind) -> None:
         member = self._cluster.members[index]
         process, number = self.new_process(), 0
-        rpc = HeedfulRpc(member.endpoint)
+        rpc = TrailerRpc(member.endpoint)
         async with rpc:
             await rpc.is_connected(CONNECT_TIMEOUT_S)
             while not self._stopping.is_set():
                 number += 1
                 begin_s = self.now_s()
                 operation = await self.call(rpc, index, process, _request(kind, process, number))
-                outcome = self._note(operation, kind, begin_s, rpc.trailers)
-                if operation.return_ns is None:  # it may happen yet: another client goes on
+                outcome = self._record(operation, kind, begin_s, rpc.trailers)
+                if operation.return_ns is None:  # it may still take effect, so continue as a new client
                     process = self.new_process()
                 is_done = outcome in ("acknowledged", "degraded")
-                await self._pause(PAUSES_S[kind] if is_done else AFTER_ERROR_S)
+                await self._pause(THINK_TIMES_S[kind] if is_done else AFTER_ERROR_S)
 
     async def _pause(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -165,14 +167,14 @@ class Clients:
 
     async def _watch(self, index: int) -> None:
         member = self._cluster.members[index]
-        async with Rpc(member.endpoint, timeout_s=LOOK_TIMEOUT_S) as rpc:
+        async with Rpc(member.endpoint, timeout_s=POLL_TIMEOUT_S) as rpc:
             while not self._stopping.is_set():
-                role, term = await look(rpc)
-                self._recording.sights.append(Sight(self.now_s(), member.name, role, term))
-                await self._pause(LOOK_EVERY_S)
+                role, term = await role_and_term(rpc)
+                self._recording.samples.append(RoleSample(self.now_s(), member.name, role, term))
+                await self._pause(POLL_INTERVAL_S)
 
 
-async def look(rpc: Rpc) -> tuple[Role, int]:
+async def role_and_term(rpc: Rpc) -> tuple[Role, int]:
     """Ask a node for its role and term. This is only what the node itself believes."""
     try:
         status = await rpc.status()
@@ -190,7 +192,7 @@ def _request(kind: Kind, process: int, number: int) -> Request:
     return Range(key, serializable=kind == "stale read")
 
 
-def _told(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, Outcome]:
+def _classify(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, Outcome]:
     """Return the error that the client got, or "", and the outcome. `trailers` are those of a successful
     write."""
     if operation.outcome == "ok" and not is_told_applied(operation):
@@ -198,10 +200,10 @@ def _told(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, Outco
         return "", "acknowledged" if is_met else "degraded"
     words = operation.error.rpartition(" (applied: ")[0]
     if is_told_applied(operation):
-        # Each has a revision of its own, and all the same is to be said of them.
+        # Remove the revision, so that the report groups these errors into one row.
         return re.sub(r"revision \d+", "revision ...", words), "unmet"
     if UNREACHED in words:
-        return "nobody listens there: no connection", "unreached"
+        return "connection failed: nothing is listening", "unreached"
     return words, "refused" if operation.outcome == "fail" else "unknown"
 
 

@@ -3,8 +3,8 @@
 quorumlog's own coordinator works differently. A majority of the nodes has each decision in its log, so
 another node can continue, and no two nodes can decide differently.
 
-The nodes are state machines: a message or a time-out goes in, messages come out. `play` delivers one message
-after the other. A time-out comes only when no message is under way, and the coordinator's comes first: this
+The nodes are state machines: a message or a timeout goes in, messages come out. `play` delivers one message
+after the other. A timeout comes only when no message is in flight, and the coordinator's comes first: this
 is what three-phase commit expects of a network, and what a cut breaks. Nobody refuses here: with a refusal,
 all that remains is to abort.
 """
@@ -26,7 +26,7 @@ class Protocol(NamedTuple):
     name: str
     has_pre_commit: bool
     asks_others: bool
-    """Whether a participant asks the others after a time-out, before it decides (the termination
+    """Whether a participant asks the others after a timeout, before it decides (the termination
     protocol)."""
 
 
@@ -63,12 +63,12 @@ class Node(ABC):
             self.answers[message.sender] = message.state
         return []
 
-    def tell_all(self, text: Literal["prepare", "pre-commit", "commit", "abort", "state?"]) -> list[Message]:
+    def broadcast(self, text: Literal["prepare", "pre-commit", "commit", "abort", "state?"]) -> list[Message]:
         return [Message(self.name, other, text) for other in self.others]
 
     def ask(self) -> list[Message]:
         self.answers = {}
-        return self.tell_all("state?")
+        return self.broadcast("state?")
 
     def decide(self) -> None:
         """Follow somebody who has decided. If nobody is known to have decided, decide alone, if the protocol
@@ -116,9 +116,9 @@ class Coordinator(Node):
         if self.protocol.has_pre_commit and self.phase == "prepare":
             self.phase = "pre-commit"
             self.agreed = set()
-            return self.tell_all("pre-commit")
+            return self.broadcast("pre-commit")
         self.state = "commit"
-        return self.tell_all("commit")
+        return self.broadcast("commit")
 
     def time_out(self) -> list[Message]:
         if self.state != "waiting":
@@ -127,10 +127,10 @@ class Coordinator(Node):
             self.decide()
             return []
         self.state = "abort"
-        return self.tell_all("abort")
+        return self.broadcast("abort")
 
     def restart(self) -> list[Message]:
-        """Continue after a crash. With three phases, the others may have decided in the meantime."""
+        """Recover after a crash. With three phases, the others may have decided in the meantime."""
         if self.state == "waiting" and self.protocol.has_pre_commit:
             return self.ask()
         return self.time_out()
@@ -144,7 +144,7 @@ class Fault(NamedTuple):
     """`cut`: the node runs, but gets no messages, and its own do not arrive."""
     node: str
     after: int
-    """The fault begins when this many messages have arrived. It ends when further time-outs change
+    """The fault begins when this many messages have arrived. It ends when further timeouts change
     nothing."""
 
 
@@ -185,7 +185,7 @@ def play(protocol: Protocol, fault: Fault, participants: Sequence[str] = ("A", "
 
 
 _TIMEOUTS: Final = 4
-"""How many time-outs each node has during the fault, and again after it. A node needs one to ask and one to
+"""How many timeouts each node has during the fault, and again after it. A node needs one to ask and one to
 decide. Then the others can ask again, and learn the decision."""
 
 
@@ -197,7 +197,7 @@ class _World:
         for name in participants:
             others = ("C", *(other for other in participants if other != name))
             self._nodes[name] = Participant(name, others, protocol, "working")
-        self._under_way = deque(self._coordinator.tell_all("prepare"))
+        self._in_flight = deque(self._coordinator.broadcast("prepare"))
         self._arrived = 0
         self._silent = ""
         """The node that no message reaches or leaves."""
@@ -205,12 +205,12 @@ class _World:
         self._steps: list[Step] = []
 
     def play(self) -> Run:
-        while self._under_way and self._arrived < self._fault.after:
+        while self._in_flight and self._arrived < self._fault.after:
             self._deliver()
         self._silent = self._fault.node
         if self._fault.kind == "crash":
             self._dead = self._fault.node
-        self._note(f"{self._fault.node} {'crashes' if self._dead else 'is cut off'}")
+        self._record(f"{self._fault.node} {'crashes' if self._dead else 'is cut off'}")
         when_broken = self._on_disk()
         self._let_time_pass()
         blocked = tuple(
@@ -219,12 +219,12 @@ class _World:
             if name not in ("C", self._dead) and node.state in ("ready", "pre-commit")
         )
         if blocked:
-            self._note(f"time passes: {' and '.join(blocked)} must wait")
+            self._record(f"time passes: {' and '.join(blocked)} must wait")
         later = self._on_disk()
         if self._dead == "C":
-            self._under_way += self._coordinator.restart()
+            self._in_flight += self._coordinator.restart()
         self._silent = self._dead = ""
-        self._note(f"{self._fault.node} is back")
+        self._record(f"{self._fault.node} is back")
         self._let_time_pass()
         return Run(tuple(self._steps), blocked, when_broken, later, self._on_disk())
 
@@ -234,26 +234,26 @@ class _World:
     def _let_time_pass(self) -> None:
         for _ in range(_TIMEOUTS):
             for name, node in self._nodes.items():
-                while self._under_way:
+                while self._in_flight:
                     self._deliver()
                 if name != self._dead:
                     state, heard = node.state, node.answers
-                    self._under_way += node.time_out()
+                    self._in_flight += node.time_out()
                     if node.state != state:
-                        self._note(f"{name} times out{_in_words(heard)}")
+                        self._record(f"{name} times out{_in_words(heard)}")
 
     def _deliver(self) -> None:
-        message = self._under_way.popleft()
+        message = self._in_flight.popleft()
         if self._silent in (message.sender, message.to):
             return
         self._arrived += 1
         node = self._nodes[message.to]
         state = node.state
-        self._under_way += node.receive(message)
+        self._in_flight += node.receive(message)
         if node.state != state:
-            self._note(f"{message.text} reaches {message.to}")
+            self._record(f"{message.text} reaches {message.to}")
 
-    def _note(self, event: str) -> None:
+    def _record(self, event: str) -> None:
         states = ("dead" if name == self._dead else node.state for name, node in self._nodes.items())
         self._steps.append(Step(event, tuple(states)))
 

@@ -4,6 +4,7 @@ lost?"""
 from __future__ import annotations
 
 from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
 from quorumlog_cli.demo.record import (
     Figure,
     Recording,
@@ -12,11 +13,10 @@ from quorumlog_cli.demo.record import (
     acknowledged_s,
     by_hand,
     count,
+    leaderships,
     longest_gap,
-    reigns,
 )
 from quorumlog_cli.demo.screen import Screen
-from quorumlog_cli.demo.stage import Stage, Times, check, staged
 
 NODES = ("n1", "n2", "n3")
 LEADER = 0
@@ -24,53 +24,55 @@ SETTLED_S = 1.0
 TITLE = "The leader is killed"
 
 
-async def tell_failover(screen: Screen, times: Times) -> Recording:
+async def run_failover(screen: Screen, times: Times) -> Recording:
     recording = Recording("failover", TITLE, NODES)
     screen.title(f"{TITLE}: three nodes, one is lost")
     screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
-    async with staged(recording, screen, times) as stage:
-        await _story(stage)
+    async with running_harness(recording, screen, times) as harness:
+        await _scenario(harness)
     return recording
 
 
-async def _story(stage: Stage) -> None:
-    screen, clients, recording, times = stage.screen, stage.clients, stage.recording, stage.times
-    await stage.move_leader(LEADER)
+async def _scenario(harness: Harness) -> None:
+    screen, clients, recording, times = harness.screen, harness.clients, harness.recording, harness.times
+    await harness.move_leader(LEADER)
     screen.say(
-        f"{stage.name(LEADER)} leads. At each node there are three clients: one writes, one reads "
-        "(linearizable: never old data), and one reads that node's own data (serializable: may be old). "
-        "A write is acknowledged when two of the three nodes have it on disk."
+        f"{harness.name(LEADER)} leads. At each node there are three clients: one writes, one reads "
+        "(linearizable: never stale), and one reads that node's own data (serializable: may be stale). A "
+        "write is acknowledged when two of the three nodes have it on disk."
     )
     clients.start()
-    await stage.watch(times.before_s)
+    await harness.watch(times.before_s)
 
-    screen.say(f"Now {stage.name(LEADER)} is killed (kill -9). It has no time to tell anybody.")
+    screen.say(f"Now {harness.name(LEADER)} is killed (kill -9). It has no time to tell anybody.")
     killed_s = clients.now_s()
-    stage.mark(f"kill -9 {stage.name(LEADER)}", is_fault=True)
-    stage.kill(LEADER)
-    await stage.watch(times.fault_s * 0.6)
+    harness.mark(f"kill -9 {harness.name(LEADER)}", is_fault=True)
+    harness.kill(LEADER)
+    await harness.watch(times.fault_s * 0.6)
 
-    screen.say(f"The two others go on without it. Now {stage.name(LEADER)} starts again, with its old disk.")
-    stage.mark(f"{stage.name(LEADER)} starts again")
-    await stage.restart(LEADER)
-    stage.mark(f"{stage.name(LEADER)} serves")
-    await stage.watch(times.after_s)
+    screen.say(
+        f"The other two continue without it. Now {harness.name(LEADER)} starts again, with its old disk."
+    )
+    harness.mark(f"{harness.name(LEADER)} starts again")
+    await harness.restart(LEADER)
+    harness.mark(f"{harness.name(LEADER)} serves")
+    await harness.watch(times.after_s)
     await clients.stop()
     recording.end_s = clients.now_s()
 
     screen.say("The clients have stopped. Now every answer is checked.")
-    recording.is_good = await check(stage)
-    _tell(stage, killed_s)
-    _conclude(recording)
+    recording.is_good = await check(harness)
+    _summarize(harness, killed_s)
+    _explain(recording)
 
 
-def _tell(stage: Stage, killed_s: float) -> None:
-    """Say what the clients saw, and how long it took."""
-    recording = stage.recording
-    dead = stage.name(LEADER)
+def _summarize(harness: Harness, killed_s: float) -> None:
+    """Report what the clients saw, and how long it took."""
+    recording = harness.recording
+    dead = harness.name(LEADER)
     alive = [node for node in recording.nodes if node != dead]
     (absence,) = recording.absences
-    successor = next((one for one in reigns(recording.sights) if one.begin_s > killed_s), None)
+    successor = next((one for one in leaderships(recording.samples) if one.begin_s > killed_s), None)
     # Until some time after the election: a later pause of the machine is another matter.
     until_s = absence.end_s if successor is None else min(absence.end_s, successor.begin_s + SETTLED_S)
     gap = longest_gap(acknowledged_s(recording.answers, alive), killed_s, until_s)
@@ -78,25 +80,25 @@ def _tell(stage: Stage, killed_s: float) -> None:
     recording.spans.append(Span(*gap, f"no write acknowledged: {gap_s:.2f} s"))
     took_over = "nobody was seen to take over" if successor is None else f"{successor.node} took over"
     term = "" if successor is None else f" in term {successor.term}"
-    stage.screen.result(
+    harness.screen.result(
         f"{took_over}{term}; no write was acknowledged for {gap_s:.2f} s", is_good=successor is not None
     )
     acknowledged = count(recording.answers, "acknowledged", kinds=["write"])
     unknown = count(recording.answers, "unknown")
-    kept = "every one is still there" if recording.is_good else "NOT every answer was true: see below"
+    kept = "every one is still there" if recording.is_good else "NOT every answer was correct: see below"
     recording.headline = (
         f"The leader of three nodes was killed while clients wrote. {took_over}{term}; for {gap_s:.2f} "
-        f"seconds no write was acknowledged. In all, {acknowledged:,} were, and {kept}."
+        f"seconds no write was acknowledged. In all, {acknowledged:,} writes were acknowledged, and {kept}."
     )
     recording.figures += [
         Figure(f"{gap_s:.2f} s", "without an acknowledged write, as the clients of the other nodes saw it"),
         Figure(f"{acknowledged:,}", "writes acknowledged"),
         Figure("0" if recording.is_good else "NOT 0?", "of them lost, as the check of all answers shows"),
-        Figure(f"{unknown:,}", "writes in progress at the kill, whose outcome their clients could not know"),
+        Figure(f"{unknown:,}", "writes in flight at the kill, whose outcome their clients could not know"),
     ]
 
 
-def _conclude(recording: Recording) -> None:
+def _explain(recording: Recording) -> None:
     recording.sections.insert(
         0,
         Section(
@@ -108,20 +110,20 @@ def _conclude(recording: Recording) -> None:
                     "leader, and two majorities always share a node.",
                 ),
                 (
-                    "Nobody waited",
+                    "No wait for the election timeout",
                     "The election timeout is 1 to 2 seconds, as in etcd. But the port of a dead process "
                     "refuses connections. The others notice that at once, and elect another leader. A "
                     "machine without power refuses nothing: then they wait for the timeout.",
                 ),
                 (
                     "Compared with etcd",
-                    "etcd 3.5.1 waits for its timeout in both cases. The benchmarks kill the leaders "
-                    "of both in turns.",
+                    "etcd 3.5.1 waits for its timeout in both cases. The benchmarks measure both the same "
+                    "way.",
                 ),
                 (
                     "The old leader comes back",
-                    "It starts with its old disk, and follows. The end of its log, which was never "
-                    "acknowledged, is replaced if the others have gone on without it. In MySQL's "
+                    "It restarts with its old disk, as a follower. The tail of its log, which was never "
+                    "acknowledged, is replaced if the others have moved on without it. In MySQL's "
                     "semi-synchronous replication you have to discard such a source: when it starts, it "
                     "commits transactions that nobody acknowledged.",
                 ),
@@ -132,9 +134,9 @@ def _conclude(recording: Recording) -> None:
         by_hand(
             recording.name,
             (f"{PROGRAM} start 3", "a cluster of three"),
-            (f"{PROGRAM} status", "who leads"),
+            (f"{PROGRAM} status", "shows the leader"),
             (f"{PROGRAM} kill 1", "kill -9 of node 1"),
             (f"{PROGRAM} ctl put key value", "a write, at any node that takes it"),
-            (f"{PROGRAM} start", "starts what is down"),
+            (f"{PROGRAM} start", "restarts the stopped node"),
         )
     )

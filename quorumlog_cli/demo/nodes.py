@@ -61,7 +61,7 @@ class Nodes:
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
         process = start_child(serve_command(self._cluster, node), node.log, environment)
         self._processes[index] = process
-        node.note(process.pid)
+        node.write_pid(process.pid)
 
     def kill(self, index: int) -> None:
         process = self._processes.pop(index)
@@ -74,7 +74,7 @@ class Nodes:
         answers = await asyncio.to_thread(probe.ask, nodes, timeout_s, linearizable=True)
         for node in nodes:
             answer = answers[node.number]
-            if isinstance(answer, probe.Silent):
+            if isinstance(answer, probe.NotServing):
                 log = node.log.read_text(errors="replace").splitlines()
                 raise ClusterError(f"{node.name} does not serve: {answer.reason}; {' '.join(log[-1:])}")
 
@@ -84,16 +84,16 @@ class Nodes:
 
     async def partition(self, *sides: Sequence[int]) -> None:
         """Cut the links between the sides. Raises ClusterError."""
-        await _tell(faults.partition([[self.members[index] for index in side] for side in sides]))
+        await _send(faults.partition([[self.members[index] for index in side] for side in sides]))
 
     async def heal(self) -> None:
         """Restore all links. Raises ClusterError."""
-        await _tell(faults.heal(self._cluster))
+        await _send(faults.heal(self._cluster))
 
 
-async def _tell(requests: dict[Node, faults.Request]) -> None:
+async def _send(requests: dict[Node, faults.Request]) -> None:
     answers = await asyncio.to_thread(faults.ask, requests)
     for node in requests:
         answer = answers.get(node)
         if not isinstance(answer, dict) or not answer.get("ok"):
-            raise ClusterError(f"{node.name} could not be told: {answer}")
+            raise ClusterError(f"{node.name} did not accept the fault request: {answer}")

@@ -1,4 +1,4 @@
-"""Carries out one order with each pattern while the same thing breaks at the same step, and compares the
+"""Runs one order with each pattern while the same thing breaks at the same step, and compares the
 results.
 
 Nothing is invented: every outcome comes from a run. XA, TCC, sagas and messages run on quorumlog's own
@@ -8,7 +8,9 @@ coordinator (`shop`), and the textbook's two-phase and three-phase commit in a m
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
@@ -16,10 +18,10 @@ from coordinator.transaction import TWO_PHASE, Branch, Options, Result, Status, 
 from quorumlog.testing.virtual_loop import run_virtually
 from quorumlog_cli.demo import commit_protocols
 from quorumlog_cli.demo.commit_protocols import Fault, Protocol, State
-from quorumlog_cli.demo.shop import SERVICES, Has, Part, Shop, Trouble
+from quorumlog_cli.demo.shop import SERVICES, Has, Outage, Part, Shop
 
 LATER_S: Final = 10.0
-"""How long the fault lasts. By then, another node calls the services, and all time-outs are over."""
+"""How long the fault lasts. By then, another node calls the services, and all timeouts are over."""
 
 UNBROKEN_S: Final = 1.0
 """If nothing breaks, everything is done after this time."""
@@ -30,7 +32,7 @@ STEPS: Final = {
     1: "order has done its part",
     2: "order and stock have done their parts",
     3: "all three have done their parts",
-    4: "order has heard that all are ready",
+    4: "order has learned that all are prepared",
 }
 """When the fault begins: after this many operations of the services. Sagas and messages are finished after
 three, because the services need not be told a decision."""
@@ -46,11 +48,11 @@ class Outcome(NamedTuple):
     later: Parts
     """While the fault lasts."""
     end: Parts
-    """After the repair, when everything has come to rest."""
+    """After the repair, when the transaction has finished."""
 
     @property
     def verdict(self) -> Verdict:
-        """Return the worst that others can see, during the fault or for ever."""
+        """Return the worst that others can see, during the fault or permanently."""
         if 0 < _done(self.end) < len(self.end):
             return "torn"
         visible = {part.has for part in self.later if part.trouble != "down"}
@@ -80,7 +82,7 @@ _GID: Final = "order-1"
 
 
 def _transaction(model: str, *branches: Branch, query_prepared: str = "") -> Transaction:
-    # After five seconds, the coordinator decides what nobody has. A saga is decided when it begins.
+    # After five seconds, the coordinator resolves an undecided transaction. A saga is decided when it begins.
     options = Options(retry_interval_s=1, timeout_to_fail_s=0 if model == "saga" else 5)
     return Transaction(
         _GID, model, Status.PREPARED, 0, 0, options, [*branches], query_prepared=query_prepared
@@ -133,7 +135,21 @@ def _run(begin: Callable[[Shop], Awaitable[None]], fault: Fault) -> Outcome:
             assert end.status.is_final, end
             return Outcome(shop.when_broken, later, shop.look())
 
-    return run_virtually(run())
+    with _without_coordinator_warnings():
+        return run_virtually(run())
+
+
+@contextmanager
+def _without_coordinator_warnings() -> Iterator[None]:
+    """Keep the simulated nodes from warning about the faults that the demo injects. Errors are still
+    logged."""
+    logger = logging.getLogger("coordinator")
+    level = logger.level
+    logger.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
 
 
 # --- in the model -------------------------------------------------------------------------------------------
@@ -152,7 +168,7 @@ def _play(protocol: Protocol, fault: Fault) -> Outcome:
     after = fault.after if fault.after <= len(SERVICES) else fault.after + len(SERVICES)
     node = "C" if fault.node == "coordinator" else fault.node
     run = commit_protocols.play(protocol, Fault(fault.kind, node, after), SERVICES)
-    trouble: Trouble = "down" if fault.kind == "crash" else "cut off"
+    trouble: Outage = "down" if fault.kind == "crash" else "cut off"
 
     def parts(states: tuple[State, ...], gone: str) -> Parts:
         return tuple(

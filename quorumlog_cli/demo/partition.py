@@ -1,4 +1,5 @@
-"""Five nodes are cut into two and three, with the leader on the small side: who answers, and who refuses?"""
+"""Five nodes are partitioned into two and three, with the leader in the minority: which serve, and which
+refuse?"""
 
 from __future__ import annotations
 
@@ -9,6 +10,7 @@ from itertools import groupby
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
 from quorumlog_cli.demo.nodes import wait_until
 from quorumlog_cli.demo.record import (
     Answer,
@@ -20,12 +22,11 @@ from quorumlog_cli.demo.record import (
     acknowledged_s,
     by_hand,
     count,
+    leaderships,
     longest_gap,
-    reigns,
     shown_duration,
 )
 from quorumlog_cli.demo.screen import Screen
-from quorumlog_cli.demo.stage import Stage, Times, check, staged
 from quorumlog_cli.history.rpc import Rpc
 from raft import inspect_directory
 
@@ -34,14 +35,14 @@ LEADER = 0
 MINORITY, MAJORITY = (0, 1), (2, 3, 4)
 BURST = 8
 """How many writes are sent at once, right after the cut. The old leader still adds them to its log."""
-TITLE = "A network is cut in two"
+TITLE = "A network partition"
 AGREE_TIMEOUT_S = 10.0
 SETTLED_S = 1.0
 
 
 @dataclass(slots=True)
-class Seen:
-    """What was found out while the story was told."""
+class Observations:
+    """What the scenario measured."""
 
     cut_s: float = 0.0
     heal_begun_s: float = 0.0
@@ -59,79 +60,79 @@ class Seen:
         return [index for index, term in self.tail if self.afterwards.get(index) not in (None, term)]
 
 
-async def tell_partition(screen: Screen, times: Times) -> Recording:
+async def run_partition(screen: Screen, times: Times) -> Recording:
     recording = Recording("partition", TITLE, NODES)
-    screen.title(f"{TITLE}: five nodes, two here and three there")
+    screen.title(f"{TITLE}: five nodes, split into two and three")
     screen.say("Starting five nodes on this machine, on free ports, in a temporary directory ...")
-    async with staged(recording, screen, times) as stage:
-        await _story(stage)
+    async with running_harness(recording, screen, times) as harness:
+        await _scenario(harness)
     return recording
 
 
-async def _story(stage: Stage) -> None:
-    screen, clients, recording, times = stage.screen, stage.clients, stage.recording, stage.times
-    seen = Seen()
-    await stage.move_leader(LEADER)
+async def _scenario(harness: Harness) -> None:
+    screen, clients, recording, times = harness.screen, harness.clients, harness.recording, harness.times
+    observed = Observations()
+    await harness.move_leader(LEADER)
     screen.say(
-        "n1 leads. At each node there are three clients: one writes, one reads (linearizable: never old "
-        "data), and one reads that node's own data (serializable: may be old). A write is acknowledged when "
-        "three of the five nodes have it on disk."
+        "n1 leads. At each node there are three clients: one writes, one reads (linearizable: never stale), "
+        "and one reads that node's own data (serializable: may be stale). A write is acknowledged when three "
+        "of the five nodes have it on disk."
     )
     clients.start()
-    await stage.watch(times.before_s)
+    await harness.watch(times.before_s)
 
     screen.say(
-        "Now the network is cut: n1 and n2 on this side, n3, n4 and n5 on that side. All processes go on, "
-        "and all clients reach their node, but nothing passes between the sides. The leader n1 is on the "
-        "small side and does not know it yet, so its clients continue to write. "
-        f"{BURST} more writes are sent to n1 at once, so that its log has something to lose."
+        "Now the network is partitioned: n1 and n2 on one side, n3, n4 and n5 on the other. All processes "
+        "keep running, and all clients reach their node, but nothing passes between the sides. The leader n1 "
+        f"is in the minority and does not know it yet, so its clients continue to write. {BURST} more writes "
+        "are sent to n1 at once, so that its log gets uncommitted entries."
     )
-    await stage.cluster.partition(MINORITY, MAJORITY)
+    await harness.cluster.partition(MINORITY, MAJORITY)
     # From here on, and not from when it was asked for: a write may still be acknowledged in between.
-    seen.cut_s = clients.now_s()
-    stage.mark("cut: n1 n2 | n3 n4 n5", is_fault=True)
-    stage.begin_cut(MINORITY, MAJORITY)
+    observed.cut_s = clients.now_s()
+    harness.mark("cut: n1 n2 | n3 n4 n5", is_fault=True)
+    harness.begin_cut(MINORITY, MAJORITY)
     burst = asyncio.create_task(clients.write_at_once(LEADER, BURST))
-    await stage.watch(times.fault_s)
-    # On a machine that is busy, or after a split vote, the majority may need longer than the show.
-    await clients.wait_acknowledged(since_s=seen.cut_s, at=[stage.name(i) for i in MAJORITY])
+    await harness.watch(times.fault_s)
+    # On a machine that is busy, or after a split vote, the majority may need longer than the phase lasts.
+    await clients.wait_acknowledged(since_s=observed.cut_s, at=[harness.name(i) for i in MAJORITY])
     await burst
-    seen.tail = await _tail(stage)
-    seen.stale = await _staleness(stage)
+    observed.tail = await _tail(harness)
+    observed.stale = await _staleness(harness)
 
     screen.say("Now the network is healed. Nothing has to be repaired by hand.")
-    seen.heal_begun_s = clients.now_s()
-    stage.end_cut()
-    await stage.cluster.heal()
-    seen.healed_s = clients.now_s()
-    stage.mark("healed")
-    await stage.watch(times.after_s)
+    observed.heal_begun_s = clients.now_s()
+    harness.end_cut()
+    await harness.cluster.heal()
+    observed.healed_s = clients.now_s()
+    harness.mark("healed")
+    await harness.watch(times.after_s)
     await clients.stop()
     recording.end_s = clients.now_s()
 
     screen.say("The clients have stopped. Now every answer is checked.")
-    await _look_again(stage, seen)
-    is_right = await check(stage)
-    recording.is_good = _tell(stage, seen) and is_right
+    await _reread_log(harness, observed)
+    is_right = await check(harness)
+    recording.is_good = _summarize(harness, observed) and is_right
     end = (
         "all five are equal, and nothing acknowledged is lost"
         if is_right
         else "NOT everything is right: see below"
     )
     recording.headline += f" Afterwards, {end}."
-    _learn(recording, seen)
+    _explain(recording, observed)
 
 
-async def _tail(stage: Stage) -> list[tuple[int, int]]:
+async def _tail(harness: Harness) -> list[tuple[int, int]]:
     """Return the entries of the old leader's log that it does not know to be committed."""
-    member = stage.cluster.members[LEADER]
+    member = harness.cluster.members[LEADER]
     async with Rpc(member.endpoint) as rpc:
         committed = (await rpc.status()).raftIndex
-    return await _entries(stage, committed + 1)
+    return await _entries(harness, committed + 1)
 
 
-async def _entries(stage: Stage, first: int, last: int | None = None) -> list[tuple[int, int]]:
-    path = str(stage.cluster.members[LEADER].data_dir)
+async def _entries(harness: Harness, first: int, last: int | None = None) -> list[tuple[int, int]]:
+    path = str(harness.cluster.members[LEADER].data_dir)
 
     def read() -> list[tuple[int, int]]:
         return [
@@ -141,122 +142,126 @@ async def _entries(stage: Stage, first: int, last: int | None = None) -> list[tu
     return await asyncio.to_thread(read)
 
 
-async def _staleness(stage: Stage) -> tuple[int, int]:
+async def _staleness(harness: Harness) -> tuple[int, int]:
     revisions = []
     for index in (LEADER, MAJORITY[0]):
-        async with Rpc(stage.cluster.members[index].endpoint) as rpc:
+        async with Rpc(harness.cluster.members[index].endpoint) as rpc:
             reply = await rpc.range(rpc_pb2.RangeRequest(key=b"key-00", serializable=True))
             revisions.append(reply.header.revision)
     return revisions[0], revisions[1]
 
 
-async def _look_again(stage: Stage, seen: Seen) -> None:
+async def _reread_log(harness: Harness, observed: Observations) -> None:
     """Read the same indexes of that log again, once it has caught up with the others."""
-    if not seen.tail:
+    if not observed.tail:
         return
-    last = max(index for index, _ in seen.tail)
-    async with Rpc(stage.cluster.members[LEADER].endpoint) as rpc:
+    last = max(index for index, _ in observed.tail)
+    async with Rpc(harness.cluster.members[LEADER].endpoint) as rpc:
 
         async def has_followed() -> bool:
             return (await rpc.status()).raftIndex >= last
 
-        await wait_until(has_followed, "n1 has followed", AGREE_TIMEOUT_S)
-    seen.afterwards = dict(await _entries(stage, seen.tail[0][0], last))
+        await wait_until(has_followed, "n1 has caught up", AGREE_TIMEOUT_S)
+    observed.afterwards = dict(await _entries(harness, observed.tail[0][0], last))
 
 
-def _tell(stage: Stage, seen: Seen) -> bool:
-    """Say what happened, and return whether it was as promised."""
-    recording, screen = stage.recording, stage.screen
+def _summarize(harness: Harness, observed: Observations) -> bool:
+    """Print the results, add them to the recording, and return whether every guarantee held."""
+    recording, screen = harness.recording, harness.screen
     answers = recording.answers
-    small = [stage.name(index) for index in MINORITY]
-    large = [stage.name(index) for index in MAJORITY]
-    inside = (seen.cut_s, seen.heal_begun_s)
+    small = [harness.name(index) for index in MINORITY]
+    large = [harness.name(index) for index in MAJORITY]
+    inside = (observed.cut_s, observed.heal_begun_s)
     # A call that was begun shortly before the heal may be answered after it.
-    in_cut = [answer for answer in answers if answer.end_s <= seen.heal_begun_s]
+    in_cut = [answer for answer in answers if answer.end_s <= observed.heal_begun_s]
     none = count(in_cut, "acknowledged", kinds=["write"], nodes=small, begun=inside)
     some = count(in_cut, "acknowledged", kinds=["write"], nodes=large, begun=inside)
-    gap = _majority_gap(recording, large, seen)
-    again_s = min(acknowledged_s(answers, small, begun_s=seen.cut_s), default=recording.end_s)
+    gap = _majority_gap(recording, large, observed)
+    again_s = min(acknowledged_s(answers, small, begun_s=observed.cut_s), default=recording.end_s)
     recording.spans += [
         Span(*gap, f"majority elects: {gap[1] - gap[0]:.1f} s"),
-        Span(seen.cut_s, again_s, f"minority acknowledges nothing: {again_s - seen.cut_s:.1f} s"),
+        Span(observed.cut_s, again_s, f"minority acknowledges nothing: {again_s - observed.cut_s:.1f} s"),
     ]
     is_kept = none == 0 and some > 0
     screen.result(
-        f"during the cut, the side of two acknowledged {none} writes, the side of three {some:,}",
+        f"during the partition, the minority acknowledged {none} writes, the majority {some:,}",
         is_good=is_kept,
     )
-    replaced = seen.replaced()
+    replaced = observed.replaced()
     screen.result(
-        f"{len(replaced)} entries in the log of n1 had reached no majority. By itself, it has replaced them "
-        "by those of the majority",
+        f"{len(replaced)} entries in the log of n1 never reached a majority. The new leader has overwritten "
+        "them with its own",
         is_good=bool(replaced),
     )
-    recording.sections.insert(0, _tail_section(seen))
+    recording.sections.insert(0, _tail_section(observed))
     recording.headline = (
-        "Five nodes were cut into two and three while clients wrote at all of them. The side of three "
-        f"went on after {gap[1] - gap[0]:.1f} seconds and acknowledged {some:,} writes; the side of two, "
-        f"with the old leader, acknowledged {none}."
+        "Five nodes were partitioned into two and three while clients wrote to all of them. The majority "
+        f"resumed after {gap[1] - gap[0]:.1f} seconds and acknowledged {some:,} writes; the minority, with "
+        f"the old leader, acknowledged {none}."
     )
     recording.figures += [
-        Figure(f"{none}", "writes acknowledged by the minority during the cut"),
-        Figure(f"{some:,}", "by the majority, under a leader of its own"),
+        Figure(f"{none}", "writes acknowledged by the minority during the partition"),
+        Figure(f"{some:,}", "writes acknowledged by the majority, under its new leader"),
         Figure(f"{gap[1] - gap[0]:.1f} s", "until the majority had a new leader"),
         Figure(
-            shown_return(answers, small, seen),
-            "from the end of the cut until both n1 and n2 acknowledged again",
+            shown_return(answers, small, observed),
+            "from the heal until both n1 and n2 acknowledged writes again",
         ),
     ]
     return is_kept and bool(replaced)
 
 
-def shown_return(answers: Sequence[Answer], small: Sequence[str], seen: Seen) -> str:
+def shown_return(answers: Sequence[Answer], small: Sequence[str], observed: Observations) -> str:
     """Return how long after the repair the last of these nodes acknowledged a write again. Members remove
     their cuts one after the other, so a node may do so before the repair is complete. That counts as 0."""
-    firsts_s = [acknowledged_s(answers, [node], begun_s=seen.cut_s)[:1] for node in small]
+    firsts_s = [acknowledged_s(answers, [node], begun_s=observed.cut_s)[:1] for node in small]
     if not all(firsts_s):
         return "not seen"
-    return shown_duration(max(0.0, max(first_s for (first_s,) in firsts_s) - seen.healed_s))
+    return shown_duration(max(0.0, max(first_s for (first_s,) in firsts_s) - observed.healed_s))
 
 
-def _majority_gap(recording: Recording, large: Sequence[str], seen: Seen) -> tuple[float, float]:
+def _majority_gap(recording: Recording, large: Sequence[str], observed: Observations) -> tuple[float, float]:
     """Return for how long, around the election, no client of the majority got a write acknowledged."""
     elected_s = min(
-        (one.begin_s for one in reigns(recording.sights) if one.node in large and one.begin_s > seen.cut_s),
-        default=seen.heal_begun_s,
+        (
+            one.begin_s
+            for one in leaderships(recording.samples)
+            if one.node in large and one.begin_s > observed.cut_s
+        ),
+        default=observed.heal_begun_s,
     )
     # Until some time after the election: a later pause of the machine is another matter.
-    until_s = min(elected_s + SETTLED_S, seen.heal_begun_s)
-    return longest_gap(acknowledged_s(recording.answers, large), seen.cut_s, until_s)
+    until_s = min(elected_s + SETTLED_S, observed.heal_begun_s)
+    return longest_gap(acknowledged_s(recording.answers, large), observed.cut_s, until_s)
 
 
-def _tail_section(seen: Seen) -> Section:
+def _tail_section(observed: Observations) -> Section:
     rows: list[tuple[str, ...]] = []
     for (before, after), group in groupby(
-        seen.tail, key=lambda entry: (entry[1], seen.afterwards.get(entry[0]))
+        observed.tail, key=lambda entry: (entry[1], observed.afterwards.get(entry[0]))
     ):
         indexes = [index for index, _ in group]
         places = str(indexes[0]) if len(indexes) == 1 else f"{indexes[0]} to {indexes[-1]}"
         rows.append((places, f"term {before}", "nothing yet" if after is None else f"term {after}"))
     paragraphs = [
-        f"After the cut, n1 continued to write to its log: {len(seen.tail)} entries, none of which it "
-        f"acknowledged. {BURST} of these writes were sent at once, so that the log has something to lose: "
-        "clients that wait for their answers leave little there.",
-        "When the network was healed, n1 heard of the later term and became a follower. The new leader then "
-        "replaced the entries that differed. The table shows their terms before and after.",
+        f"After the partition began, n1 appended {len(observed.tail)} more entries to its log, and "
+        f"acknowledged none of them. The demo sent {BURST} writes at once for this purpose: clients that "
+        "wait for each answer leave few uncommitted entries. Writes that arrive together can share an entry.",
+        "When the network was healed, n1 learned of the higher term and became a follower. The new leader "
+        "then replaced the entries that differed. The table shows their terms before and after.",
     ]
-    kept = len(seen.tail) - len(seen.replaced())
+    kept = len(observed.tail) - len(observed.replaced())
     if kept:
         paragraphs.append(
-            f"The first {kept} of these entries had reached the new leader just before the cut. So they "
-            "stay. Their clients were told that the outcome is unknown, which was true."
+            f"The first {kept} of these entries had reached the new leader just before the partition, so "
+            "they were committed. Their clients were told that the outcome is unknown, which was true."
         )
     table = Table(("index in the log of n1", "before", "after"), tuple(rows))
     return Section("What became of the old leader's log?", tuple(paragraphs), table=table)
 
 
-def _learn(recording: Recording, seen: Seen) -> None:
-    old, new = seen.stale
+def _explain(recording: Recording, observed: Observations) -> None:
+    old, new = observed.stale
     recording.sections.insert(
         0,
         Section(
@@ -264,33 +269,34 @@ def _learn(recording: Recording, seen: Seen) -> None:
             points=(
                 (
                     "CP",
-                    "Consistent under partition. While the network is cut, no store can both be consistent "
-                    "and answer everywhere. The side without a majority refuses writes and linearizable "
-                    "reads, and says so. The other side goes on.",
+                    "Consistent under partition. By the CAP theorem, during a partition no store can both be "
+                    "consistent and answer everywhere. The side without a majority refuses writes and "
+                    "linearizable reads, and says so. The majority keeps serving.",
                 ),
                 (
                     "AP, which this is not",
                     "Available under partition. If n1 had acknowledged its writes, the two sides would "
-                    "contradict each other, and some acknowledged writes would have to go when the network "
-                    "is healed. The table below shows which ones. Here nobody had been promised them.",
+                    "contradict each other, and some acknowledged writes would be lost when the network is "
+                    "healed. The table below shows which ones. Here, none of them was acknowledged.",
                 ),
                 (
                     "CA",
-                    "Consistent and available: what you see before and after the cut. Nobody can choose "
-                    "that for the time in between.",
+                    "Consistent and available: what you see before and after the partition. No system can "
+                    "offer both during it.",
                 ),
                 (
                     "BASE, on request",
                     "Basically available, soft state, eventually consistent. Every node always answers "
-                    f"serializable reads with what it has: n1 with revision {old:,}, when the majority was "
-                    f"at {new:,}. After the cut all are equal again. Clients choose this for each read.",
+                    f"serializable reads from its local state: n1 at revision {old:,}, while the majority "
+                    f"was at revision {new:,}. After the heal, all nodes converge. Clients choose this for "
+                    "each read.",
                 ),
                 (
                     "How the old leader knows",
-                    "At first it does not. But it acknowledges nothing without a majority, and a leader "
-                    "that has not heard from one for an election timeout steps down (check-quorum). The "
-                    "small side does not raise the term either, since it asks before it stands for election "
-                    "(pre-vote). So it returns without disturbing the new leader.",
+                    "At first it does not. But it acknowledges nothing without a majority, and a leader that "
+                    "has not heard from one for an election timeout steps down (check-quorum). The minority "
+                    "does not raise the term either, since a node first checks that it could win an election "
+                    "(pre-vote). So it rejoins without disrupting the new leader.",
                 ),
             ),
         ),
@@ -299,12 +305,12 @@ def _learn(recording: Recording, seen: Seen) -> None:
         by_hand(
             recording.name,
             (f"{PROGRAM} start 5", "a cluster of five"),
-            (f'{PROGRAM} partition "1,2|3,4,5"', "the cut of this page"),
-            (f"{PROGRAM} status", "shows who leads, and the cuts"),
+            (f'{PROGRAM} partition "1,2|3,4,5"', "the partition of this report"),
+            (f"{PROGRAM} status", "shows the leader, and the cut links"),
             (
                 f"{PROGRAM} ctl put key value",
-                "a write, at any node that takes it; right after the cut its outcome may be unknown",
+                "a write, at any node that takes it; right after the partition its outcome may be unknown",
             ),
-            (f"{PROGRAM} heal", "ends the cut"),
+            (f"{PROGRAM} heal", "heals the partition"),
         )
     )

@@ -15,7 +15,7 @@ from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.demo.shop import SERVICES
 
 
-def tell_patterns(screen: Screen, fault: Fault, page: Path) -> None:
+def show_patterns(screen: Screen, fault: Fault, page: Path) -> None:
     """Show what this fault does, and write a page on which readers can choose any other."""
     screen.title("One order, six patterns: what does each leave behind when something breaks?")
     screen.say(

@@ -17,9 +17,9 @@ _MOMENTS: Final = ("it breaks", "still broken", "repaired")
 _NOT_DONE: Final = ("nothing", "undone", "reserved", "locked")
 _VERDICTS: Final[Mapping[Verdict, tuple[str, str, Callable[[Outcome], str]]]] = {
     "torn": (
-        "Contradiction",
+        "Inconsistent",
         "bad",
-        lambda run: f"for ever: {_those(run.end, 'done')} did it, {_those(run.end, *_NOT_DONE)} did not",
+        lambda run: f"permanently: {_those(run.end, 'done')} did it, {_those(run.end, *_NOT_DONE)} did not",
     ),
     "locked": ("Locked", "bad", lambda run: f"until the repair: {_those(run.later, 'locked')}"),
     "half done": (
@@ -140,10 +140,9 @@ def as_html(runs: Mapping[Fault, Sequence[Outcome]], chosen: Fault) -> str:
 {scenes}
 </main>
 <footer><p>Every cell comes from a run. <b>quorumlog</b>: its own coordinator on three nodes, and its barrier
-in the services' databases; time, network and the locks of XA are simulated. <b>model</b>: the textbook's
-protocol, with a single coordinator. A service dies with its database. None refuses the order.</p></footer>
-</body>
-</html>
+(the table that makes calls idempotent) in the services' databases; time, network and the locks of XA are
+simulated. <b>model</b>: the textbook's protocol, with a single coordinator. A service dies with its database.
+None refuses the order.</p></footer> </body> </html>
 """
 
 
@@ -186,13 +185,13 @@ def _scene(fault: Fault, outcomes: Sequence[Outcome]) -> str:
 
 def _row(pattern: Pattern, outcome: Outcome) -> str:
     idea = f"{pattern.idea} \N{MIDDLE DOT} {'model' if pattern.is_model else 'quorumlog'}"
-    sights = "".join(
+    cells = "".join(
         f'<td data-title="{title}">{_parts(parts)}</td>'
         for title, parts in zip(_MOMENTS, outcome, strict=True)
     )
     headline, tone, why = _VERDICTS[outcome.verdict]
     return (
-        f'<tr><th scope="row">{escape(pattern.name)}<small>{escape(idea)}</small></th>{sights}'
+        f'<tr><th scope="row">{escape(pattern.name)}<small>{escape(idea)}</small></th>{cells}'
         f'<td><strong class="{tone}">{headline}</strong><small>{escape(why(outcome))}</small></td></tr>'
     )
 

@@ -1,10 +1,10 @@
-"""Draws the timeline of a recording as one SVG: what the clients of each node were told, and when.
+"""Draws the timeline of a recording as one SVG: the responses that the clients of each node got, and when.
 
-From above: what was done, who took itself for the leader, stretches that have a name, a lane for each node. A
-lane has three tracks: writes as columns (the higher, the more were acknowledged), reads, and reads that may
-be stale. A call that failed is a line for as long as its client waited. Outcomes differ in form as well as in
-colour, and colour-blind people can tell the colours apart (after Okabe and Ito). The page defines the
-colours; this module knows only names of classes.
+From top to bottom: the events, the nodes that considered themselves leader, labelled periods, and a lane for
+each node. A lane has three tracks: writes as columns (the higher, the more were acknowledged), reads, and
+reads that may be stale. A call that failed is a line for as long as its client waited. Outcomes differ in
+form as well as in colour, and colour-blind people can tell the colours apart (after Okabe and Ito). The page
+defines the colours; this module knows only names of classes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Final, NamedTuple
 
-from quorumlog_cli.demo.record import KINDS, Answer, Cut, Kind, Recording, reigns
+from quorumlog_cli.demo.record import KINDS, Answer, Cut, Kind, Recording, leaderships
 
 WIDTH: Final = 1200
 LEFT: Final = 138
@@ -50,7 +50,7 @@ def as_svg(recording: Recording) -> str:
     x = Scale(max(recording.end_s, 0.001))
     parts: list[str] = []
     flags, y = _flags(recording, x)
-    led, y = _reigns(recording, x, y + 10)
+    led, y = _leaders(recording, x, y + 10)
     policy, y = _policy(recording, x, y)
     named, y = _spans(recording, x, y + 8)
     lanes_y = y + LANE_GAP
@@ -80,7 +80,7 @@ def as_svg(recording: Recording) -> str:
     )
 
 
-# --- what stands above the lanes ----------------------------------------------------------------------------
+# --- the rows above the lanes -------------------------------------------------------------------------------
 
 
 def _flag_rows(recording: Recording, x: Scale) -> tuple[list[int], int]:
@@ -117,9 +117,9 @@ def _flags(recording: Recording, x: Scale) -> tuple[list[str], float]:
     return parts, 8.0 + count * ROW
 
 
-def _reigns(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
+def _leaders(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     """Draw a bar for each leader. If two nodes believe that they lead, their bars are in two rows."""
-    found = sorted(reigns(recording.sights), key=lambda one: one.begin_s)
+    found = sorted(leaderships(recording.samples), key=lambda one: one.begin_s)
     rows, count = _packed([(one.begin_s, one.end_s) for one in found])
     parts = [_text(LEFT - 12, y + 14, "leader", "side", is_end=True)]
     for one, row in zip(found, rows, strict=True):
@@ -128,9 +128,9 @@ def _reigns(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]
         is_inside = right - left > len(words) * CHAR + 12
         parts.append(
             f'<rect x="{left:.1f}" y="{top:.1f}" width="{max(right - left, 2):.1f}" height="{ROW - 2}" '
-            f'rx="3" class="reign"><title>{escape(words)}</title></rect>'
+            f'rx="3" class="leadership"><title>{escape(words)}</title></rect>'
         )
-        parts.append(_text(left + 7 if is_inside else right + 6, top + 13, words, "reign-text"))
+        parts.append(_text(left + 7 if is_inside else right + 6, top + 13, words, "leadership-text"))
     return parts, y + max(count, 1) * (ROW + 2)
 
 
@@ -192,7 +192,7 @@ def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
                 f'<rect x="{left:.1f}" y="{y - 3:.1f}" width="{right - left:.1f}" height="{LANE + 6}" '
                 'fill="url(#hatch)"/>'
             )
-            parts.append(_text(left + 6, y - 8, f"{node}: its process is gone", "side-name"))
+            parts.append(_text(left + 6, y - 8, f"{node}: process down", "side-name"))
     own = [answer for answer in recording.answers if answer.node == node]
     most = _most(recording)
     for kind in KINDS:

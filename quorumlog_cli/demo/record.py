@@ -20,9 +20,10 @@ KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 
 Outcome = Literal["acknowledged", "degraded", "unmet", "refused", "unknown", "unreached"]
 OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
-"""acknowledged: done, and promised. degraded: the same, but only a majority has it and not all members that
-an ack policy asks for, as the answer says. unmet: the same, answered as an error. refused: certainly nothing
-was done. unknown: the write may have been applied. unreached: nobody listens there, so nothing was sent."""
+"""acknowledged: the call succeeded. degraded: the write succeeded, but its response says that it did not meet
+the ack policy. unmet: the write is committed, but failed with an error because it did not meet the policy.
+refused: certainly not applied. unknown: the write may have been applied. unreached: nobody listens there, so
+nothing was sent."""
 
 Role = Literal["leader", "follower", "no leader", "silent"]
 
@@ -39,8 +40,8 @@ class Answer(NamedTuple):
     """The server's message, if the answer was an error."""
 
 
-class Sight(NamedTuple):
-    """What a node said about itself when asked."""
+class RoleSample(NamedTuple):
+    """The role and term that a node reported at one poll."""
 
     at_s: float
     node: str
@@ -54,7 +55,7 @@ class Moment(NamedTuple):
     at_s: float
     text: str
     is_fault: bool
-    """False for a repair, or for a step of the story."""
+    """False for a repair, or for an ordinary step of the scenario."""
 
 
 class Cut(NamedTuple):
@@ -82,7 +83,7 @@ class Span(NamedTuple):
 
 
 class Figure(NamedTuple):
-    """A number that readers should remember."""
+    """A headline number, shown as a tile at the top of the report."""
 
     value: str
     text: str
@@ -118,14 +119,17 @@ def by_hand(demo: str, *rows: tuple[str, str]) -> Section:
             (
                 (place, "gives the cluster of this terminal a directory and ports of its own"),
                 *rows,
-                (f"{PROGRAM} wipe", "ends all nodes, and removes their data"),
-                ("unset QUORUMLOG_CLUSTER_DIR QUORUMLOG_CLUSTER_PORT", "returns to the other cluster"),
+                (f"{PROGRAM} wipe", "stops all nodes, and deletes their data"),
+                (
+                    "unset QUORUMLOG_CLUSTER_DIR QUORUMLOG_CLUSTER_PORT",
+                    "switches back to your default cluster",
+                ),
             ),
         ),
     )
 
 
-class Reign(NamedTuple):
+class Leadership(NamedTuple):
     """A period in which a node believed that it led a term."""
 
     term: int
@@ -152,7 +156,7 @@ class Recording:
     title: str
     nodes: tuple[str, ...]
     answers: list[Answer] = field(default_factory=list)
-    sights: list[Sight] = field(default_factory=list)
+    samples: list[RoleSample] = field(default_factory=list)
     moments: list[Moment] = field(default_factory=list)
     cuts: list[Cut] = field(default_factory=list)
     absences: list[Absence] = field(default_factory=list)
@@ -224,24 +228,24 @@ def shown_duration(seconds: float) -> str:
     return f"{seconds * 1000:.0f} ms" if seconds < 0.1 else f"{seconds:.1f} s"
 
 
-def reigns(sights: Sequence[Sight]) -> list[Reign]:
-    """Return who led when, according to the nodes themselves. Two may believe so at the same time. A reign
-    ends when the node first reports another role."""
-    found: list[Reign] = []
-    by_node: dict[str, list[Sight]] = defaultdict(list)
-    for sight in sights:
-        by_node[sight.node].append(sight)
+def leaderships(samples: Sequence[RoleSample]) -> list[Leadership]:
+    """Return who led when, according to the nodes themselves. Two may believe so at the same time. A
+    leadership ends when the node first reports another role."""
+    found: list[Leadership] = []
+    by_node: dict[str, list[RoleSample]] = defaultdict(list)
+    for sample in samples:
+        by_node[sample.node].append(sample)
     for node, own in by_node.items():
-        current: Reign | None = None
-        for sight in sorted(own):
-            leads = sight.role == "leader"
-            if current is not None and not (leads and sight.term == current.term):
-                found.append(current._replace(end_s=sight.at_s))
+        current: Leadership | None = None
+        for sample in sorted(own):
+            leads = sample.role == "leader"
+            if current is not None and not (leads and sample.term == current.term):
+                found.append(current._replace(end_s=sample.at_s))
                 current = None
             if leads and current is None:
-                current = Reign(sight.term, node, sight.at_s, sight.at_s)
+                current = Leadership(sample.term, node, sample.at_s, sample.at_s)
             elif current is not None:
-                current = current._replace(end_s=sight.at_s)
+                current = current._replace(end_s=sample.at_s)
         if current is not None:
             found.append(current)
     return sorted(found)

@@ -1,11 +1,12 @@
 """Writes a recording as one HTML file, which has no scripts, loads nothing, and fits light and dark screens.
 
-Texts such as errors and names come from outside. So everything is escaped, and the policy of the page forbids
-to load or run anything.
+Texts such as errors and names come from outside. So everything is escaped, and the page's
+Content-Security-Policy forbids loading or running anything.
 """
 
 from __future__ import annotations
 
+import re
 from html import escape
 from typing import Final
 
@@ -22,7 +23,7 @@ APPLIED: Final[dict[Outcome, str]] = {
     "unknown": "unknown",
     "unreached": "no: it was not sent",
 }
-WORDS_SHOWN = 24
+ERRORS_SHOWN = 24
 LEGEND: Final = (
     ("acknowledged", '<rect x="1" y="2" width="12" height="10" class="acknowledged"/>', "acknowledged"),
     (
@@ -40,7 +41,7 @@ LEGEND: Final = (
         "refused",
         '<g class="refused"><line x1="0" y1="7" x2="16" y2="7" class="wait"/>'
         '<path d="M12.5 3.5l7 7m0 -7l-7 7" class="sign"/></g>',
-        "refused: certainly nothing was done",
+        "refused: certainly not applied",
     ),
     (
         "unknown",
@@ -52,7 +53,7 @@ LEGEND: Final = (
         "unreached",
         '<g class="unreached"><circle cx="4" cy="7" r="1.6" class="sign"/>'
         '<circle cx="12" cy="7" r="1.6" class="sign"/></g>',
-        "nobody listens",
+        "connection failed",
     ),
 )
 
@@ -79,7 +80,7 @@ def as_html(recording: Recording) -> str:
             f'<p class="eyebrow">quorumlog demo {escape(recording.name)} '
             f'<span class="verdict {"good" if recording.is_good else "bad"}">{verdict}</span></p>',
             f"<h1>{title}</h1>",
-            f'<p class="headline">{escape(recording.headline)}</p>',
+            f'<p class="headline">{_prose(recording.headline)}</p>',
             "</header>",
             "<main>",
             _figures(recording.figures),
@@ -99,7 +100,7 @@ def as_html(recording: Recording) -> str:
 
 def _figures(figures: list[Figure]) -> str:
     tiles = "".join(
-        f"<li><strong>{escape(figure.value)}</strong><span>{escape(figure.text)}</span></li>"
+        f"<li><strong>{escape(figure.value)}</strong><span>{_prose(figure.text)}</span></li>"
         for figure in figures
     )
     return f'<ul class="figures">{tiles}</ul>'
@@ -117,16 +118,16 @@ def _picture(recording: Recording) -> str:
         f'<figure><ul class="legend">{legend}</ul>'
         f'<div class="scroll">{as_svg(recording)}</div>'
         "<figcaption>One lane for each node, with the answers that the clients at that node got. Higher "
-        "columns are more acknowledged writes. A line is a client that waits, until its answer. Stale "
-        "reads (serializable) ask only that node, and the others ask for the newest data "
-        "(linearizable).</figcaption></figure>"
+        "columns are more acknowledged writes. A line shows how long a client waited for an error. Stale "
+        "reads are serializable: they use only that node's state. The other reads are "
+        "linearizable.</figcaption></figure>"
     )
 
 
 def _answers(recording: Recording) -> str:
     """List the errors, word for word."""
     rows = []
-    for line in refusals(recording.answers)[:WORDS_SHOWN]:
+    for line in refusals(recording.answers)[:ERRORS_SHOWN]:
         rows.append(
             "<tr>"
             f"<td>{escape(', '.join(line.nodes))}</td><td>{escape(line.kind)}</td>"
@@ -139,7 +140,7 @@ def _answers(recording: Recording) -> str:
         )
     if not rows:
         return "<section><h2>Errors</h2><p>None.</p></section>"
-    head = ("at", "asked for", "outcome", "the answer", "applied?", "times", "after (median)", "at most")
+    head = ("nodes", "request", "outcome", "error", "applied?", "count", "median wait", "longest wait")
     return (
         "<section><h2>Errors, word for word</h2>"
         f'<div class="scroll"><table class="words"><thead><tr>{_cells("th", head)}</tr></thead>'
@@ -153,8 +154,8 @@ def _quoted(line: Refusal) -> str:
 
 
 def _section(section: Section) -> str:
-    paragraphs = "".join(f"<p>{escape(text)}</p>" for text in section.paragraphs)
-    points = "".join(f"<dt>{escape(word)}</dt><dd>{escape(text)}</dd>" for word, text in section.points)
+    paragraphs = "".join(f"<p>{_prose(text)}</p>" for text in section.paragraphs)
+    points = "".join(f"<dt>{escape(word)}</dt><dd>{_prose(text)}</dd>" for word, text in section.points)
     points = f"<dl>{points}</dl>" if points else ""
     return f"<section><h2>{escape(section.title)}</h2>{paragraphs}{points}{_table(section.table)}</section>"
 
@@ -173,7 +174,12 @@ def _cells(name: str, texts: tuple[str, ...]) -> str:
     """Format the cells of a table. Command lines get their own font."""
     return "".join(
         f"<{name}><code>{escape(text)}</code></{name}>"
-        if text.startswith(("./", "export ", "unset "))
-        else f"<{name}>{escape(text)}</{name}>"
+        if text.startswith(("./", "quorumlog ", "export ", "unset "))
+        else f"<{name}>{_prose(text)}</{name}>"
         for text in texts
     )
+
+
+def _prose(text: str) -> str:
+    """Escape `text` for HTML, and show the parts in backticks as code."""
+    return re.sub("`([^`]+)`", r"<code>\1</code>", escape(text))

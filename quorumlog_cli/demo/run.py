@@ -1,6 +1,6 @@
-"""Runs a demonstration, and writes down what was seen.
+"""Runs a demonstration, and writes its report.
 
-Exit status 0 if everything was as promised, 1 if not, 2 if the report cannot be written, 130 at Ctrl-C, 141
+Exit status 0 if every guarantee held, 1 if not, 2 if the report cannot be written, 130 at Ctrl-C, 141
 if the reader of the output has closed it.
 """
 
@@ -22,22 +22,22 @@ from quorumlog_cli.cluster.settings import SOURCE_TREE
 from quorumlog_cli.commands.exits import Exit, complain, drop_output
 from quorumlog_cli.demo import patterns
 from quorumlog_cli.demo.commit_protocols import Fault
-from quorumlog_cli.demo.failover import tell_failover
-from quorumlog_cli.demo.partition import tell_partition
+from quorumlog_cli.demo.failover import run_failover
+from quorumlog_cli.demo.harness import SHORT, Times
+from quorumlog_cli.demo.partition import run_partition
 from quorumlog_cli.demo.record import Recording
 from quorumlog_cli.demo.report import as_html
-from quorumlog_cli.demo.saga import tell_saga
+from quorumlog_cli.demo.saga import run_saga
 from quorumlog_cli.demo.screen import Screen
-from quorumlog_cli.demo.semisync import tell_semisync
-from quorumlog_cli.demo.stage import SHORT, Times
-from quorumlog_cli.demo.three_phase import tell_three_phase
+from quorumlog_cli.demo.semisync import run_semisync
+from quorumlog_cli.demo.three_phase import run_three_phase
 
 T = TypeVar("T")
-Story = Callable[[Screen, Times], Awaitable[Recording]]
-STORIES: Final[dict[str, Story]] = {
-    "partition": tell_partition,
-    "failover": tell_failover,
-    "semisync": tell_semisync,
+Scenario = Callable[[Screen, Times], Awaitable[Recording]]
+SCENARIOS: Final[dict[str, Scenario]] = {
+    "partition": run_partition,
+    "failover": run_failover,
+    "semisync": run_semisync,
 }
 
 
@@ -50,15 +50,15 @@ def run(name: str, report_path: str | None, *, is_short: bool) -> int:
             complain("demo", f"{name} writes no report, so --report has no use")
             return Exit.USAGE
         if name == "3pc":
-            return _status(lambda: tell_three_phase(screen))
-        return _status(lambda: asyncio.run(_play(tell_saga(screen))))
+            return _status(lambda: run_three_phase(screen))
+        return _status(lambda: asyncio.run(_interruptible(run_saga(screen))))
     try:
-        report, history = _places(name, report_path)
+        report, history = _report_paths(name, report_path)
     except Unwritable as error:
         complain("demo", str(error))
         return Exit.USAGE
     times = SHORT if is_short else Times()
-    return _status(lambda: _told(name, screen, times, report, history).is_good)
+    return _status(lambda: _run_and_report(name, screen, times, report, history).is_good)
 
 
 def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int:
@@ -67,53 +67,53 @@ def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int
         print(patterns.as_json(fault))
         return Exit.OK
     try:
-        page = _page("patterns", report_path)
+        page = _report_path("patterns", report_path)
     except Unwritable as error:
         complain("demo", str(error))
         return Exit.USAGE
 
-    def tell() -> bool:
-        patterns.tell_patterns(Screen(sys.stdout), fault, page)
+    def show() -> bool:
+        patterns.show_patterns(Screen(sys.stdout), fault, page)
         return True
 
-    return _status(tell)
+    return _status(show)
 
 
-def _status(tell: Callable[[], bool]) -> int:
-    """Tell a story, and return the exit status."""
+def _status(show: Callable[[], bool]) -> int:
+    """Run a demo, and return the exit status."""
     try:
-        is_good = tell()
+        is_good = show()
     except asyncio.CancelledError:
-        print("\ninterrupted: all nodes are ended, the temporary directory is removed", file=sys.stderr)
+        print("\ninterrupted: all nodes are stopped, the temporary directory is removed", file=sys.stderr)
         return Exit.INTERRUPTED
     except BrokenPipeError:
         drop_output()
         return Exit.READER_GONE
     except (ClusterError, OSError) as error:
         drop_output()
-        complain("demo", _words(error))
+        complain("demo", _error_text(error))
         return Exit.REFUSED
     return 0 if is_good else 1
 
 
-def _told(name: str, screen: Screen, times: Times, report: Path, history: Path) -> Recording:
-    """Tell the story, and write down what was seen."""
-    recording = asyncio.run(_play(STORIES[name](screen, times)))
+def _run_and_report(name: str, screen: Screen, times: Times, report: Path, history: Path) -> Recording:
+    """Run the scenario, and write its report and history."""
+    recording = asyncio.run(_interruptible(SCENARIOS[name](screen, times)))
     report.write_text(as_html(recording), encoding="utf-8")
     save_history(recording.history, history)
     screen.title(f"{recording.headline}")
-    screen.say(f"The report, one file for any browser: {report}")
+    screen.say(f"The report, to open in a browser: {report}")
     program = Path(sys.executable).with_name("quorumlog")
     if not program.exists():  # the interpreter's programs may be elsewhere
         program = Path("quorumlog")
     screen.say(
-        f"Every call and its answer, one a line: {history}. To check it yourself:",
-        command=shlex.join([_near(program), "check-history", _near(history)]),
+        f"The history, with one request and its response per line: {history}. To check it yourself:",
+        command=shlex.join([_relative(program), "check-history", _relative(history)]),
     )
     return recording
 
 
-def _near(path: Path) -> str:
+def _relative(path: Path) -> str:
     """Return the path relative to the current directory, if it is below that."""
     with contextlib.suppress(ValueError):
         return str(path.relative_to(Path.cwd()))
@@ -124,15 +124,15 @@ class Unwritable(Exception):
     """A file of the report cannot be written. The text says why."""
 
 
-def _places(name: str, given: str | None) -> tuple[Path, Path]:
+def _report_paths(name: str, given: str | None) -> tuple[Path, Path]:
     """Return where the report and the history go. Raises Unwritable."""
-    report = _page(name, given)
+    report = _report_path(name, given)
     history = report.with_suffix(".history.jsonl")
     _try_to_write(history)
     return report, history
 
 
-def _page(name: str, given: str | None) -> Path:
+def _report_path(name: str, given: str | None) -> Path:
     """Return where the report of a demonstration goes. Raises Unwritable if it cannot be written there: after
     the run, that would be too late. This leaves no file behind."""
     if given is None:
@@ -157,7 +157,7 @@ def _page(name: str, given: str | None) -> Path:
 def _try_to_write(path: Path) -> None:
     is_new = not os.path.lexists(path)
     try:
-        # Not to wait for a reader if it is a pipe: then this fails.
+        # O_NONBLOCK: fail rather than wait if the path is a pipe without a reader.
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | os.O_CLOEXEC, 0o666))
     except OSError as error:
         raise Unwritable(f"{path} cannot be written: {error.strerror or error}") from None
@@ -165,18 +165,18 @@ def _try_to_write(path: Path) -> None:
         path.unlink()
 
 
-def _words(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     """Return what is wrong, without the error number."""
     if not isinstance(error, OSError) or not error.strerror:
         return str(error)
     return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
 
 
-async def _play(story: Awaitable[T]) -> T:
-    """Tell the story. Ctrl-C, SIGTERM and the end of the terminal let it clean up as usual, only sooner. This
-    handles SIGINT explicitly, because Python ignores it in a background job of a shell."""
+async def _interruptible(scenario: Awaitable[T]) -> T:
+    """Run the scenario. Ctrl-C, SIGTERM and the end of the terminal let it clean up as usual, only sooner.
+    This handles SIGINT explicitly, because Python ignores it in a background job of a shell."""
     task = asyncio.current_task()
     assert task is not None
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    return await story
+    return await scenario

@@ -1,4 +1,4 @@
-"""A distributed transaction: a service is down, the node that carries it out dies, and another node
+"""A distributed transaction: a service is down, the node that executes it dies, and another node
 finishes."""
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ class Service:
             await runner.cleanup()
 
 
-async def tell_saga(screen: Screen) -> bool:
-    """Tell the story. Return whether every service has the right amount at the end. Raises ClusterError."""
+async def run_saga(screen: Screen) -> bool:
+    """Run the demo. Return whether every service has the right amount at the end. Raises ClusterError."""
     screen.title("A saga: the apples and the money, or neither")
     screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
     with scratch_directory() as directory, Nodes(directory, NODES) as nodes:
@@ -91,7 +91,7 @@ async def tell_saga(screen: Screen) -> bool:
             async with stock.running():
                 executor = await shop.order_without_the_wallet()
                 screen.say(
-                    f"Now kill -9 of {executor}, which works on the order. Then the wallet comes back."
+                    f"Now kill -9 of {executor}, which is executing the order. Then the wallet comes back."
                 )
                 nodes.kill([node.name for node in nodes.members].index(executor))
                 async with wallet.running():
@@ -134,7 +134,7 @@ class Shop:
         self.is_good &= is_good
 
     async def order_without_the_wallet(self) -> str:
-        """Return the name of the node that works on the order."""
+        """Return the name of the node that executes the order."""
         self._screen.say(
             "A shop has 10 apples, and its customer 10 euros. Stock and wallet are two services, each with a "
             "database of its own. The customer orders three apples for six euros. But the wallet is down."
@@ -146,7 +146,7 @@ class Shop:
             return any(call["failures"] for call in (await self._found())["calls"])
 
         await wait_until(has_failed, "the wallet is called", TIMEOUT_S)
-        self._check(7, 10, "the order is half done, and the wallet will be called again")
+        self._check(7, 10, "the order is half done, and the call to the wallet will be retried")
         return str((await self._found())["timeline"][-1]["node"])
 
     async def see_the_end(self) -> None:
@@ -164,7 +164,7 @@ class Shop:
             async with Coordinator(self._urls) as coordinator:
                 await coordinator.run(self._order("order-2", 5))
         except RolledBack as error:
-            self._check(7, 4, f"refused ({error.reason}), and the apples went back")
+            self._check(7, 4, f"refused ({error.reason}), and the compensation returned the apples")
         else:
             self._screen.result("the order was not refused", is_good=False)
             self.is_good = False

@@ -25,7 +25,7 @@ def scratch_directory() -> Iterator[Path]:
     remove_leftovers()
     with tempfile.TemporaryDirectory(prefix=PREFIX) as name:
         directory = Path(name)
-        # It gets its name only when it is locked: another demonstration may look in between.
+        # Lock it before it gets its name, or another demo could take the directory for a leftover.
         unlocked = directory / f"{LOCK}.new"
         with unlocked.open("xb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -36,7 +36,7 @@ def scratch_directory() -> Iterator[Path]:
 def remove_leftovers() -> None:
     """Remove the directories of demonstrations whose processes are gone."""
     for directory in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
-        with contextlib.suppress(OSError):  # another one may be at it, or it ends just now
+        with contextlib.suppress(OSError):  # another demo may be removing it, or its owner is exiting
             _remove_if_left(directory)
 
 

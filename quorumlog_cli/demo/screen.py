@@ -50,7 +50,7 @@ def is_terminal(out: TextIO) -> bool:
 
 
 class Screen:
-    """Writes the story to `out`."""
+    """Writes the output of a demo to `out`."""
 
     def __init__(self, out: TextIO, *, is_live: bool | None = None) -> None:
         self._out = out
@@ -64,8 +64,8 @@ class Screen:
         self._above(["", *(self._ink("strong", line) for line in lines), ""])
 
     def say(self, text: str, *, command: str = "") -> None:
-        """Print a step of the story as a paragraph. Its command, if it has one, follows in a single line, so
-        that it can be copied."""
+        """Print a step of the scenario as a paragraph. Its command, if it has one, follows in a single line,
+        so that it can be copied."""
         lines = _wrapped(text, self._width() - 2)
         below = [f"    {command}", ""] if command else [""]
         self._above([f"> {lines[0]}", *(f"  {line}" for line in lines[1:]), *below])
@@ -85,7 +85,7 @@ class Screen:
 
     @contextlib.asynccontextmanager
     async def live(self, recording: Recording, now_s: float) -> AsyncIterator[None]:
-        """Show the table at the bottom while the body runs. `now_s` returns the present time of the
+        """Show the table at the bottom while the body runs. `now_s` is the current time of the
         recording."""
         if not self._is_live:
             yield
@@ -135,15 +135,17 @@ class Screen:
         next drawing."""
         width = self._width()
         columns = recording.columns[: len(recording.columns) - (width < ROOMY)]
-        head = f"{'':4} {'says it is':14} {''.join(name.rjust(len(name) + 2) for name, _, _ in columns)}  now"
+        head = (
+            f"{'':4} {'reported role':14} {''.join(name.rjust(len(name) + 2) for name, _, _ in columns)}  now"
+        )
         lines = [self._ink("faint", head[:width])]
-        newest = {sight.node: sight for sight in recording.sights[-20 * len(recording.nodes) :]}
+        newest = {sample.node: sample for sample in recording.samples[-20 * len(recording.nodes) :]}
         for node in recording.nodes:
             found = counts(recording.answers, node)
-            sight = newest.get(node)
-            says: str = "" if sight is None else sight.role
-            if sight is not None and sight.role == "leader":
-                says = f"leader, term {sight.term}"
+            sample = newest.get(node)
+            says: str = "" if sample is None else sample.role
+            if sample is not None and sample.role == "leader":
+                says = f"leader, term {sample.term}"
             numbers = "".join(
                 f"{found.get((kind, outcome), 0):,}".rjust(len(name) + 2) for name, kind, outcome in columns
             )

@@ -39,14 +39,14 @@ _LEAVES: Final[dict[str, Has]] = {
 }
 """The state in which each operation leaves a service."""
 
-Trouble = Literal["", "down", "cut off"]
+Outage = Literal["", "down", "cut off"]
 
 
 class Part(NamedTuple):
     """The state of a service at one moment."""
 
     has: Has
-    trouble: Trouble
+    trouble: Outage
 
 
 class Service:
@@ -67,7 +67,7 @@ class Service:
         return found
 
     def do(self, gid: str, model: str, branch_id: str, op: str) -> None:
-        """Carry out an operation, unless that was done before."""
+        """Execute an operation. The barrier makes it idempotent."""
 
         def work(cursor: sqlite3.Cursor) -> None:
             cursor.execute("UPDATE part SET has = ?", (_LEAVES[op],))
@@ -113,7 +113,7 @@ class Shop(cluster.Cluster):
 
     def look(self) -> tuple[Part, ...]:
         """Return the states of the services."""
-        trouble: Trouble = "down" if self._fault.kind == "crash" else "cut off"
+        trouble: Outage = "down" if self._fault.kind == "crash" else "cut off"
         return tuple(
             Part(service.has(), trouble if name == self.gone else "")
             for name, service in self._services.items()
@@ -132,7 +132,7 @@ class Shop(cluster.Cluster):
         return Result.UNREACHABLE if self.gone in (name, by) else Result.DONE
 
     def do(self, name: str, gid: str, model: str, branch_id: str, op: str) -> None:
-        """Let a service carry out an operation. The fault may begin before the answer arrives."""
+        """Let a service execute an operation. The fault may begin before the answer arrives."""
         self._services[name].do(gid, model, branch_id, op)
         self._operations += 1
         if self._operations == self._fault.after:

@@ -9,13 +9,13 @@ STYLE: Final = """
 :root {
   --paper: #fbfaf7; --card: #ffffff; --ink: #1c2126; --soft: #59636d; --rule: #dedbd3; --track: #f0eee8;
   --ok: #0072b2; --less: #86c5ea; --unmet: #a06c00; --no: #c8500a; --open: #9c3f86; --none: #8a9199;
-  --reign: #dfe7e3; --reign-ink: #1f4d3f; --good: #1f6f54;
+  --leadership: #dfe7e3; --leadership-ink: #1f4d3f; --good: #1f6f54;
 }
 @media (prefers-color-scheme: dark) {
   :root {
     --paper: #14171a; --card: #1b1f23; --ink: #e8e6e1; --soft: #a0a8b0; --rule: #33393f; --track: #23282d;
     --ok: #56b4e9; --less: #2f6f96; --unmet: #e6b400; --no: #f08a4b; --open: #e08acb; --none: #757d85;
-    --reign: #24403a; --reign-ink: #b9e3d4; --good: #7ccfb0;
+    --leadership: #24403a; --leadership-ink: #b9e3d4; --good: #7ccfb0;
   }
 }
 * { box-sizing: border-box; }
@@ -90,10 +90,10 @@ svg .unknown { stroke: var(--open); }
 svg .unknown .wait { stroke-dasharray: 4 2.5; }
 svg .ring { fill: var(--card); }
 svg .unreached .sign { fill: var(--none); }
-svg .reign { fill: var(--reign); }
-svg .reign-text { fill: var(--reign-ink); font-weight: 600; font-size: 11.5px; }
+svg .leadership { fill: var(--leadership); }
+svg .leadership-text { fill: var(--leadership-ink); font-weight: 600; font-size: 11.5px; }
 svg .state { fill: var(--less); }
-svg .state.off, svg .state.sync { fill: var(--reign); }
+svg .state.off, svg .state.sync { fill: var(--leadership); }
 svg .state.recovering { opacity: .55; }
 svg .state-text { font-weight: 600; font-size: 11.5px; }
 svg .bracket { stroke: var(--ink); stroke-width: 1.3; fill: none; }

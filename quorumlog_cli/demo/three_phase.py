@@ -24,8 +24,8 @@ _WORDS: Final = (
 )
 
 
-def tell_three_phase(screen: Screen) -> bool:
-    """Tell the story. Return whether each protocol behaved as described."""
+def run_three_phase(screen: Screen) -> bool:
+    """Run the demo. Return whether each protocol behaved as described."""
     screen.title("Three-phase commit: a model for teaching, which quorumlog does not use")
     screen.say(
         "quorumlog's coordinator writes each decision into a log that a majority of its nodes keeps. If one "
@@ -44,12 +44,12 @@ def tell_three_phase(screen: Screen) -> bool:
         (
             THREE_PHASE,
             Fault("crash", "C", cut.after),
-            "Three-phase commit goes on. C dies, and A and B ask each other after a time-out:",
+            "Three-phase commit does not block. C dies, and A and B ask each other after a timeout:",
         ),
         (
             THREE_PHASE,
             cut,
-            "But it relies on time-outs. If the network is cut, A commits and B aborts, and nobody notices:",
+            "But it relies on timeouts. If the network is cut, A commits and B aborts, and nobody notices:",
         ),
     )
     for protocol, fault, text in stories:

@@ -13,16 +13,22 @@ LAG_ENTRIES: int = 10_000
 """A member that is this far behind does not keep up. Under load, some hundred entries are normal."""
 CLOCKS_APART_S = 5.0
 FAILING_S = 300.0
-"""After this time, the transactions that need a service need attention."""
+"""Once a service has been failing for this long, the transactions that wait for it need attention."""
 DESCRIPTORS_USED = 0.8
 CERTIFICATE_DAYS = 14
 """A certificate that expires sooner is mentioned."""
 CLIENTS = "clients"
 PEERS = "other members"
 
+NO_LEADER = "etcdserver: no leader"
+NO_CLUSTER_YET = "no cluster yet"
+RECOVERING = "recovering:"
+ACK_POLICY = "ack policy"
+"""How these lines in a member's status begin."""
+
 ADVICE: Mapping[str, tuple[str, Section]] = {
     "log stalled": (
-        "Check its disk: a write has not returned. If that continues, the member ends by itself.",
+        "Check its disk: a write has not returned. If that continues, the member exits by itself.",
         Section.DISK_HANGS,
     ),
     "data directory lost": (
@@ -30,15 +36,15 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         "quorumlog member replace",
         Section.MEMBER_LOST,
     ),
-    "recovering": (
-        "Nothing, if there is a leader: the member gets the lost data back by itself. Check its disk.",
+    RECOVERING: (
+        "If there is a leader, the member gets the lost data back by itself. Check its disk.",
         Section.RECOVERING,
     ),
-    "no cluster yet": (
+    NO_CLUSTER_YET: (
         "Start the missing members. Nothing is wrong with the others.",
         Section.NOT_BEGUN,
     ),
-    "its disk is nearly full": (
+    "no space for new writes: its disk is nearly full": (
         "Remove other files from that disk, or enlarge it. Or run `quorumlog compact`, which drops old "
         "versions of keys; then delete keys that nobody needs, and compact again.",
         Section.NO_SPACE,
@@ -49,33 +55,40 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         Section.NO_SPACE,
     ),
     "slow disk": (
-        "Find out what else uses this disk. If the member leads, hand over: quorumlog move-leader",
+        "Find out what else uses this disk. If the member is the leader, transfer leadership: quorumlog "
+        "move-leader",
         Section.SLOW,
     ),
     "slow member": ("Check that machine, and the network between it and the leader.", Section.SLOW),
-    "ack policy": ("Find the members that lag: quorumlog ack show", Section.ACKS),
-    "state differs": ("Restart it: it then rebuilds its state.", Section.DIFFERS),
-    "states differ": (
+    f"{ACK_POLICY} recovering": (
+        "The policy is met again, and returns to `sync` once it has stayed met for --recover-hold. If it "
+        "does not, find the members that lag: quorumlog ack show",
+        Section.ACKS,
+    ),
+    ACK_POLICY: ("Find the members that lag: quorumlog ack show", Section.ACKS),
+    "its state differs": ("Restart it: it then rebuilds its state.", Section.DIFFERS),
+    "the members' states differ": (
         "Find out which state is right: read a key that you know from each member.",
         Section.DIFFERS,
     ),
 }
-"""What to do, by a text in the status lines of a member."""
+"""Advice for a line in a member's status, by how the line begins after the member's name. The first match
+wins."""
 
-HEARD: Mapping[str, tuple[str, Section]] = {
+CONNECTION_ADVICE: Mapping[str, tuple[str, Section]] = {
     "certificate": (
-        "It runs. Name the authority of its certificate with --cacert, and your own certificate with --cert "
+        "It is running. Pass the CA of its certificate with --cacert, and your own certificate with --cert "
         "and --key. If you have done so, give it a certificate that clients accept.",
         Section.CLIENT_TLS,
     ),
     "no gRPC": (
-        "Something listens there. Use one of the member's --listen-client-urls, with https:// if it has "
+        "Something is listening there. Use one of the member's --listen-client-urls, with https:// if it has "
         "that.",
         Section.CLIENT_TLS,
     ),
 }
-"""What to do if an address does not serve this client, although something listens there: by a text in the
-client's report."""
+"""Advice for an address that accepts connections but does not serve this client, by a substring of the
+client's error."""
 
 START_OVER = (
     "Compare --initial-cluster and --initial-cluster-token of all members. Start those that were wrong "
@@ -86,17 +99,14 @@ START_OVER = (
 
 NO_ANSWER = "no answer within"
 """The client reports this for an address that accepts connections, but does not answer."""
-NO_LEADER = "no leader"
 OTHER_DISK = "its data directory is not the one known under its id"
-"""Members say this of one whose data directory was emptied or replaced."""
-NO_CLUSTER_YET = "no cluster yet"
+"""Members report this about a peer whose data directory was emptied or replaced."""
 OTHER_CLUSTER = "this member belongs to cluster"
-"""Members say this to one that was given another --initial-cluster or backup."""
-RECOVERING = "recovering"
+"""Members reply this to a peer that was given another --initial-cluster or backup."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Observation:
     """What one endpoint answered."""
 
     endpoint: str
@@ -123,7 +133,7 @@ class Failing:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    seen: Sequence[Seen]
+    seen: Sequence[Observation]
     members: Sequence[Member] = ()
     """According to a member that answered."""
     attention: int = 0
@@ -147,9 +157,13 @@ def diagnose(facts: Facts) -> list[Finding]:
         if len(begun) == 1:
             waiting = [endpoint for i, found in clusters.items() if i not in begun for endpoint in found]
             if any(status.leader for _, status in _answered(facts)):
-                return [_outside(waiting)]
+                return [_emptied_member(waiting)]
             return [_left_over(waiting, clusters[begun.pop()])]
-        return [_mixed_clusters(list(clusters.values())) if begun else _begun_apart(list(clusters.values()))]
+        return [
+            _mixed_clusters(list(clusters.values()))
+            if begun
+            else _conflicting_bootstraps(list(clusters.values()))
+        ]
     facts = _without_refused(facts)
     found = [
         *_majority(facts),
@@ -173,8 +187,8 @@ def _mixed_clusters(clusters: Sequence[Sequence[str]]) -> Finding:
     return Finding(
         "",
         f"these are members of {len(clusters)} clusters, with different data: {listed}",
-        "Examine each cluster by itself, with --endpoints. If one member went on alone, stop the rest of the "
-        "old cluster before clients find it.",
+        "Examine each cluster by itself, with --endpoints. If one member continued alone "
+        "(force-new-cluster), stop the rest of the old cluster before clients find it.",
         Section.MAJORITY_LOST,
     )
 
@@ -192,8 +206,9 @@ def _left_over(waiting: Sequence[str], old: Sequence[str]) -> Finding:
     )
 
 
-def _begun_apart(clusters: Sequence[Sequence[str]]) -> Finding:
-    """Their ids depend on --initial-cluster, --initial-cluster-token and the backup."""
+def _conflicting_bootstraps(clusters: Sequence[Sequence[str]]) -> Finding:
+    """The members expect different cluster ids, which depend on --initial-cluster, --initial-cluster-token
+    and the backup."""
     listed = "; ".join(", ".join(endpoints) for endpoints in clusters)
     return Finding(
         "",
@@ -204,7 +219,7 @@ def _begun_apart(clusters: Sequence[Sequence[str]]) -> Finding:
 
 
 def _without_refused(facts: Facts) -> Facts:
-    """Take members as absent whose data directories the others refuse. What they report is about a new
+    """Treat a member as absent if the others reject its data directory. What it reports is about a new
     cluster, which never begins."""
     refused = {
         member
@@ -219,7 +234,7 @@ def _without_refused(facts: Facts) -> Facts:
     return replace(facts, seen=seen)
 
 
-def _outside(endpoints: Sequence[str]) -> Finding:
+def _emptied_member(endpoints: Sequence[str]) -> Finding:
     """A restored cluster has another id than the one that its flags describe. So it does not recognize a
     former member whose data directory is empty, and the member does not learn that it has lost its data."""
     return Finding(
@@ -236,25 +251,25 @@ def _names(facts: Facts) -> dict[int, str]:
     return {member.member_id: member.name or f"{member.member_id:x}" for member in facts.members}
 
 
-def _answered(facts: Facts) -> Iterator[tuple[Seen, MemberStatus]]:
+def _answered(facts: Facts) -> Iterator[tuple[Observation, MemberStatus]]:
     return ((seen, seen.status) for seen in facts.seen if seen.status is not None)
 
 
-def _name(facts: Facts, seen: Seen) -> str:
+def _name(facts: Facts, seen: Observation) -> str:
     if seen.status is None:
         return seen.endpoint
     return _names(facts).get(seen.status.header.member_id, seen.endpoint)
 
 
-def _says(status: MemberStatus, part: str) -> bool:
-    return any(part in line for line in status.errors)
+def _says(status: MemberStatus, beginning: str) -> bool:
+    return any(line.startswith(beginning) for line in status.errors)
 
 
 def _majority(facts: Facts) -> Iterator[Finding]:
     """Check for a leader and a majority. Without them nobody can write, or read consistently."""
     statuses = {status.header.member_id: status for _, status in _answered(facts)}
     if not statuses:
-        yield _nobody(facts)
+        yield _no_member_answers(facts)
         return
     if any(status.leader or _says(status, NO_CLUSTER_YET) for status in statuses.values()):
         return
@@ -267,7 +282,7 @@ def _majority(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "",
             f"{names[voters[0]]}, the only member, does not lead yet. Nothing can be written",
-            "Look again in 10 seconds: it takes over soon after it starts. If not, see its log.",
+            "Check again in 10 seconds: it takes over soon after it starts. If not, see its log.",
         )
     elif len(voters) == able == 1:
         yield Finding(
@@ -282,7 +297,7 @@ def _majority(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "",
             f"there is no leader, though {able} of {len(voters)} voters answer. Nothing can be written",
-            "Look again in 10 seconds: this may be an election. If not, the members cannot reach each other "
+            "Check again in 10 seconds: this may be an election. If not, the members cannot reach each other "
             "at " + ", ".join(url for member in facts.members for url in member.peer_urls),
             Section.NO_CONTACT,
         )
@@ -293,7 +308,7 @@ def _majority(facts: Facts) -> Iterator[Finding]:
             f"there is no majority: {', '.join(without_vote)} lost durable data, and have no vote. "
             "Nothing can be written",
             f"Stop all members. Then continue with {' or '.join(whole or without_vote)} alone: quorumlog "
-            "force-new-cluster. Add the others anew.",
+            "force-new-cluster. Add the others again as new members.",
             Section.MAJORITY_LOST,
         )
     else:
@@ -302,27 +317,27 @@ def _majority(facts: Facts) -> Iterator[Finding]:
             "",
             f"there is no majority: {len(voters) - len(missing)} of {len(voters)} voters answer{others}, "
             f"but not {', '.join(missing)}. Nothing can be written",
-            "Start the missing members. Only if so many disks are lost for good that no majority can come "
+            "Start the missing members. Only if so many disks are permanently lost that no majority can come "
             "back, continue with one member alone: quorumlog force-new-cluster",
             Section.MAJORITY_LOST,
         )
 
 
-def _nobody(facts: Facts) -> Finding:
+def _no_member_answers(facts: Facts) -> Finding:
     endpoints: dict[str, list[str]] = {}
     for seen in facts.seen:
         endpoints.setdefault(seen.problem, []).append(seen.endpoint)
     listed = "; ".join(f"{', '.join(those)}: {problem}" for problem, those in endpoints.items())
-    advice, section = _heard(listed) or (
-        "Start the members. If one ends, its last log lines say why, and `quorumlog doctor DIR` examines "
-        "its data. If they run, this may be the wrong address.",
+    advice, section = _connection_advice(listed) or (
+        "Start the members. If one exits, its last log lines say why, and `quorumlog doctor DIR` examines "
+        "its data. If they are running, this may be the wrong address.",
         None,
     )
     return Finding("", f"no member answers at {listed}", advice, section)
 
 
-def _heard(problem: str) -> tuple[str, Section] | None:
-    return next((found for part, found in HEARD.items() if part in problem), None)
+def _connection_advice(problem: str) -> tuple[str, Section] | None:
+    return next((found for part, found in CONNECTION_ADVICE.items() if part in problem), None)
 
 
 def _absent(facts: Facts) -> Iterator[Finding]:
@@ -335,7 +350,7 @@ def _absent(facts: Facts) -> Iterator[Finding]:
         if member.member_id in statuses:
             continue
         if not member.client_urls:
-            otherwise = f", or take it out: quorumlog member remove {member_id}" if can_change else ""
+            otherwise = f", or remove it: quorumlog member remove {member_id}" if can_change else ""
             yield Finding(
                 member.name or member_id,
                 "was added and has never been started",
@@ -344,14 +359,14 @@ def _absent(facts: Facts) -> Iterator[Finding]:
             )
             continue
         problem = next((seen.problem for seen in facts.seen if _is_at(seen, member)), "")
-        if heard := _heard(problem):
-            yield Finding(member.name, problem, *heard)
+        if connection_advice := _connection_advice(problem):
+            yield Finding(member.name, problem, *connection_advice)
             continue
-        advice = "Start it. If it ends, its last lines say why, and `quorumlog doctor DIR` looks at its data."
+        advice = (
+            "Start it. If it exits, its last log lines say why, and `quorumlog doctor DIR` examines its data."
+        )
         if NO_ANSWER in problem:
-            advice = (
-                "See whether it is paused, or its machine or disk hangs. Else stop it, and start it again."
-            )
+            advice = "Check whether it is paused, or its machine or disk hangs. Otherwise restart it."
         what = f"does not answer{problem and ': '}{problem}"
         if any(OTHER_DISK in status.unreached.get(member.member_id, "") for status in statuses.values()):
             what = "was started with another data directory, and the others refuse that"
@@ -388,7 +403,7 @@ def _cut_off(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 _name(facts, seen),
                 "knows no leader, although the others do",
-                "Look again in 10 seconds. If nothing changes, check the network between it and the others.",
+                "Check again in 10 seconds. If nothing changes, check the network between it and the others.",
                 Section.NO_CONTACT,
             )
 
@@ -420,33 +435,36 @@ def _learners(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 names[member.member_id],
                 "has no vote: it is a learner",
-                f"To give it one: quorumlog member promote {member.member_id:x}",
+                f"To promote it to a voter: quorumlog member promote {member.member_id:x}",
                 Section.GROWING,
                 is_urgent=False,
             )
 
 
-def _is_at(seen: Seen, member: Member) -> bool:
+def _is_at(seen: Observation, member: Member) -> bool:
     return any(url.partition("://")[2] == seen.endpoint.rpartition("://")[2] for url in member.client_urls)
 
 
 def _reported(facts: Facts) -> Iterator[Finding]:
     """Collect what members report. If several report the same about one, mention it once."""
     names = set(_names(facts).values())
-    told = set()
+    reported = set()
     for seen, status in _answered(facts):
         for line in status.errors:
-            if NO_LEADER in line:  # `_majority` covers that
+            if line.startswith(NO_LEADER):  # `_majority` covers that
                 continue
             where, _, what = line.partition(": ")
-            if where not in names:  # the line is about the member that reports it
+            if line.startswith(ACK_POLICY):  # the whole cluster has one policy
+                where, what = "", line
+            elif where not in names:  # the line is about the member that reports it
                 where, what = _name(facts, seen), line
-            if (where, what) not in told:
-                told.add((where, what))
+            if (where, what) not in reported:
+                reported.add((where, what))
                 advice, section = next(
-                    (found for part, found in ADVICE.items() if part in line), ("See its log.", None)
+                    (found for beginning, found in ADVICE.items() if what.startswith(beginning)),
+                    ("See its log.", None),
                 )
-                if NO_CLUSTER_YET in line and status.unreached:
+                if line.startswith(NO_CLUSTER_YET) and status.unreached:
                     what += f" ({'; '.join(status.unreached.values())})"
                     if OTHER_CLUSTER in what:
                         advice = f"{START_OVER} But if the others have a leader: quorumlog member replace"
@@ -461,7 +479,7 @@ def _lagging(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 _name(facts, seen),
                 f"is {behind:,} entries behind",
-                "Look again in a minute. If the number grows, its machine, disk or network is too slow.",
+                "Check again in a minute. If the number grows, its machine, disk or network is too slow.",
                 Section.SLOW,
                 is_urgent=False,
             )
@@ -480,7 +498,8 @@ def _descriptors(facts: Facts) -> Iterator[Finding]:
 
 
 def _certificates(facts: Facts) -> Iterator[Finding]:
-    """Connections continue when a certificate expires, so nobody notices it before the next restart."""
+    """Warn early: open connections survive the expiry of a certificate, so it goes unnoticed until a
+    restart."""
     for seen, _ in _answered(facts):
         for whom, left_s in seen.certificates_left_s.items():
             days = left_s / 86400
@@ -529,15 +548,15 @@ def _transactions(facts: Facts) -> Iterator[Finding]:
             "Once no other copy of this cluster runs: quorumlog tx resume",
             Section.TRANSACTIONS,
         )
-        return  # the rest was so when the backup was made
+        return  # anything else would describe the time of the backup
     for service in facts.failing:
         waiting = f", and {service.waiting:,} transactions wait for it" if service.waiting else ""
         yield Finding(
             service.address,
             f"distributed transactions cannot call it: {service.reason}. It has failed for "
             f"{_duration(service.for_s)}{waiting}",
-            "Repair that service. The coordinator tries it by itself; to do so at once: quorumlog tx retry "
-            "--attention",
+            "Repair that service. The coordinator keeps retrying with backoff; to retry now: quorumlog tx "
+            "retry --attention",
             Section.TRANSACTIONS,
             is_urgent=service.for_s >= FAILING_S,
         )

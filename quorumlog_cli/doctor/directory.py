@@ -26,7 +26,10 @@ _ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
         "quorumlog snapshot save FILE --without-log --data-dir DIR",
         Section.DAMAGED,
     ),
-    "unknown": ("The member is running, and changed its log while it was read. Try again.", Section.DAMAGED),
+    "unknown": (
+        "The member is running, and changed its log while it was read. Run doctor again.",
+        Section.DAMAGED,
+    ),
 }
 
 _WITHOUT_IDENTITY: Final = (
@@ -37,8 +40,8 @@ _WITHOUT_IDENTITY: Final = (
 
 _FORBIDDEN: Final = os.strerror(errno.EACCES)
 _OTHER_USER: Final = (
-    "Look again as the user of the member, or as root. If the member does not start for the same reason, "
-    "somebody has run it as another user: give the files back with `chown -R`."
+    "Run doctor again as the user of the member, or as root. If the member does not start for the same "
+    "reason, somebody has run it as another user: give the files back with `chown -R`."
 )
 
 
@@ -60,7 +63,7 @@ def _log(found: Inspection) -> Iterator[Finding]:
     if verdict in _ADVICE:
         what = (
             "; ".join(_without_advice(fault.path, fault.text) for fault in found.findings)
-            or "it lost its end"
+            or "it lost its tail"
         )
         if any(fault.kind == "CorruptIdentity" for fault in found.findings):
             yield Finding(found.path, what, _WITHOUT_IDENTITY, Section.DAMAGED)
@@ -72,7 +75,7 @@ def _log(found: Inspection) -> Iterator[Finding]:
 
 
 def _without_advice(path: str, text: str) -> str:
-    """Remove the advice from an error message of a start: it assumes that there are other members."""
+    """Remove the advice from a startup error: it assumes that there are other members."""
     text = text.partition(" What to do: ")[0]
     return text if path in text else f"{path}: {text}"
 
@@ -92,6 +95,6 @@ def _space(path: str) -> Iterator[Finding]:
         yield Finding(
             path,
             f"its disk has {free / 1e6:,.0f} MB left",
-            "Make room: a full disk ends a member.",
+            "Free some space: a member cannot write to a full disk.",
             Section.NO_SPACE,
         )

@@ -16,12 +16,12 @@ from coordinator.participants import Participant, Reports
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import Client, ClientError, MemberStatus
-from quorumlog_cli.doctor.cluster import CLIENTS, PEERS, Facts, Failing, Seen
+from quorumlog_cli.doctor.cluster import CLIENTS, PEERS, Facts, Failing, Observation
 from quorumlog_cli.member_status import ask_members
 
 _ANSWER_BYTES_MAX: Final = 4 << 20
 FAILING_MAX: Final = 10
-"""Services to name. More of them probably have a common cause."""
+"""The most failing services to report. If more fail, they probably have a common cause."""
 _TLS: Final = "https://"
 _SERIES: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{.*\})? (\S+)")
 
@@ -42,7 +42,7 @@ async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) 
     return Facts(_once(seen), members, *await _transactions(client))
 
 
-def _once(seen: list[Seen]) -> list[Seen]:
+def _once(seen: list[Observation]) -> list[Observation]:
     """Leave out further addresses of members that have answered."""
     known: set[int] = set()
     kept = []
@@ -57,9 +57,9 @@ def _once(seen: list[Seen]) -> list[Seen]:
 
 async def _seen(
     endpoint: str, answer: MemberStatus | ClientError, timeout_s: float, tls: ssl.SSLContext | None
-) -> Seen:
+) -> Observation:
     if isinstance(answer, ClientError):
-        return Seen(endpoint, problem=answer.message)
+        return Observation(endpoint, problem=answer.message)
     metrics = await asyncio.to_thread(_get, endpoint, "/metrics", timeout_s, tls)
     version = await asyncio.to_thread(_get, endpoint, "/version", timeout_s, tls)
     numbers = _numbers(metrics.text)
@@ -68,7 +68,7 @@ async def _seen(
         PEERS: numbers.get("quorumlog_peer_certificate_expiry_timestamp_seconds"),
     }
     now_s = time.time()
-    return Seen(
+    return Observation(
         endpoint,
         answer,
         metrics=numbers,
@@ -121,7 +121,7 @@ async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
             prefix.encode(), prefix_end(prefix).encode(), count_only=True, serializable=True
         )
         format_ = await client.get(keys.FORMAT.encode(), serializable=True)
-        signs = await client.range(
+        heartbeats = await client.range(
             keys.HEARTBEAT.encode(), prefix_end(keys.HEARTBEAT).encode(), serializable=True
         )
     except ClientError:
@@ -130,13 +130,13 @@ async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
         format_ is not None and encoding.decode(format_.value)["cluster"] != f"{found.header.cluster_id:x}"
     )
     reports = Reports()
-    for number, sign in enumerate(signs.kvs):
-        reports.receive(number, encoding.decode(sign.value)["participants"])
+    for number, heartbeat in enumerate(heartbeats.kvs):
+        reports.receive(number, encoding.decode(heartbeat.value)["participants"])
     return found.count, is_paused, _failing(reports.together())
 
 
 def _failing(participants: Iterable[Participant]) -> Sequence[Failing]:
-    """Return the participants that fail, those first that have done so for longest."""
+    """Return the participants that fail, the longest-failing first."""
     now_ms = time.time() * 1000
     return [
         Failing(each.address, (now_ms - each.failing_since_unix_ms) / 1000, each.waiting, each.reason)

@@ -1,4 +1,4 @@
-"""What a doctor says."""
+"""The findings of `quorumlog doctor`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Section(Enum):
 
     @property
     def command(self) -> str:
-        """What prints the page."""
+        """The command that prints the page."""
         return f"`quorumlog manual {self.value[0].removesuffix('.md')}`"
 
     @property
@@ -46,7 +46,7 @@ class Section(Enum):
 
 
 class Finding(NamedTuple):
-    """Something that a person should know, and what he can do about it."""
+    """A problem that an operator should know about, and what to do about it."""
 
     where: str
     """The member or the file; empty if it is about the whole cluster."""

@@ -1,7 +1,7 @@
-"""Which members do not reach which others, and why.
+"""Diagnoses broken links: which members cannot reach which others, and why.
 
 A link between two members has two directions, each with a connection of its own. If only one of them fails,
-there may be a leader, and most of what clients ask for works. So nobody else notices.
+there may be a leader, and most of what clients ask for works. So the failure easily goes unnoticed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _ELSEWHERE: Final = (
 )
 
 _UNKNOWN_NAME: Final = (
-    "The machine of {source} cannot resolve this name: see its DNS. If the address is outdated: quorumlog "
+    "The machine of {source} cannot resolve this name: check its DNS. If the address is outdated: quorumlog "
     "member update {target} --peer-urls URL",
     Section.ADDRESS,
 )
@@ -31,7 +31,11 @@ _SOME_TLS: Final = (
 )
 
 ADVICE: Mapping[str, tuple[str, Section]] = {
-    "injected fault": ("Remove the fault: quorumlog fault heal --data-dir DIR", Section.FAULTS),
+    "injected fault": (
+        "Remove the injected fault. For a local cluster: quorumlog cluster heal. For a member that you "
+        "started yourself: quorumlog fault heal --data-dir DIR",
+        Section.FAULTS,
+    ),
     "own certificate": ("Give {source} a certificate that the others accept.", Section.PEER_TLS),
     "certificate": ("Give {target} a certificate that the others accept.", Section.PEER_TLS),
     "no TLS": _SOME_TLS,
@@ -47,7 +51,7 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         Section.ADDRESS,
     ),
 }
-"""What to do, by a part of the reason. The first that fits counts."""
+"""Advice by a substring of the reason. The first match wins."""
 
 OTHERWISE = (
     "Look for a firewall or a route that stops connections in this direction.",
@@ -56,7 +60,7 @@ OTHERWISE = (
 
 
 def diagnose_links(statuses: Sequence[MemberStatus], names: Mapping[int, str]) -> Iterator[Finding]:
-    """Yield the links that fail although both ends have answered. Members with the same trouble share a
+    """Yield the links that fail although both ends have answered. Members with the same error share a
     finding."""
     here = {status.header.member_id for status in statuses}
     sources: dict[tuple[int, str], list[str]] = {}

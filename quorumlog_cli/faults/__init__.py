@@ -1,1 +1,1 @@
-"""Fault injection: how a running member is told to cut, slow or lose messages on its links."""
+"""Fault injection: makes a running member drop or delay the messages on its links."""

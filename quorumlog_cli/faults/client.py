@@ -68,8 +68,8 @@ def socket_path(data_dir: str) -> Iterator[str]:
         os.close(directory)
 
 
-class Question:
-    """A request under way. Creating it sends the request, and `answer` waits, so that one can ask many
+class PendingRequest:
+    """A request in flight. Creating it sends the request, and `answer` waits, so that one can ask many
     members at once."""
 
     def __init__(self, data_dir: str, request: Mapping[str, Any], timeout_s: float) -> None:
@@ -95,7 +95,7 @@ class Question:
                 line = stream.readline(ANSWER_BYTES_MAX)
             answer = json.loads(line)
         except TimeoutError:
-            fate = "" if self._changes_nothing else ", and may do it yet"
+            fate = "" if self._changes_nothing else ", and may still apply the change"
             raise NoAnswer(
                 f"no answer within {self._timeout_s:g} s: the member hangs or is paused{fate}"
             ) from None
@@ -112,7 +112,7 @@ def peer_name(peer: Mapping[str, Any]) -> str:
 
 
 def describe_links(links: Iterable[Mapping[str, Any]]) -> str:
-    """Describe the links of an answer without a blank, e.g. cut=n2,n3;cut-to=n4;slow=100ms:n2,n3;flaky=5%:n2.
+    """Describe the links of an answer in one word, e.g. cut=n2,n3;cut-to=n4;slow=100ms:n2,n3;flaky=5%:n2.
     Return "none" if no link has a fault."""
     kinds: dict[str, dict[str, set[str]]] = {}
     for link in links:
@@ -142,7 +142,7 @@ def describe_counters(counters: Mapping[str, int]) -> str:
     """Return the counters of an answer as a sentence."""
     dropped = counters["dropped_cut"] + counters["dropped_loss"] + counters["dropped_overflow"]
     return (
-        f"dropped {dropped} messages (cut {counters['dropped_cut']}, lost {counters['dropped_loss']}, "
-        f"no room {counters['dropped_overflow']}), delayed {counters['delayed']}, "
-        f"broke {counters['pipes_broken']} pipes"
+        f"dropped {dropped} messages (cut {counters['dropped_cut']}, lost {counters['dropped_loss']}, queue "
+        f"full {counters['dropped_overflow']}), delayed {counters['delayed']}, broke "
+        f"{counters['pipes_broken']} pipes"
     )

@@ -255,7 +255,7 @@ class FaultSocket:
             elif self._server is not None:  # None: it was accepted while the socket was being closed
                 await self._answer_lines(reader, writer)
         except ConnectionError:
-            pass  # it went away
+            pass  # the client disconnected
         finally:
             writer.close()
             with suppress(ConnectionError):
@@ -267,7 +267,7 @@ class FaultSocket:
             try:
                 line = await reader.readline()
             except ValueError:
-                # Nobody knows where the next request begins.
+                # The start of the next request cannot be found any more.
                 _say(writer, failure(f"a request of more than {LINE_BYTES_MAX} bytes"))
                 return
             if not line or self._server is None:

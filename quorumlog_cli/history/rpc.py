@@ -19,7 +19,7 @@ from kvstore.pb import rpc_pb2
 Reply = TypeVar("Reply", bound=Message)
 
 CONNECT_MS = 1000
-"""The time limit for a connection and the first bytes of HTTP/2. (gRPC has another name for this limit.)
+"""The timeout for connecting and for the first bytes of HTTP/2. gRPC calls it min_reconnect_backoff_ms.
 
 With 50 ms, a member that was busy for a moment seemed to be down. The limit is shorter than the time that
 clients of a history wait for an answer, so a write that was never sent is reported as such.

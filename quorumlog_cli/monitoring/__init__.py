@@ -1,1 +1,1 @@
-"""HTTP for probes and monitors: the paths, answers and metrics of etcd."""
+"""The HTTP endpoints for health probes and monitoring, with etcd's paths, responses and metrics."""

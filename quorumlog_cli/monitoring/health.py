@@ -22,8 +22,8 @@ KEY: Final = b"health"
 NO_SPACE_ALARM: Final = "NOSPACE"
 
 SCRAPE_CHECK_S_MAX: Final = 1.0
-"""For each check when metrics are read. Monitors give up after some seconds, and would get no metrics at all
-from a member without a majority."""
+"""The timeout of each check during a metrics scrape. Scrapers give up after a few seconds, and would get no
+metrics at all from a member without a majority."""
 
 Check: TypeAlias = Callable[[], Awaitable[str]]
 """Returns what is wrong; "" if nothing is."""
@@ -59,7 +59,7 @@ class Health:
         """How often /health answered true."""
         self.failures = 0
 
-    async def trouble(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str:
+    async def failure_reason(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str:
         """Return why /health is false; "" if it is true. `excluded`: alarms that do not count."""
         if self._context.shortages and NO_SPACE_ALARM not in excluded:
             reason = f"ALARM {NO_SPACE_ALARM}"

@@ -25,7 +25,7 @@ JSON: Final = "application/json"
 UNANSWERED_BYTES_MAX: Final = 64 * 1024
 """Per connection. Parsed requests take several times as much memory."""
 IDLE_S: Final = 75.0
-"""A connection ends after this time without a complete request, or if it does not take its answer."""
+"""A connection is closed after this long without a complete request, or without reading its response."""
 
 
 class Request(NamedTuple):

@@ -1,6 +1,6 @@
 """Metrics of a member in the format of Prometheus, under the names that etcd's dashboards and alerts read.
 
-They cost a request nothing: the counters exist anyway, and are read when somebody asks. A metric that does
+They cost a request nothing: the counters exist anyway, and are read only on a scrape. A metric that does
 not apply, such as that of a quota that is not set, is left out, so that alerts on it stay silent.
 
 transactions.py has the metrics of distributed transactions, and monitor.py puts all together.
@@ -57,8 +57,10 @@ class Metrics:
             *_network(self._node),
             *_calls([server.calls for server in self._servers]),
             *_traffic(self._servers),
-            gauge("etcd_server_health_success", "Answers of /health: true.", self._health.successes),
-            gauge("etcd_server_health_failures", "Answers of /health: false.", self._health.failures),
+            gauge(
+                "etcd_server_health_success", "Number of successful /health checks.", self._health.successes
+            ),
+            gauge("etcd_server_health_failures", "Number of failed /health checks.", self._health.failures),
             *_health_checks(self._health, checked),
             *self._process.collect(),
         ]
@@ -80,14 +82,16 @@ def as_text(metrics: Sequence[Metric]) -> str:
 def _raft(node: Node) -> Iterator[Metric]:
     status, stats = node.status(), node.stats
     prefix = "etcd_server_"
-    yield gauge(prefix + "has_leader", "Whether a leader is known here.", status.leader != 0)
-    yield gauge(prefix + "is_leader", "Whether this member leads.", status.leader == status.node_id)
-    yield gauge(prefix + "is_learner", "Whether this member has no vote.", node.is_learner)
+    yield gauge(prefix + "has_leader", "Whether this member knows a leader.", status.leader != 0)
+    yield gauge(prefix + "is_leader", "Whether this member is the leader.", status.leader == status.node_id)
+    yield gauge(
+        prefix + "is_learner", "Whether this member is a learner (a non-voting member).", node.is_learner
+    )
     yield _info(prefix + "id", "server_id", f"{status.node_id:x}")
     yield _info(prefix + "version", "server_version", ETCD_VERSION)
     yield counter(
         prefix + "leader_changes_seen",
-        "Changes of the leader that this member has seen.",
+        "Leader changes that this member has seen.",
         stats.leader_changes,
     )
     # In etcd these are gauges, although their names end like those of counters.
@@ -105,7 +109,7 @@ def _raft(node: Node) -> Iterator[Metric]:
     times = node.write_times
     yield _histogram(
         "quorumlog_write_committed_seconds",
-        "Time until a majority has a write. Sampled every half second.",
+        "Commit latency: time until a majority has a write on disk. Sampled every half second.",
         times.committed,
     )
     yield _histogram(
@@ -113,7 +117,9 @@ def _raft(node: Node) -> Iterator[Metric]:
         "Time from the commit of a write until it is applied. Sampled every half second.",
         times.applied,
     )
-    yield gauge("quorumlog_log_stalled", "Whether a write of the log hangs.", status.is_log_stalled)
+    yield gauge(
+        "quorumlog_log_stalled", "Whether a write to the write-ahead log is hanging.", status.is_log_stalled
+    )
     yield gauge(
         "quorumlog_recovering",
         "Whether this member lost data, and has no vote until it has caught up.",
@@ -122,27 +128,31 @@ def _raft(node: Node) -> Iterator[Metric]:
     own = node.members.get(status.node_id)
     yield gauge(
         "quorumlog_moved",
-        "Whether the member list has outdated peer URLs of this member.",
+        "Whether the member list has outdated peer URLs for this member.",
         own is not None and set(own.peer_urls) != set(node.config.own_peer_urls),
     )
 
 
 def _disks(node: Node, store: Store) -> Iterator[Metric]:
-    yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the log.", node.log_syncs)
-    yield gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log.", node.log_synced_bytes)
+    yield _histogram(
+        "etcd_disk_wal_fsync_duration_seconds", "Latency of fsync on the write-ahead log.", node.log_syncs
+    )
+    yield gauge(
+        "etcd_disk_wal_write_bytes_total", "Bytes written to the write-ahead log.", node.log_synced_bytes
+    )
     yield _histogram(
         "etcd_disk_backend_commit_duration_seconds",
-        "Batches that LevelDB takes. Long if the disk falls behind.",
+        "Latency of batch writes to LevelDB. It rises when the disk falls behind.",
         store.commits,
     )
     size = store.size_bytes()
     yield gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the state on disk.", size)
     yield gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "Size of the state on disk, since there are no free pages.",
+        "Size of the state on disk that is in use. Equal to the total, since LevelDB has no free pages.",
         size,
     )
-    yield gauge("etcd_debugging_mvcc_current_revision", "Revision of the state.", store.revision)
+    yield gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store.", store.revision)
     yield gauge(
         "etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compact_revision
     )
@@ -151,28 +161,30 @@ def _disks(node: Node, store: Store) -> Iterator[Metric]:
 def _watches(context: ApiContext) -> Iterator[Metric]:
     watches = context.watches
     prefix = "etcd_debugging_mvcc_"
-    yield gauge(prefix + "watch_stream_total", "Calls that carry watches.", len(watches.streams))
-    yield gauge(prefix + "watcher_total", "Watches of clients.", watches.watcher_count)
-    yield gauge(prefix + "slow_watcher_total", "Watches that read history.", watches.slow_watcher_count)
-    yield counter(prefix + "events", "Events sent to watches.", watches.event_count)
+    yield gauge(prefix + "watch_stream_total", "Open watch streams.", len(watches.streams))
+    yield gauge(prefix + "watcher_total", "Active watchers.", watches.watcher_count)
+    yield gauge(
+        prefix + "slow_watcher_total",
+        "Slow watchers, which are catching up from history.",
+        watches.slow_watcher_count,
+    )
+    yield counter(prefix + "events", "Events sent to watchers.", watches.event_count)
 
 
 def _leases(counts: LeaseCounts) -> Iterator[Metric]:
     prefix = "etcd_debugging_"
-    yield counter(
-        prefix + "lease_granted", "Leases that were granted. Each member counts all.", counts.granted
-    )
-    yield counter(prefix + "lease_renewed", "Renewals of leases. Each member counts all.", counts.renewed)
-    yield counter(prefix + "lease_revoked", "Leases that have ended. Each member counts all.", counts.revoked)
+    yield counter(prefix + "lease_granted", "Leases granted in the whole cluster.", counts.granted)
+    yield counter(prefix + "lease_renewed", "Lease renewals in the whole cluster.", counts.renewed)
+    yield counter(prefix + "lease_revoked", "Leases revoked or expired in the whole cluster.", counts.revoked)
     yield counter(
         prefix + "server_lease_expired",
-        "Leases that nobody renewed in time. Each member counts all.",
+        "Leases expired in the whole cluster.",
         counts.expired,
     )
     bounds = (*(str(2**exponent) for exponent in range(TTL_EXPONENT_MAX + 1)), "+Inf")
     yield HistogramMetricFamily(
         prefix + "lease_ttl_total",
-        "Seconds for which leases were granted.",
+        "TTLs of granted leases, in seconds.",
         buckets=list(zip(bounds, accumulate(counts.granted_by_ttl), strict=True)),
         sum_value=counts.granted_s,
     )
@@ -180,21 +192,23 @@ def _leases(counts: LeaseCounts) -> Iterator[Metric]:
 
 def _space(context: ApiContext) -> Iterator[Metric]:
     yield gauge(
-        "quorumlog_no_space", "Members without space, for which writes are refused.", len(context.shortages)
+        "quorumlog_no_space",
+        "Members that are out of space. While there are any, new writes are refused.",
+        len(context.shortages),
     )
     if context.settings.quota_backend_bytes:
         yield gauge(
             "etcd_server_quota_backend_bytes",
-            "How large the state may become.",
+            "Storage quota in bytes.",
             context.settings.quota_backend_bytes,
         )
 
 
 def peer_certificate(tls: PeerTls) -> Metric:
-    """Takes too long for the event loop."""
+    """Return the expiry time of the peer certificate. This blocks: call it in a thread."""
     return gauge(
         "quorumlog_peer_certificate_expiry_timestamp_seconds",
-        "When the certificate for other members expires; 0 if they refuse it.",
+        "Unix time at which the peer certificate expires; 0 if peers reject it.",
         tls.examine().expires_s,
     )
 
@@ -202,12 +216,12 @@ def peer_certificate(tls: PeerTls) -> Metric:
 def _network(node: Node) -> Iterator[Metric]:
     stats = node.transport_stats
     lost = stats.dropped_no_stream + stats.dropped_overflow + stats.dropped_disconnect
-    yield counter("etcd_network_peer_sent_bytes", "Bytes sent to members.", stats.bytes_sent)
-    yield counter("etcd_network_peer_received_bytes", "Bytes received from members.", stats.bytes_received)
-    yield counter("etcd_network_peer_sent_failures", "Messages to members that were not sent.", lost)
+    yield counter("etcd_network_peer_sent_bytes", "Bytes sent to peers.", stats.bytes_sent)
+    yield counter("etcd_network_peer_received_bytes", "Bytes received from peers.", stats.bytes_received)
+    yield counter("etcd_network_peer_sent_failures", "Messages to peers that were dropped unsent.", lost)
     delays = HistogramMetricFamily(
         "etcd_network_peer_round_trip_time_seconds",
-        "At the leader, for one write every half second: time until it knows that a member has it on disk.",
+        "Time until the leader learns that a peer has a write on disk. Sampled every half second.",
         labels=["To"],
     )
     for member, durations in node.write_times.members.items():
@@ -219,8 +233,8 @@ def _network(node: Node) -> Iterator[Metric]:
 def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:
     """Yield counters for every code from the start: if a series began with its first failure, no monitor
     would see an increase."""
-    started = Metric("grpc_server_started", "Calls of clients that began.", "counter")
-    handled = Metric("grpc_server_handled", "Calls of clients that ended.", "counter")
+    started = Metric("grpc_server_started", "Client RPCs started.", "counter")
+    handled = Metric("grpc_server_handled", "Client RPCs completed, successfully or not.", "counter")
     for path in servers[0] if servers else ():
         calls = [server[path] for server in servers]
         service, _, method = path[1:].rpartition("/")
@@ -247,7 +261,7 @@ def _health_checks(health: Health, checked: Mapping[CheckId, bool]) -> Iterator[
     labels = ("type", "name")
     passes = GaugeMetricFamily("etcd_server_healthcheck", "Whether this check passes now.", labels=labels)
     made = CounterMetricFamily(
-        "etcd_server_healthchecks", "Checks that were made.", labels=(*labels, "status")
+        "etcd_server_healthchecks", "Health checks performed, by result.", labels=(*labels, "status")
     )
     for check, is_well in checked.items():
         passes.add_metric(check, is_well)

@@ -1,4 +1,4 @@
-"""The HTTP pages of a member: /health, /livez, /readyz, /metrics and /version."""
+"""The HTTP endpoints of a member: /health, /livez, /readyz, /metrics and /version."""
 
 from __future__ import annotations
 
@@ -76,11 +76,11 @@ class Monitor:
 
     async def _health(self, query: Query) -> Answer:
         """As in etcd, `exclude` names alarms to ignore."""
-        trouble = await self.health.trouble(
+        reason = await self.health.failure_reason(
             is_serializable=query.get("serializable", ("",))[0] == "true", excluded=query.get("exclude", ())
         )
-        text = _health_json("false" if trouble else "true", trouble)
-        if trouble:
+        text = _health_json("false" if reason else "true", reason)
+        if reason:
             return Answer(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
         return Answer(HTTPStatus.OK, text)
 
@@ -96,7 +96,7 @@ class Monitor:
         in_thread = partial(asyncio.get_running_loop().run_in_executor, None)
         if self._metrics is None:
             await in_thread(import_module, "quorumlog_cli.monitoring.metrics")
-        from quorumlog_cli.monitoring.metrics import (  # takes 2 MB, which other members save
+        from quorumlog_cli.monitoring.metrics import (  # imported late: it takes 2 MB of memory
             Metrics,
             as_text,
             peer_certificate,
@@ -147,8 +147,8 @@ def listening(http1: Http1Server, urls: Iterable[str], tls: ssl.SSLContext | Non
 async def answer_unready(request: Request) -> Answer:
     """Answer probes while the member starts or stops: it is alive, and does not serve.
 
-    A start may take minutes: the member replays a long log, looks through the state of an earlier version, or
-    gets a lost state from another member. Whoever restarted it meanwhile would make it begin anew.
+    A start may take minutes: the member replays a long log, upgrades the state of an earlier release, or
+    gets a lost state from another member. A supervisor that restarted it meanwhile would make it start over.
     """
     if request.path == "/livez" or request.path.startswith("/livez/"):
         return Answer(HTTPStatus.OK, "ok\n")

@@ -31,8 +31,16 @@ def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
         unfinished.add_metric([status], number)
     yield unfinished
     yield gauge(_PREFIX + "oldest_seconds", "Age of the oldest unfinished transaction.", seen.oldest_s)
-    yield gauge(_PREFIX + "attention", "Transactions that need a person.", state.attention)
-    yield gauge(_PREFIX + "paused", "Whether all transactions wait after a restore.", state.is_paused)
+    yield gauge(
+        _PREFIX + "attention",
+        "Transactions that need attention: an operator must intervene.",
+        state.attention,
+    )
+    yield gauge(
+        _PREFIX + "paused",
+        "Whether all transactions are paused after a restore from a backup.",
+        state.is_paused,
+    )
     yield gauge(
         _PREFIX + "halted", "Whether transactions wait because no node executes them.", seen.is_halted
     )
@@ -41,9 +49,10 @@ def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
 
 
 def _counts(counts: Counts) -> Iterator[Metric]:
-    """Yield counters for all models and ends from the start, so that monitors see the first increase."""
-    begun = Metric(_PREFIX + "begun", "Transactions that began.", "counter")
-    ended = Metric(_PREFIX + "ended", "Transactions that ended.", "counter")
+    """Yield counters for all models and final statuses from the start, so that monitors see the first
+    increase."""
+    begun = Metric(_PREFIX + "begun", "Transactions started.", "counter")
+    ended = Metric(_PREFIX + "ended", "Transactions finished.", "counter")
     for model in MODELS:
         begun.add_sample(begun.name + "_total", {"type": model}, counts.begun[model])
         for status in FINAL:
@@ -56,7 +65,9 @@ def _counts(counts: Counts) -> Iterator[Metric]:
         if result is not Result.LOST:  # then nobody knows whether it was made
             calls.add_sample(calls.name + "_total", {"result": result}, counts.calls[result])
     yield calls
-    times = HistogramMetricFamily(_PREFIX + "seconds", "Time from begin to end.", labels=["status"])
+    times = HistogramMetricFamily(
+        _PREFIX + "seconds", "Duration of finished transactions.", labels=["status"]
+    )
     for status, known in counts.times.items():
         buckets = list(zip(_BOUNDS, accumulate(known.counts), strict=True))
         times.add_metric([status], buckets, known.total_s)
@@ -68,13 +79,13 @@ def _participants(participants: tuple[Participant, ...], unix_ms: int) -> Iterat
     addresses = [each for each in participants if each.address.count("/") == 2]
     yield gauge(
         prefix + "waiting",
-        "Transactions that wait for a participant.",
+        "Transactions that are waiting for a participant.",
         sum(each.waiting for each in addresses),
     )
     failing = [each for each in participants if each.failing_since_unix_ms]
-    yield gauge(prefix + "failing", "Addresses and routes that fail.", len(failing))
+    yield gauge(prefix + "failing", "Participant addresses and routes that are failing.", len(failing))
     seconds = GaugeMetricFamily(
-        prefix + "failing_seconds", "How long each address or route has failed.", labels=["participant"]
+        prefix + "failing_seconds", "How long each address or route has been failing.", labels=["participant"]
     )
     for each in sorted(failing, key=lambda each: each.failing_since_unix_ms)[:PARTICIPANTS_MAX]:
         seconds.add_metric([each.address], max(unix_ms - each.failing_since_unix_ms, 0) / 1000)

@@ -24,7 +24,7 @@ class TlsFiles(NamedTuple):
 
 
 class Addresses:
-    """Turns texts into addresses, and collects every fault."""
+    """Parses the address settings, and collects every error."""
 
     def __init__(self, values: Mapping[str, str], faults: list[str], *, is_insecure: bool) -> None:
         """`values`: all settings by name. `is_insecure`: allow addresses beyond loopback without
@@ -74,7 +74,7 @@ class Addresses:
             faults.append(f"{secure[0]} needs --cert-file and --key-file")
         if any(files) and len(secure) < len(urls):
             plain = ", ".join(url for url in urls if not is_https(url))
-            self.warnings.append(f"no TLS at {plain}: certificates are for https URLs alone")
+            self.warnings.append(f"no TLS at {plain}: certificates apply only to https URLs")
         return files if secure else None
 
     # For members. Their URLs are kept as http: TLS must change neither ids nor comparisons --------------
@@ -138,7 +138,8 @@ class Addresses:
         return files
 
     def check_peers_agree(self) -> None:
-        """Note a fault unless all members use TLS or none does. Call it after all peer URLs were parsed."""
+        """Record an error unless all members use TLS or none does. Call it after all peer URLs were
+        parsed."""
         if self._is_peer_https == {True, False}:
             self._faults.append("some peer URLs are https and some http: either all members use TLS, or none")
 

@@ -34,11 +34,11 @@ from raft import ConfigError, Node, address_of
 
 logger = logging.getLogger("quorumlog.serve")
 
-LISTEN_PAUSE_S: Final = 1.0
-MEMBERS_PAUSE_S: Final = 2.0
+LISTEN_RETRY_S: Final = 1.0
+MEMBERS_POLL_S: Final = 2.0
 """Time between two checks for changed members."""
 SHUTDOWN_S: Final = 1.0
-"""Time for answers under way when the member stops."""
+"""How long in-flight requests get to finish when the member stops."""
 
 
 @asynccontextmanager
@@ -71,7 +71,7 @@ async def coordinating(
         check_url=allowed.check,
         version=release(),
         tokens=tokens,
-        names=[_place(url)[0] for url in config.listen_urls],
+        names=[_host_and_port(url)[0] for url in config.listen_urls],
     )
     participants = Participants(allowed, find_service=partial(addresses_of, store))
     await participants.start()
@@ -92,10 +92,10 @@ async def coordinating(
         has_space=has_space,
     )
     own_urls = {*config.listen_urls, *own_urls}
-    _close_own_ports(allowed, own_urls, node, store)
-    background = [asyncio.create_task(_keep_own_ports_closed(allowed, own_urls, node, store))]
+    _deny_cluster_ports(allowed, own_urls, node, store)
+    background = [asyncio.create_task(_keep_denying_cluster_ports(allowed, own_urls, node, store))]
     if recipients:
-        alerts = Alerts(tools.kv, coordinator, recipients, notices.tell, tools.unix_ms)
+        alerts = Alerts(tools.kv, coordinator, recipients, notices.deliver, tools.unix_ms)
         background.append(asyncio.create_task(alerts.run()))
     try:
         async with coordinator.running(), _listening(config.listen_urls, build_server(coordinator, settings)):
@@ -107,7 +107,7 @@ async def coordinating(
 
 
 class _Leadership:
-    """Fits `coordinator.execution.membership.Leadership`."""
+    """Implements `coordinator.execution.membership.Leadership`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -116,7 +116,7 @@ class _Leadership:
         return self._node.leader == self._node.node_id
 
 
-def _close_own_ports(allowed: AllowList, own_urls: Iterable[str], node: Node, store: Store) -> None:
+def _deny_cluster_ports(allowed: AllowList, own_urls: Iterable[str], node: Node, store: Store) -> None:
     """Forbid transactions to call the current members of this cluster: this one wherever it listens, and the
     others at the addresses that they advertise."""
     listening = set(own_urls)
@@ -124,22 +124,22 @@ def _close_own_ports(allowed: AllowList, own_urls: Iterable[str], node: Node, st
         listening.update(member.peer_urls)
     for published in store.published_members().values():
         listening.update(published.client_urls)
-    allowed.deny_own(_place(url) for url in listening)
+    allowed.deny_own(_host_and_port(url) for url in listening)
 
 
-async def _keep_own_ports_closed(
+async def _keep_denying_cluster_ports(
     allowed: AllowList, own_urls: Iterable[str], node: Node, store: Store
 ) -> None:
-    """Repeat that for members that join or move."""
+    """Refresh the denied addresses periodically, for members that join or move."""
     while True:
-        await asyncio.sleep(MEMBERS_PAUSE_S)
+        await asyncio.sleep(MEMBERS_POLL_S)
         try:
-            _close_own_ports(allowed, own_urls, node, store)
+            _deny_cluster_ports(allowed, own_urls, node, store)
         except Exception:
-            logger.exception("transactions are not yet kept from calling new members")
+            logger.exception("cannot update the member addresses that transactions must not call; will retry")
 
 
-def _place(url: str) -> tuple[str, int]:
+def _host_and_port(url: str) -> tuple[str, int]:
     parts = urlsplit(url)
     assert parts.hostname and parts.port is not None, "whoever stored this URL has checked it"
     return parts.hostname, parts.port
@@ -163,16 +163,18 @@ async def _listen(server: Server, url: str) -> None:
     Linux also uses DTM's port for outgoing connections. One of them may occupy it for a while, which must
     not keep a member from starting.
     """
-    is_told = False
+    is_logged = False
     while True:
         try:
             sockets = listening_sockets(address_of(url), reuses_port=False)
             break
         except OSError as error:
-            if not is_told:
-                logger.error("no requests for transactions on %s yet: %s", url, error.strerror)
-            is_told = True
-            await asyncio.sleep(LISTEN_PAUSE_S)
+            if not is_logged:
+                logger.error(
+                    "cannot listen for transactions on %s yet, and keeps retrying: %s", url, error.strerror
+                )
+            is_logged = True
+            await asyncio.sleep(LISTEN_RETRY_S)
     listeners = [
         Listener(listening, server, spare_descriptors=reserved_descriptors()) for listening in sockets
     ]

@@ -59,7 +59,7 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
     if _is_own(config, directory):
         _warn_of_mix_up(config, directory)
         return directory
-    directory.close()  # the caller opens it again under the configured id, and is told whose it is
+    directory.close()  # the caller reopens it under the configured id, and that error names its owner
     return None
 
 

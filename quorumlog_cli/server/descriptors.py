@@ -1,6 +1,6 @@
-"""File descriptors: how many a member may have, and how many are kept from clients.
+"""File descriptors: how many a member may have, and how many are reserved for its own use.
 
-A member ends if it has no descriptor for the next file of its log. So at the start it takes as many as the
+A member exits if it has no descriptor for the next file of its log. So at the start it takes as many as the
 system grants, and neither clients nor idle connections to the peer port may use the last ones
 (ngrpc.listener).
 """

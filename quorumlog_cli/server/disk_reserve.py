@@ -3,9 +3,10 @@
 When less than the reserve is free, new writes are refused (`kvstore.tasks.space`). Deletes, compactions,
 LevelDB's own work and the next file of the log go on, and may use the reserve.
 
-But other programs may fill the same disk, also while the member is down. So it always holds some more space
-in a file, a third of the reserve. LevelDB resumes its merges at a start, and they write before they remove
-anything. The member removes the file when it needs the space itself, and holds it again as soon as it can.
+But other programs may fill the same disk, also while the member is down. So the member also preallocates a
+ballast file, a third the size of the reserve. LevelDB resumes its merges at a start, and they write before
+they remove anything. The member removes the file when it needs the space itself, and recreates it as soon as
+it can.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class DiskReserve:
 
     @property
     def start_bytes(self) -> int:
-        """What a start may need."""
+        """The free space that a start may need."""
         return self._file_bytes
 
     def has_room_for_start(self) -> bool:

@@ -1,9 +1,9 @@
 """The settings of `quorumlog serve`: etcd's flags under etcd's names, and some of our own.
 
-The first of these that has a setting decides: its flag, its environment variable (QUORUMLOG_DATA_DIR for
---data-dir), the TOML file of --config-file (its keys are the flags without dashes), the default. Unlike in
-etcd, a file does not disable flags and variables. All settings are checked at once, and all faults reported.
-quorumlog_cli/environment.py catches what usually goes wrong with variables.
+A setting comes from the first of these that provides it: its flag, its environment variable
+(QUORUMLOG_DATA_DIR for --data-dir), the TOML file of --config-file (its keys are the flags without dashes),
+the default. Unlike in etcd, a file does not disable flags and variables. All settings are checked at once,
+and all errors are reported. quorumlog_cli/environment.py catches what usually goes wrong with variables.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.text import files
 from kvstore.text.autocorrect import quoted_meant
 from kvstore.text.durations import duration_s
 from kvstore.text.words import plain, split_list, split_pair
-from quorumlog_cli.commands.slips import did_you_mean
+from quorumlog_cli.commands.typos import did_you_mean
 from quorumlog_cli.environment import ENV_PREFIX, given, plain_setting, stray_part, unknown_variables
 from quorumlog_cli.ids import cluster_id
 from quorumlog_cli.server.addresses import Addresses, TlsFiles, is_loopback
@@ -64,7 +64,7 @@ class Option(NamedTuple):
     metavar: str = "TEXT"
     is_switch: bool = False
     is_verbatim: bool = False
-    """Whether every character counts: a stray blank in a name, path or token makes the member a new one."""
+    """Whether every character counts: a stray space in a name, path or token makes the member a new one."""
 
     @property
     def env(self) -> str:
@@ -76,7 +76,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "name",
             "default",
-            "name of this member: people read it, and --initial-cluster uses it",
+            "human-readable name of this member, as in --initial-cluster",
             is_verbatim=True,
         ),
         Option(
@@ -95,7 +95,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "advertise-client-urls",
             "",
-            "addresses that clients are given for this member (default: --listen-client-urls)",
+            "client addresses of this member to advertise (default: --listen-client-urls)",
             "URLS",
         ),
         Option(
@@ -109,7 +109,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "trusted-ca-file",
             "",
-            "certificate authorities: at https URLs, admit only clients with a certificate that they signed",
+            "CA certificates: at https URLs, accept only clients with a certificate signed by one of them",
             "PATH",
             is_verbatim=True,
         ),
@@ -122,7 +122,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "listen-metrics-urls",
             "",
-            "more addresses that answer /metrics and /health. They give no access to data",
+            "additional addresses that serve /metrics and /health. They give no access to data",
             "URLS",
         ),
         Option(
@@ -165,15 +165,15 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "initial-cluster-allow-missing",
             "false",
-            "let a new cluster begin with only a majority of its members. Safe only if no member ever ran "
+            "let a new cluster start with only a majority of its members. Safe only if no member ever ran "
             "before",
             is_switch=True,
         ),
         Option(
             "peer-cert-file",
             "",
-            "certificate that this member shows to others, for https peer URLs. Either all members have such "
-            "URLs, or none",
+            "certificate that this member presents to its peers, for https peer URLs. Either all members "
+            "have such URLs, or none",
             "PATH",
             is_verbatim=True,
         ),
@@ -181,14 +181,14 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "peer-trusted-ca-file",
             "",
-            "certificate authorities that sign the members' certificates",
+            "CA certificates for verifying the peers",
             "PATH",
             is_verbatim=True,
         ),
         Option(
             "peer-client-cert-auth",
             "true",
-            "accepted because etcd has it: members always show each other certificates",
+            "accepted for compatibility with etcd: with https peer URLs, members always use mutual TLS",
             is_switch=True,
         ),
         Option("heartbeat-interval", "100", "milliseconds between a leader's heartbeats", "MS"),
@@ -196,20 +196,21 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "strict-reconfig-check",
             "true",
-            "refuse membership changes after which the reachable members would be no majority",
+            "refuse membership changes after which the reachable members would not form a majority",
             is_switch=True,
         ),
-        Option("max-learners", "1", "how many members without a vote there may be at a time", "COUNT"),
+        Option("max-learners", "1", "maximum number of learners (non-voting members)", "COUNT"),
         Option(
             "upgrade-finished",
             "false",
-            "this member will not return to the release before; see `quorumlog manual operations`",
+            "declare that this member will not be downgraded to the previous release; see `quorumlog manual "
+            "operations`",
             is_switch=True,
         ),
     ),
     "requests and history": (
         Option("max-request-bytes", "1572864", "size limit of a client's request", "BYTES"),
-        Option("max-txn-ops", "128", "how many operations a transaction may have", "COUNT"),
+        Option("max-txn-ops", "128", "maximum number of operations in a `txn` request", "COUNT"),
         Option(
             "auto-compaction-mode",
             "periodic",
@@ -226,13 +227,14 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "watch-progress-notify-interval",
             "10m",
-            "how often a watch without news hears that it has everything, if its client wants that",
+            "interval between progress notifications on an idle watch, if its client asks for them",
             "DURATION",
         ),
         Option(
             "corrupt-check-time",
             "10m",
-            "how often members compare their states, if anything was written; 0 for never",
+            "how often members compare hashes of their state to detect corruption, if anything was written; "
+            "0 for never",
             "DURATION",
         ),
     ),
@@ -247,14 +249,14 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "log-stall-exit",
             "20",
-            "end the process when the disk has hung for this long, but not before three election timeouts",
+            "exit when the disk has hung for this long, but not before three election timeouts",
             "SECONDS",
         ),
         Option(
             "state-flush-bytes",
             "33554432",
-            "how much may be written to the state at most before it is made durable. A start after a crash "
-            "replays it",
+            "flush the state to disk after at most this many bytes of writes. After a crash, the member "
+            "replays the unflushed writes from the Raft log",
             "BYTES",
         ),
         Option(
@@ -273,11 +275,11 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "snapshot-bytes-per-second",
             "67108864",
-            "speed limit for a snapshot that is sent to another member",
+            "rate limit for a snapshot that is sent to another member",
             "BYTES",
         ),
     ),
-    "acknowledgements (see `quorumlog manual ack-policy`)": (
+    "semi-sync acknowledgements (see `quorumlog manual ack-policy`)": (
         Option(
             "labels",
             "",
@@ -289,31 +291,42 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "unsafe-allow-leader-ack",
             "false",
             "let clients ask, by the metadata `x-ack: leader`, for an acknowledgement from the leader alone. "
-            "Such a write may be lost: see the end of this page",
+            "Such a write may be lost: see the end of this help",
             is_switch=True,
         ),
         Option(
             "max-unreplicated-entries",
             "1000",
-            "refuse such writes while this many of them are not on a majority yet",
+            "refuse leader-only writes while this many of them have not reached a majority",
             "COUNT",
         ),
-        Option("max-unreplicated-bytes", "1048576", "the same limit in bytes", "BYTES"),
-        Option("max-unreplicated-ms", "1000", "the same limit as the age of the oldest one", "MS"),
+        Option(
+            "max-unreplicated-bytes",
+            "1048576",
+            "refuse leader-only writes while this many bytes of them have not reached a majority",
+            "BYTES",
+        ),
+        Option(
+            "max-unreplicated-ms",
+            "1000",
+            "refuse leader-only writes while one of them has not reached a majority for this long",
+            "MS",
+        ),
     ),
     "distributed transactions (see `quorumlog manual transactions`)": (
         Option(
             "listen-coordinator-urls",
             "",
-            "where this member takes requests for transactions, by DTM's HTTP API; `none` for nowhere "
-            "(default: http://localhost:36789 if clients are served at port 2379, otherwise none)",
+            "where this member serves the coordinator's HTTP API, which is compatible with the transaction "
+            "manager DTM; `none` disables the coordinator (default: http://localhost:36789 if clients are "
+            "served at port 2379, otherwise none)",
             "URLS",
         ),
         Option(
             "participant-allow",
             "",
-            "hosts that transactions may call, as HOST or CIDR, with :PORTS to restrict the ports, e.g. "
-            "127.0.0.1:8000-8999,10.1.0.0/16 (default: none)",
+            "allow list of the services (participants) that transactions may call, as HOST or CIDR, with "
+            ":PORTS to restrict the ports, e.g. 127.0.0.1:8000-8999,10.1.0.0/16 (default: none)",
             "RULES",
         ),
         Option(
@@ -326,8 +339,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "coordinator-notify-file",
             "",
-            "file with a line `DURATION TARGET` for each webhook, command or mail address that is told when "
-            "transactions have needed somebody for that long",
+            "file with a line `DURATION TARGET` for each webhook, command or mail address to notify once "
+            "transactions have needed attention for DURATION",
             "PATH",
             is_verbatim=True,
         ),
@@ -337,8 +350,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "enable-fault-injection",
             "false",
-            "let `quorumlog fault` cut, slow down or lose messages between this member and others. The "
-            "member takes such orders only through a socket in its data directory",
+            "let `quorumlog fault` drop or delay messages between this member and its peers. The member "
+            "accepts these commands only through a socket in its data directory",
             is_switch=True,
         ),
     ),
@@ -454,7 +467,7 @@ def _add_option(group: argparse._ArgumentGroup, option: Option) -> None:
 
 
 def load(arguments: argparse.Namespace, environ: Mapping[str, str]) -> ServeConfig:
-    """Collect and check the settings. Raises ConfigError with all faults."""
+    """Collect and check the settings. Raises ConfigError with all errors."""
     faults: list[str] = []
     values = _collect(arguments, environ, faults)
     config = _Check(values, faults).config()
@@ -508,10 +521,10 @@ def _other_warnings(values: Mapping[str, str], environ: Mapping[str, str], data_
 
 
 def _strays(values: Mapping[str, str]) -> list[str]:
-    """Return the faults of names, paths and tokens that an environment file has probably spoilt.
+    """Return an error for each name, path or token that an environment file has probably mangled.
 
     A new member would start with an empty store under such a name, with its real data next to it. A member
-    that already uses such a name goes on.
+    that already uses such a name keeps working.
     """
     found = [
         (option.name, values[option.name], stray_part(values[option.name]))
@@ -570,14 +583,14 @@ def _text(value: Any) -> str | None:
 
 
 class _Check:
-    """Turns texts into settings, and collects every fault."""
+    """Parses the settings, and collects every error."""
 
     def __init__(self, values: Mapping[str, str], faults: list[str]) -> None:
         self._values = values
         self._faults = faults
 
     def config(self) -> ServeConfig | None:
-        """Return the settings, or None if there is a fault."""
+        """Return the settings, or None if there is an error."""
         values, faults = self._values, self._faults
         name = self._name()
         is_insecure = self._switch("insecure")
@@ -643,7 +656,7 @@ class _Check:
         return None if faults else config
 
     def new_member(self) -> NewMember | None:
-        """Return what a new data directory needs, or None if there is a fault."""
+        """Return what a new data directory needs, or None if there is an error."""
         name = self._name()
         listed = [split_pair(part) for part in split_list(self._values["initial-cluster"])]
         own = ",".join(url for member, _, url in listed if member == name)
@@ -706,7 +719,8 @@ class _Check:
         )
 
     def _duration(self, name: str, *, or_none: bool = False) -> int:
-        """Return the whole seconds, at least one; 0 with a fault noted. `or_none`: accept 0."""
+        """Return the whole seconds, at least one; on an error, record it and return 0. `or_none`: accept
+        0."""
         try:
             seconds = duration_s(self._values[name])
         except ValueError as error:
@@ -760,7 +774,7 @@ class _Check:
         return value == "true"
 
     def _number(self, name: str, low: int, high: int) -> int:
-        """Return the number; 0 with a fault noted."""
+        """Return the number; on an error, record it and return 0."""
         text = self._values[name]
         if not text.isascii() or not text.isdigit() or len(text) > 19 or not low <= int(text) <= high:
             self._faults.append(f"--{name} {text!r}: a whole number from {low} to {high}")
@@ -769,7 +783,7 @@ class _Check:
 
     def _time(self, name: str, low: int, high: int, *, unit_s: float) -> int:
         """Return the number of units of `unit_s`, in which a number counts unless it has a unit of its own;
-        0 with a fault noted."""
+        on an error, record it and return 0."""
         text = self._values[name]
         with suppress(ValueError):
             amount = round(duration_s(text, plain_s=unit_s) / unit_s, 6)

@@ -1,12 +1,12 @@
-"""Reads for clients while a disk is so full that its member cannot run.
+"""Read-only mode: serves reads while the disk is too full for the member to run.
 
-A start writes: its number, the terms and votes of an election, LevelDB's manifest, and the state that it
-replays. The reserve pays for that, until it is used up and other programs have taken the rest. Then the
-member leaves its directory as it is, and makes its newest state elsewhere: the log is read, and the tables of
-LevelDB are reached by symbolic links. What LevelDB writes goes into the memory (/dev/shm), or to the disk of
-the temporary files if that has more space.
+A start needs to write: the start counter, the terms and votes of an election, LevelDB's manifest, and the
+state that it replays. The reserve pays for that, until it is used up and other programs have taken the rest.
+Then the member leaves its directory as it is, and builds its newest state elsewhere: the log is read, and the
+tables of LevelDB are reached by symbolic links. What LevelDB writes goes into the memory (/dev/shm), or to
+the disk of the temporary files if that has more space.
 
-To the other members it is down. As soon as there is space, it starts in earnest.
+To the other members it is down. As soon as there is space, it starts normally.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from quorumlog_cli.backup.stopped_member import stopped_member
 from quorumlog_cli.server.disk_reserve import DiskReserve, free_bytes
 from raft import DataDirectory
 
-LOOK_S: Final = 1.0
-"""Between two looks at the free space."""
+POLL_INTERVAL_S: Final = 1.0
+"""The interval between two checks of the free space."""
 
 _MEMORY: Final = "/dev/shm"  # noqa: S108  # the directory made there is private
 

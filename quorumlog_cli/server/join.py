@@ -1,7 +1,7 @@
 """Joins a running cluster: makes the data directory of a member that was added to it.
 
 Such a member (`--initial-cluster-state existing`) knows neither its own id nor the cluster's. It asks the
-other members of --initial-cluster, finds itself by its own peer URLs, and writes what it is told:
+other members of --initial-cluster, finds itself by its own peer URLs, and writes what it is logged:
 
     restored.json    only if the cluster was restored from a backup. The log does not hold all of its state,
                      so this member must wait for a snapshot. Written first: without it, it would not wait
@@ -39,11 +39,11 @@ from raft import (
 logger = logging.getLogger("quorumlog.serve")
 
 DESCRIBE_TIMEOUT_S: Final = 3.0
-ASK_PAUSE_S: Final = 1.0
-ASK_REPEATS_TOLD: Final = 10
+RETRY_INTERVAL_S: Final = 1.0
+LOG_EVERY_RETRIES: Final = 10
 """The same failure is logged again after this many rounds."""
 UNLISTED_S: Final = 5.0
-"""How long the member doubts an answer that contradicts its settings: the answering member may lag behind."""
+"""How long to keep retrying after an answer that contradicts the settings: the answering member may lag."""
 
 
 async def join_cluster(config: ServeConfig, ended: asyncio.Event) -> DataDirectory | None:
@@ -74,8 +74,8 @@ async def _ask_cluster(
         )
     options = transport_options(config)
     loop = asyncio.get_running_loop()
-    doubted_since_s: float | None = None
-    told, repeats = "", 0
+    contradicted_since_s: float | None = None
+    logged, retries = "", 0
     while not ended.is_set():
         answers, reasons = await _ask_all(addresses, options)
         faults: list[str] = []
@@ -84,16 +84,16 @@ async def _ask_cluster(
             if found is not None:
                 return answer, found
         if faults:
-            doubted_since_s = loop.time() if doubted_since_s is None else doubted_since_s
-            if loop.time() - doubted_since_s > UNLISTED_S:
+            contradicted_since_s = loop.time() if contradicted_since_s is None else contradicted_since_s
+            if loop.time() - contradicted_since_s > UNLISTED_S:
                 raise ConfigError(faults)
-        news = "; ".join(faults or reasons)
-        repeats = repeats + 1 if news == told else 0
-        if repeats % ASK_REPEATS_TOLD == 0:
-            logger.info("cannot join the cluster yet, and keeps trying: %s", news)
-        told = news
+        problem = "; ".join(faults or reasons)
+        retries = retries + 1 if problem == logged else 0
+        if retries % LOG_EVERY_RETRIES == 0:
+            logger.info("cannot join the cluster yet, and keeps trying: %s", problem)
+        logged = problem
         try:
-            async with asyncio.timeout(ASK_PAUSE_S):
+            async with asyncio.timeout(RETRY_INTERVAL_S):
                 await ended.wait()
         except TimeoutError:
             continue
@@ -135,8 +135,8 @@ def _own_entry(
     if found.incarnation:
         return None, [
             f"member {found.node_id:x} of {where} was started before, with another data directory than "
-            f"{config.data_dir}: what it has promised is in that one. Start it there; if that is lost, put a "
-            f"new member in its place (quorumlog member replace {found.node_id:x} ...)"
+            f"{config.data_dir}: its votes and acknowledged writes are in that one. Start it there; if that "
+            f"is lost, put a new member in its place (quorumlog member replace {found.node_id:x} ...)"
         ]
     given = {_urls(member.peer_urls) for member in config.members.values()}
     if len(given) != len(description.members):

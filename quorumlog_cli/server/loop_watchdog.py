@@ -6,7 +6,7 @@ return, this member neither leads nor follows, and reacts to no signal. The othe
 since its heartbeats stop. Here a thread sees that the loop makes no progress, and ends the process.
 
 The thread counts its own wake-ups rather than seconds, as the node counts ticks: a pause of the whole
-process does not count. Neither does the time in which the loop waits for a busy processor. On an overloaded
+process does not count. Neither does the time in which the loop waits for a busy CPU. On an overloaded
 machine, the second that a start needs can take a minute, while this thread hardly waits.
 """
 
@@ -17,17 +17,19 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 
 
 class LoopWatchdog:
     """A thread that watches the event loop. Call `start` on the loop."""
 
-    def __init__(self, limit_s: float, ended: Callable[[float], None], *, look_s: float = LOOK_S) -> None:
+    def __init__(
+        self, limit_s: float, ended: Callable[[float], None], *, interval_s: float = POLL_INTERVAL_S
+    ) -> None:
         """The thread calls `ended` once, if the loop has made no progress for `limit_s`."""
         self._limit_s = limit_s
         self._ended = ended
-        self._look_s = look_s
+        self._interval_s = interval_s
         self._rounds = 0
         self._loop_thread = 0
         self._stopped = threading.Event()
@@ -43,23 +45,23 @@ class LoopWatchdog:
     def _count_round(self, loop: asyncio.AbstractEventLoop) -> None:
         self._rounds += 1
         if not self._stopped.is_set():
-            loop.call_later(self._look_s / 2, self._count_round, loop)
+            loop.call_later(self._interval_s / 2, self._count_round, loop)
 
     def _run(self) -> None:
-        seen, stood_s, queued_before_s = -1, 0.0, 0.0
-        while not self._stopped.wait(self._look_s):
-            queued_s = queued_for_processor_s(self._loop_thread)
+        seen, stalled_s, queued_before_s = -1, 0.0, 0.0
+        while not self._stopped.wait(self._interval_s):
+            queued_s = queued_for_cpu_s(self._loop_thread)
             if self._rounds != seen:
-                seen, stood_s, queued_before_s = self._rounds, 0.0, queued_s
+                seen, stalled_s, queued_before_s = self._rounds, 0.0, queued_s
                 continue
-            stood_s += self._look_s
-            if stood_s - (queued_s - queued_before_s) >= self._limit_s:
-                self._ended(stood_s)
+            stalled_s += self._interval_s
+            if stalled_s - (queued_s - queued_before_s) >= self._limit_s:
+                self._ended(stalled_s)
                 return
 
 
-def queued_for_processor_s(thread: int) -> float:
-    """Return how long a thread of this process was ready to run, but had no processor. 0 if the kernel does
+def queued_for_cpu_s(thread: int) -> float:
+    """Return how long a thread of this process was ready to run, but waited for a CPU. 0 if the kernel does
     not count that."""
     try:
         with open(f"/proc/self/task/{thread}/schedstat", encoding="ascii") as counters:

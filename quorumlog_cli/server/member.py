@@ -13,10 +13,10 @@ The start, in this order, because each step protects the next:
     "ready"          a line in the log: this member knows a leader and has served a write. Only now does
                      the service manager count it as started
 
-The end goes in reverse: the gRPC server refuses new requests, the node finishes those under way and hands
+Shutdown goes in reverse: the gRPC server refuses new requests, the node finishes those in flight and hands
 over leadership, the gRPC server closes when all clients have their answers, and then the rest follows.
 
-A second signal ends the process at once, which is no worse than a crash. The end does not wait for a disk
+A second signal ends the process at once, which is no worse than a crash. Shutdown does not wait for a disk
 that hangs: clients get their answers where possible, the reason is reported, and the process ends.
 """
 
@@ -74,7 +74,7 @@ from quorumlog_cli.server.descriptors import reserved_descriptors
 from quorumlog_cli.server.disk_reserve import DiskReserve
 from quorumlog_cli.server.flags import CoordinatorConfig, ServeConfig
 from quorumlog_cli.server.loop_watchdog import LoopWatchdog
-from quorumlog_cli.server.service_manager import tell
+from quorumlog_cli.server.service_manager import notify
 from raft import (
     DataDirectory,
     FaultyTransport,
@@ -118,14 +118,14 @@ STOP_DRAIN_S: Final = 3.0
 busy. If the member gives up, their clients never learn whether the writes were applied."""
 
 GRPC_GRACE_S: Final = 2.0
-ALLOW_LOOK_S: Final = 60.0
-"""Between two looks at whether puts may share entries of the log."""
+PUT_BATCHES_POLL_S: Final = 60.0
+"""The interval between two checks of whether puts may be batched into one log entry."""
 STOP_S_MAX: Final = 10.0
-"""For a clean stop. If it took longer, a supervisor might kill the process first."""
-COMPLAINT_S_MAX: Final = 2.0
-"""For the last message of a member whose event loop hangs: standard error may hang as well."""
+"""The timeout of a clean stop. If it took longer, a supervisor might kill the process first."""
+LAST_MESSAGE_S_MAX: Final = 2.0
+"""The timeout for the last message of a member whose event loop hangs: standard error may hang as well."""
 END_S_MAX: Final = 15.0
-"""For the end of the process, whatever hangs."""
+"""The deadline for the process to exit, whatever hangs."""
 
 LEADER_ACK_STATEMENT: Final = (
     "A write acknowledged at level `leader` is NOT replicated. It is lost if the leader crashes permanently, "
@@ -168,7 +168,9 @@ class Member:
                     raise
                 logger.error("%s", error)
             faulthandler.cancel_dump_traceback_later()
-            await asyncio.sleep(0)  # threads of that member may have reported failures, which count no more
+            await asyncio.sleep(
+                0
+            )  # threads of that member may have reported failures, which no longer matter
             self._fatal, self._is_stopping = None, False
             self._ended.clear()
             await self._serve_reads()
@@ -186,16 +188,16 @@ class Member:
             needed = f"{self._reserve.start_bytes >> 20} MiB"
             logger.warning(
                 "the disk of %s is full, and this member only serves reads. What to do: free %s there, by "
-                "removing other files or enlarging the disk. Then it goes on by itself",
+                "removing other files or enlarging the disk. Then it resumes by itself",
                 config.data_dir,
                 needed,
             )
-            tell(f"STATUS=disk full: serving reads only, until {needed} are free")
+            notify(f"STATUS=disk full: serving reads only, until {needed} are free")
             has_room = False
             while not self._ended.is_set() and not has_room:
                 # Not at once: what the member itself has just freed may be gone soon.
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._ended.wait(), full_disk.LOOK_S)
+                    await asyncio.wait_for(self._ended.wait(), full_disk.POLL_INTERVAL_S)
                 has_room = self._reserve.has_room_for_start()
 
     async def _run_member(self) -> None:
@@ -211,7 +213,7 @@ class Member:
                 self._fatal = error
         finally:
             self._is_stopping = True
-            tell("STOPPING=1\nSTATUS=stopping")
+            notify("STOPPING=1\nSTATUS=stopping")
             if self._owns_process:
                 _end_process_after(END_S_MAX)
             try:
@@ -219,10 +221,10 @@ class Member:
                     await stack.aclose()
             except TimeoutError:
                 logger.error("the stop took longer than %g s and was given up", STOP_S_MAX)
-                self._leave()
+                self._exit()
         if isinstance(self._fatal, LogStalled):
             # A normal exit would wait for threads of Python and LevelDB, which wait for the disk.
-            self._leave()
+            self._exit()
         if self._fatal is not None:
             raise self._fatal
         logger.info("stopped")
@@ -230,10 +232,10 @@ class Member:
     def _end_hanging(self, hung_s: float) -> None:
         """End the process because the event loop hangs. Called in the watchdog's thread.
 
-        The loop may hold any lock, including that of the log output. Then the complaint waits for it, but
-        the end does not.
+        The loop may hold any lock, including that of the log output. Then the error message waits for it, but
+        the exit does not.
         """
-        _end_process_after(COMPLAINT_S_MAX)
+        _end_process_after(LAST_MESSAGE_S_MAX)
         complain(
             COMMAND,
             f"the event loop of the member in {self._config.data_dir} has stood still for {hung_s:.3g} s: "
@@ -242,10 +244,10 @@ class Member:
         )
         os._exit(EXIT_FATAL)
 
-    def _leave(self) -> None:
+    def _exit(self) -> None:
         if self._fatal is not None:
             complain(COMMAND, str(self._fatal))
-        _leave_now(EXIT_FATAL)
+        _exit_now(EXIT_FATAL)
 
     async def _start(self, stack: AsyncExitStack) -> None:
         """Start everything, in the order that this file begins with; `stack` ends it in reverse. Raises
@@ -328,8 +330,9 @@ class Member:
         config = self._config
         if ngrpc.WHY_GRPCIO is not None:
             logger.warning(
-                "each call takes many times the processor time that it could: grpcio serves, not ngrpc (%s). "
-                "With nghttp2's headers (Debian: libnghttp2-dev) and a C compiler, install quorumlog again",
+                "serving with grpcio instead of ngrpc, which costs many times the CPU time per request (%s). "
+                "Install nghttp2's headers (Debian: libnghttp2-dev) and a C compiler, then reinstall from "
+                "the clone of the source: see `quorumlog manual install`",
                 ngrpc.WHY_GRPCIO,
             )
         logger.info(
@@ -361,7 +364,7 @@ class Member:
         try:
             return await asyncio.get_running_loop().run_in_executor(None, open_store)
         except StateWorkStopped as stopped:
-            logger.info("%s; the next start begins it anew", stopped)
+            logger.info("%s; it starts over at the next start", stopped)
             raise _EndedEarly from None
 
     def _start_watchdog(self, stack: AsyncExitStack) -> None:
@@ -506,7 +509,7 @@ class Member:
         store: Store,
     ) -> None:
         """Take part in distributed transactions."""
-        from quorumlog_cli.server.coordinator import coordinating  # takes 150 ms, which other members save
+        from quorumlog_cli.server.coordinator import coordinating  # imported late: it takes 150 ms
 
         config, context = self._config, monitor.context
         running = coordinating(
@@ -545,7 +548,7 @@ class Member:
         return SpaceWatch(context, SpaceLimits(config.disk_reserve_bytes, quota_bytes), measure, make_way)
 
     async def _publish(self, stack: AsyncExitStack, context: ApiContext, space: SpaceWatch) -> None:
-        tell("STATUS=waiting until a majority of the members runs")
+        notify("STATUS=waiting until a majority of the members runs")
         await publish_member(
             context,
             self._config.name,
@@ -555,21 +558,22 @@ class Member:
         # Everything that exists now lives as long as the process: the garbage collector need not look at it.
         gc.collect()
         gc.freeze()
-        # New ones are seldom in cycles: with Python's threshold of 700, sagas take 8 % more processor time.
+        # New ones are seldom in cycles: with Python's threshold of 700, sagas take 8 % more CPU time.
         gc.set_threshold(10_000)
         addresses = ",".join(self._config.listen_client_urls)
         logger.info("ready to serve client requests on %s", addresses)
-        tell(f"READY=1\nSTATUS=serving clients on {addresses}")
+        notify(f"READY=1\nSTATUS=serving clients on {addresses}")
         self._run_in_background(stack, space.run(), "space")
         self._run_in_background(stack, self._allow_put_batches(context), "put batches")
         if self._config.corrupt_check_s:
             await StateComparison(context, self._config.corrupt_check_s).run()
 
     async def _allow_put_batches(self, context: ApiContext) -> None:
-        """Look again now and then: a member that prevented it may be removed."""
+        """Enable batching of puts once all members support it. Poll, since a member that prevents it may be
+        removed."""
         while True:
             await allow_put_batches(context)
-            await asyncio.sleep(ALLOW_LOOK_S)
+            await asyncio.sleep(PUT_BATCHES_POLL_S)
 
     def _run_in_background(self, stack: AsyncExitStack, work: Any, name: str) -> None:
         """Run `work` in the background. If it fails, its error ends the process, except for Stopping: the end
@@ -598,7 +602,7 @@ class Member:
         name = signal.Signals(number).name
         if self._is_stopping or self._ended.is_set():
             logger.warning("%s again: leaving at once", name)
-            _leave_now(EXIT_FATAL)
+            _exit_now(EXIT_FATAL)
         logger.info("%s: stopping", name)
         if self._owns_process:
             _end_process_after(END_S_MAX)
@@ -616,7 +620,7 @@ def _end_process_after(after_s: float) -> None:
     faulthandler.dump_traceback_later(after_s, exit=True, file=nowhere)
 
 
-def _leave_now(status: int) -> None:
+def _exit_now(status: int) -> None:
     """End without cleaning up, like a crash. Acknowledged writes are on disk."""
     logging.shutdown()
     os._exit(status)

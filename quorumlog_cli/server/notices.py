@@ -1,7 +1,7 @@
-"""Tells people of trouble: by a webhook, a command or a mail.
+"""Notifies operators of transactions that need attention: by webhook, command or email.
 
-The file of --coordinator-notify-file has a line for each recipient: how long the trouble must last, and whom
-to tell.
+The file of --coordinator-notify-file has a line for each recipient: how long transactions must have needed
+attention, and whom to notify.
 
     0m  https://chat.example/hooks/operators whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw
     0m  mailto:operators@example.com
@@ -37,7 +37,7 @@ logger = logging.getLogger("quorumlog.serve")
 TIMEOUT_S: Final = 10.0
 SENDMAIL: Final = "/usr/sbin/sendmail"
 _GONE: Final = 410
-"""The receiver of a webhook wants no more."""
+"""The status with which the receiver of a webhook asks not to get this notice again."""
 _SECRET: Final = "whsec_"  # noqa: S105 - how each secret begins
 
 
@@ -67,7 +67,7 @@ def parse(text: str) -> list[Recipient]:
 def _check(target: str, secret: str, words: int) -> None:
     is_webhook = urlsplit(target).scheme in ("http", "https") and bool(urlsplit(target).hostname)
     if not (is_webhook or target.startswith("/") or (target.startswith("mailto:") and "@" in target)):
-        raise ValueError("after the time, write a URL, mailto:ADDRESS, or the whole path of a command")
+        raise ValueError("after the time, write a URL, mailto:ADDRESS, or the absolute path of a command")
     if words > 2 + is_webhook:
         raise ValueError("there is something after the recipient; only a webhook has a secret there")
     if secret:
@@ -81,8 +81,9 @@ def _key(secret: str) -> bytes:
         raise ValueError(f"a secret is {_SECRET} and base64") from None
 
 
-async def tell(recipient: Recipient, notice: Notice) -> bool:
-    """Return whether he has got it, or never will."""
+async def deliver(recipient: Recipient, notice: Notice) -> bool:
+    """Send a notice. Return True if it was delivered or permanently rejected, and False if it should be
+    retried."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
             if recipient.target.startswith("/"):
@@ -92,12 +93,12 @@ async def tell(recipient: Recipient, notice: Notice) -> bool:
                 problem = await _run([SENDMAIL, "-t", "-i"], bytes(mail))
             else:
                 problem = await _post(recipient, notice)
-    except Exception as error:  # whatever is wrong with him, the others are told
-        # Other texts than those of the system may have the URL, which is often secret.
+    except Exception as error:  # one failing recipient must not block the others
+        # Only messages of OSError are logged: others may contain the URL, which is often secret.
         problem = (str(error) if isinstance(error, OSError) else "") or type(error).__name__
     if problem:
         logger.warning(
-            "a notice about trouble with %s was not delivered, and will be repeated: %s",
+            "a notification about %s was not delivered, and will be retried: %s",
             notice.cause,
             problem,
         )
@@ -105,7 +106,7 @@ async def tell(recipient: Recipient, notice: Notice) -> bool:
 
 
 async def _post(recipient: Recipient, notice: Notice) -> str:
-    """Return what went wrong."""
+    """Deliver the notice. Return the error, or "" on success."""
     body, now = _content(notice), str(int(time.time()))
     headers = {
         "Content-Type": "application/json",
@@ -125,7 +126,7 @@ async def _post(recipient: Recipient, notice: Notice) -> str:
 
 
 async def _run(command: Sequence[str], text: bytes) -> str:
-    """Return what went wrong."""
+    """Deliver the notice. Return the error, or "" on success."""
     pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=nothing, stderr=nothing)
     try:
@@ -155,7 +156,7 @@ def _content(notice: Notice) -> str:
 def _mail(address: str, notice: Notice) -> EmailMessage:
     mail = EmailMessage()
     mail["To"] = address
-    mail["Subject"] = printable(f"{notice.count} transactions need somebody: {notice.cause}")[:200]
+    mail["Subject"] = printable(f"{notice.count} transactions need attention: {notice.cause}")[:200]
     lines = [
         f"Since {_time(notice)}: {notice.reason}",
         "",

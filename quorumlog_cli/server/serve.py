@@ -1,4 +1,4 @@
-"""`quorumlog serve`: the command, with what it says about errors.
+"""`quorumlog serve`: the command, and its messages for fatal errors.
 
 Exit statuses: 0 after SIGTERM or SIGINT; 1 after a fatal error (failed disk, untrustworthy files, port in
 use) or when this member was removed; 2 for invalid settings.
@@ -112,7 +112,7 @@ def run(args: argparse.Namespace) -> int:
         )
         return EXIT_FATAL
     except InvariantViolation as error:
-        logger.critical("this member contradicts itself", exc_info=error)
+        logger.critical("an internal invariant was violated", exc_info=error)
         _complain(f"{error}. {_VIOLATION_HELP}")
         return EXIT_FATAL
     return EXIT_OK

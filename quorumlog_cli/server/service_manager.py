@@ -1,7 +1,7 @@
 """Tells the service manager, usually systemd, what this member does.
 
 A unit with `Type=notify` counts as started only after `READY=1`. The protocol is one datagram to the socket
-that the variable NOTIFY_SOCKET names; see sd_notify(3). Without the variable nobody wants to know.
+that the variable NOTIFY_SOCKET names; see sd_notify(3). Without the variable, nothing is sent.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _SEND_S_MAX: Final = 1.0
 """The event loop waits meanwhile. A service manager that works reads at once."""
 
 
-def tell(state: str) -> None:
+def notify(state: str) -> None:
     """Send assignments like `READY=1`, one per line. If that fails, only log it: the member serves anyway."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:

@@ -1,4 +1,4 @@
-"""The report of a demonstration, made of made-up recordings. What stands in it is held, not how it looks."""
+"""The report of a demonstration, made of made-up recordings. The tests check its content, not its looks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from io import StringIO
 
 import pytest
 
-from quorumlog_cli.demo import partition
+from quorumlog_cli.demo import partition, semisync
+from quorumlog_cli.demo.harness import describe_failed_writes
 from quorumlog_cli.demo.picture import as_svg
 from quorumlog_cli.demo.record import (
     Absence,
@@ -18,24 +19,24 @@ from quorumlog_cli.demo.record import (
     Cut,
     Figure,
     Kind,
+    Leadership,
     Moment,
     Outcome,
     Recording,
-    Reign,
+    RoleSample,
     Section,
-    Sight,
     Span,
     Table,
     acknowledged_s,
     by_hand,
     count,
+    leaderships,
     longest_gap,
     refusals,
-    reigns,
     shown_duration,
 )
 from quorumlog_cli.demo.report import as_html
-from quorumlog_cli.demo.run import STORIES
+from quorumlog_cli.demo.run import SCENARIOS
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.demo.semisync import COLUMNS
 from quorumlog_cli.demo.style import STYLE
@@ -56,7 +57,7 @@ def recorded(words: str = "UNAVAILABLE: etcdserver: no leader") -> Recording:
                 recording.answers.append(_answer(node, kind, at_s, is_cut, words))
             leads = node == ("n1" if at_s < 6 else "") or (node == "n2" and at_s >= 5)
             term = 1 if at_s < 5 or node == "n1" else 2
-            recording.sights.append(Sight(at_s, node, "leader" if leads else "follower", term))
+            recording.samples.append(RoleSample(at_s, node, "leader" if leads else "follower", term))
     recording.moments = [Moment(4.0, f"cut {words}", True), Moment(8.0, "healed", False)]
     recording.cuts = [Cut(4.0, 8.0, (("n1",), ("n2", "n3")))]
     recording.absences = [Absence(8.5, 9.5, "n3")]
@@ -81,13 +82,17 @@ def _answer(node: str, kind: Kind, at_s: float, is_cut: bool, words: str) -> Ans
 # --- what is derived ----------------------------------------------------------------------------------------
 
 
-def test_two_who_believe_that_they_lead_are_shown_both() -> None:
-    assert reigns(recorded().sights) == [Reign(1, "n1", 0.0, 6.0), Reign(2, "n2", 5.0, 9.9)]
+def test_two_simultaneous_leaders_are_both_shown() -> None:
+    assert leaderships(recorded().samples) == [Leadership(1, "n1", 0.0, 6.0), Leadership(2, "n2", 5.0, 9.9)]
 
 
-def test_a_new_term_of_the_same_leader_is_a_reign_of_its_own() -> None:
-    sights = [Sight(0.0, "n1", "leader", 1), Sight(1.0, "n1", "leader", 3), Sight(2.0, "n1", "silent")]
-    assert reigns(sights) == [Reign(1, "n1", 0.0, 1.0), Reign(3, "n1", 1.0, 2.0)]
+def test_a_new_term_of_the_same_leader_is_a_leadership_of_its_own() -> None:
+    samples = [
+        RoleSample(0.0, "n1", "leader", 1),
+        RoleSample(1.0, "n1", "leader", 3),
+        RoleSample(2.0, "n1", "silent"),
+    ]
+    assert leaderships(samples) == [Leadership(1, "n1", 0.0, 1.0), Leadership(3, "n1", 1.0, 2.0)]
 
 
 def test_calls_are_counted_by_outcome_kind_node_and_time() -> None:
@@ -99,7 +104,7 @@ def test_calls_are_counted_by_outcome_kind_node_and_time() -> None:
     assert count(answers, "acknowledged", kinds=["write"], nodes=["n1"], begun=(4.0, 8.0)) == 0
 
 
-def test_the_same_words_are_one_line() -> None:
+def test_identical_errors_share_a_row() -> None:
     answers = [
         Answer("n2", "write", 0.0, 1.0, "refused", "no"),
         Answer("n1", "write", 0.0, 3.0, "refused", "no"),
@@ -123,7 +128,7 @@ def test_the_longest_gap_counts_both_ends() -> None:
     assert acknowledged_s(recorded().answers, ["n1"], begun_s=9.85) == [pytest.approx(9.95)]
 
 
-def test_what_a_majority_has_is_no_refusal() -> None:
+def test_a_degraded_write_is_not_an_error() -> None:
     """Acknowledged less widely than was asked for, with a word that says so: that is no error."""
     answers = [
         Answer("n1", "write", 0.0, 0.5, "degraded"),
@@ -158,7 +163,7 @@ def test_the_return_after_a_heal_is_that_of_the_last_and_counts_from_its_end() -
         Answer("n2", "read", 5.0, 5.3, "acknowledged"),
         Answer("n2", "write", 5.1, 5.45, "acknowledged"),
     ]
-    seen = partition.Seen(cut_s=2.0, heal_begun_s=5.0, healed_s=5.1)
+    seen = partition.Observations(cut_s=2.0, heal_begun_s=5.0, healed_s=5.1)
     assert partition.shown_return(answers, ["n1", "n2"], seen) == "0.4 s"
     assert partition.shown_return(answers, ["n1"], seen) == "0 ms", "before the others had lifted their cuts"
     assert partition.shown_return(answers, ["n1", "n3"], seen) == "not seen"
@@ -167,7 +172,7 @@ def test_the_return_after_a_heal_is_that_of_the_last_and_counts_from_its_end() -
 def test_what_is_done_by_hand_has_a_cluster_of_its_own() -> None:
     """Of another size than one that may be there; and none of two demonstrations is in the other's way."""
     exports = set()
-    for demo in STORIES:
+    for demo in SCENARIOS:
         section = by_hand(demo, ("./cluster.sh start 5", "five"))
         assert section.table is not None
         commands = [command for command, _ in section.table.rows]
@@ -193,7 +198,7 @@ def elements(name: str, *, of: str = "") -> list[ElementTree.Element]:
     return [one for one in picture.iter(f"{SVG}{name}") if not of or one.get("class") == of]
 
 
-def test_labels_stand_on_the_thing_itself() -> None:
+def test_the_picture_has_its_labels() -> None:
     texts = [element.text for element in elements("text")]
     assert [element.text for element in elements("text", of="node")] == ["n1", "n2", "n3"]
     for words in (
@@ -203,7 +208,7 @@ def test_labels_stand_on_the_thing_itself() -> None:
         "n2 leads, term 2",
         "1 of 3: no majority",
         "2 of 3: a majority",
-        "n3: its process is gone",
+        "n3: process down",
         "nobody acknowledges UNAVAILABLE: etcdserver: no leader",
         "10 s",
     ):
@@ -239,11 +244,11 @@ def test_nothing_acknowledged_is_nothing_drawn() -> None:
 
 
 def test_two_leaders_at_once_stand_below_each_other() -> None:
-    tops = [float(bar.get("y", 0)) for bar in elements("rect", of="reign")]
+    tops = [float(bar.get("y", 0)) for bar in elements("rect", of="leadership")]
     assert len(tops) == 2 and tops[0] < tops[1]
 
 
-def test_a_picture_of_nothing_is_a_picture() -> None:
+def test_an_empty_recording_can_be_drawn() -> None:
     assert as_svg(Recording("failover", "nothing", ("n1",))).endswith("</svg>")
 
 
@@ -296,12 +301,60 @@ def test_the_table_of_answers_may_become_narrow() -> None:
     assert unbroken == ".words td:not(:nth-child(1), :nth-child(4), :nth-child(5))"
 
 
-def test_words_from_outside_are_only_words() -> None:
+def test_untrusted_text_is_escaped() -> None:
     page = Page(as_html(recorded(HOSTILE)))
     assert not {"script", "img", "link", "iframe"} & set(page.tags)
     assert page.tags.count("style") == 1
     assert not [value for name, value in page.attributes if name in ("src", "href") or name.startswith("on")]
     assert HOSTILE in "".join(page.texts)
+
+
+def test_text_in_backticks_is_shown_as_code() -> None:
+    recording = recorded()
+    text = "Under `<fail>` it is an error."
+    recording.headline = text
+    recording.figures = [Figure("1", text)]
+    table = Table(("command", "what it does"), (("quorumlog cluster heal", text),))
+    recording.sections = [Section("Policy", (text,), (("Term", text),), table)]
+    page = as_html(recording)
+    assert "`" not in page
+    assert page.count("Under <code>&lt;fail&gt;</code> it is an error.") == 5
+    assert "<code>quorumlog cluster heal</code>" in page
+
+
+def semisync_summary() -> Recording:
+    """Summarize a run in which n3 is killed at 2 s, and the policy changes to `degrade` at 4 s."""
+    answers = [
+        Answer("n1", "write", 0.0, 0.024, "acknowledged"),
+        Answer("n1", "write", 1.0, 1.033, "acknowledged"),
+        Answer("n1", "write", 1.99, 2.49, "unmet", UNMET_WORDS),  # in flight at the kill
+        Answer("n1", "write", 3.0, 3.5, "unmet", UNMET_WORDS),
+        Answer("n1", "write", 5.0, 5.02, "degraded"),
+        Answer("n1", "write", 6.5, 6.52, "degraded"),  # while the policy recovers
+        Answer("n1", "write", 9.0, 9.03, "acknowledged"),
+    ]
+    recording = Recording("semisync", "two of three", ("n1",), answers=answers, end_s=10.0)
+    phases = semisync.Phases(set_s=1.0, lost_s=2.0, degrade_s=4.0, back_s=6.0, sync_s=8.0)
+    assert semisync.summarize(recording, Screen(StringIO()), phases, is_right=True)
+    return recording
+
+
+def test_the_summary_of_semisync_counts_the_same_writes_as_its_table() -> None:
+    recording = semisync_summary()
+    assert [line.times for line in refusals(recording.answers)] == [2]
+    assert "With `fail`, 2 writes" in recording.headline and "acknowledged 2 writes" in recording.headline
+    assert [figure.value for figure in recording.figures[:3]] == ["0", "2", "2"]
+
+
+def test_a_tile_has_one_number() -> None:
+    latency = semisync_summary().figures[-1]
+    assert latency.value == "33 ms" and "24 ms" in latency.text
+
+
+def test_two_counts_never_read_as_one_decimal_number() -> None:
+    unmet, unknown = describe_failed_writes(unmet=[True] * 2, unknown=[False] * 11)
+    assert unmet.startswith("2 writes ") and unknown.startswith("11 writes ") and " 0 of them " in unknown
+    assert not re.search(r"\d[.,] \d", f"{unmet} {unknown}")
 
 
 def test_nothing_is_loaded_from_elsewhere() -> None:

@@ -54,8 +54,8 @@ def test_the_policy_can_be_set_shown_and_removed(server: LocalServer, endpoint: 
         )
     )
     assert said == (
-        "1 replicas and zone=dr:1 and zone:2, persisted, after_apply, degrade after 700 ms, do not wait for "
-        "members that are not there, recovered after 5000 ms; sync; not met now\n"
+        "1 replicas and zone=dr:1 and zone:2, persisted, after_apply, degrade after 700 ms, do not wait if "
+        "too few members are up, recover hold 5000 ms; sync; not met now\n"
     )
     server.replica.ack_stats.counters.yes_tx = 41
     server.replica.ack_stats.counters.wait_histogram[:] = [1] * len(
@@ -71,7 +71,13 @@ def test_the_policy_can_be_set_shown_and_removed(server: LocalServer, endpoint: 
     found = json.loads(ok(quorumlog("ack", "show", "-o", "json", endpoints=endpoint)))
     assert found["policy"]["rules"] == ["zone=dr:1", "zone:2"] and found["state"] == "sync"
     assert found["counters"][endpoint]["yes_tx"] == 41 and not found["members"][0]["is_heard"]
-    assert ok(quorumlog("ack", "set", "--off", endpoints=endpoint)) == "off: a majority is enough; off\n"
+    assert ok(quorumlog("ack", "set", "--off", endpoints=endpoint)) == "off: a majority is enough\n"
+
+
+def test_a_policy_that_is_off_has_no_state_to_show(endpoint: str) -> None:
+    policy, members, *_ = ok(quorumlog("ack", "show", endpoints=endpoint)).splitlines()
+    assert policy == "policy: off: a majority is enough"
+    assert members.startswith("ID ")
 
 
 def test_a_policy_that_is_met_is_said_to_be_when_it_is_set(server: LocalServer, endpoint: str) -> None:
@@ -195,7 +201,7 @@ def test_a_write_says_by_whom_it_was_acknowledged(server: LocalServer, endpoint:
     server.replica.ack_outcome = PolicyUnmet(None, 0, acked=0, needed=1)
     unmet = quorumlog("put", "k", "x", *asks, endpoints=endpoint)
     assert_one_line(
-        unmet, Exit.UNMET, "committed, ack policy unmet (acked 0 of 1, revision", "do not repeat it"
+        unmet, Exit.UNMET, "committed, ack policy unmet (acked 0 of 1, revision", "do not retry it"
     )
     assert quorumlog("get", "k", "--print-value-only", endpoints=endpoint).text == "x"
     for revision, command in ((6, ("put", "k", "y")), (7, ("txn", "--then", "put k z")), (8, ("del", "k"))):

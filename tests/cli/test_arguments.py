@@ -267,3 +267,11 @@ def test_the_client_does_not_import_the_server() -> None:
 def test_options_as_people_type_them(typed: str, clean: str) -> None:
     parsed = [build_parser(line.split(" ")[0]).parse_args(line.split(" ")) for line in (typed, clean)]
     assert parsed[0] == parsed[1]
+
+
+@pytest.mark.parametrize(
+    ("command", "term"), [((), "Raft-replicated log"), (("ack",), "Semi-sync replication")]
+)
+def test_the_help_names_the_concept_before_any_option(command: tuple[str, ...], term: str) -> None:
+    _usage, description, *_ = quorumlog(*command, "--help").text.split("\n\n")
+    assert term in description

@@ -117,7 +117,7 @@ def test_progress_is_shown_on_terminals_and_then_removed(
 ) -> None:
     """It is also removed before an error. The tests above show that other outputs do not contain it."""
     path = save(scribe)
-    monkeypatch.setattr(progress, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(progress, "_REDRAW_INTERVAL_S", 0.0)
     for arguments, told in (
         ([path, "--wgl"], "searching an order: key 2 of 2"),
         ([path, "--log", "."], "log in ."),
@@ -158,7 +158,7 @@ def test_the_final_state(
         ('{"header":{"revision":3},"kvs":[{"key":"YQ=="}]}', "field 'kvs[0].create_revision': is missing"),
     ],
 )
-def test_a_file_that_is_no_state(content: str, told: str) -> None:
+def test_a_file_that_is_not_a_state(content: str, told: str) -> None:
     with pytest.raises(state_file.StateUnreadable) as raised:
         state_file.parse_state(content.encode(), "final.json")
     assert str(raised.value).startswith("final.json")
@@ -191,7 +191,7 @@ def test_the_drawing_never_overwrites_a_checked_file(scribe: Scribe, save: Save,
     assert_one_line(missing, 2, "would overwrite")
 
 
-def test_a_picture_is_there_as_a_whole_or_not_at_all(
+def test_the_picture_is_written_atomically(
     scribe: Scribe, save: Save, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, page, link = save(scribe), tmp_path / "page.html", tmp_path / "link.html"

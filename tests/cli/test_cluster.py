@@ -19,7 +19,7 @@ from quorumlog.initiator import DEFAULT_URLS
 from quorumlog_cli.backup.restored_note import read_base
 from quorumlog_cli.cluster import operations, probe
 from quorumlog_cli.cluster.commands import COMMANDS
-from quorumlog_cli.cluster.launch import labels_of, last_words, launch, serve_command
+from quorumlog_cli.cluster.launch import labels_of, last_log_lines, launch, serve_command
 from quorumlog_cli.cluster.names import node_called, numbers
 from quorumlog_cli.cluster.node import ClusterError, process_state
 from quorumlog_cli.cluster.record import Cluster, parse
@@ -56,7 +56,7 @@ def test_a_user_without_a_home(monkeypatch: pytest.MonkeyPatch) -> None:
         default_directory({}, None)
 
 
-def test_a_place_that_cannot_be(
+def test_a_directory_that_cannot_be_created(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").touch()
@@ -109,7 +109,7 @@ def test_names_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = cluster_of(1, 2, 4)
     monkeypatch.setattr(probe, "leader", lambda nodes: nodes[-1])
     assert [node_called(text, cluster).number for text in ("1", "n2", " N4 ", "leader")] == [1, 2, 4, 4]
-    with pytest.raises(UsageError, match="no node '3': this cluster has 1 2 4"):
+    with pytest.raises(UsageError, match="no node '3': this cluster has nodes 1, 2, 4"):
         node_called("3", cluster)
     assert numbers(cluster_of(1, 2, 3)) == "1 to 3"
     assert numbers(cluster_of(1)) == "1"
@@ -121,7 +121,7 @@ def test_names_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
         ("kill", [], "which node? Give its number, 1 to 3, or say leader"),
         ("kill", ["1", "2"], "kill takes the number of one node"),
         ("stop", ["1", "2"], "stop takes the number of one node, or nothing"),
-        ("partition", [], 'partition takes GROUPS, e.g. "1,2|3,4,5"'),
+        ("partition", [], 'partition takes GROUPS, e.g. "1|2,3"'),
         ("cut", ["1"], "cut takes FROM TO"),
         ("slow", ["1"], "slow takes NODE MS"),
         ("heal", ["--"], "heal takes nothing"),
@@ -176,10 +176,10 @@ def test_transactions_may_call_everything_on_loopback(host: str) -> None:
     AllowList(config.coordinator.participant_rules).check(f"http://{host}:8080/take")
 
 
-def test_last_words_are_those_of_the_last_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_last_log_lines_are_those_of_the_last_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = replace(cluster_of(1), directory=tmp_path)
     node = cluster.node(1)
-    assert last_words(node) == []
+    assert last_log_lines(node) == []
     for said, expected in ((b"%d\n" * 20 % (*range(20),), [*map(str, range(8, 20))]), (b"", [])):
 
         def start(_: object, stdout: IO[bytes], said: bytes = said, **__: object) -> SimpleNamespace:
@@ -188,7 +188,7 @@ def test_last_words_are_those_of_the_last_start(tmp_path: Path, monkeypatch: pyt
 
         monkeypatch.setattr(subprocess, "Popen", start)
         launch(cluster, node, {})
-        assert last_words(node) == expected
+        assert last_log_lines(node) == expected
 
 
 def test_restored_nodes_are_those_that_start(tmp_path: Path) -> None:
@@ -247,7 +247,7 @@ def test_a_restore_that_is_refused_writes_nothing(
     assert [path.name for path in directory.iterdir()] == ["cluster"]
 
 
-def test_a_process_that_is_none() -> None:
+def test_a_missing_process() -> None:
     letter, started = process_state(os.getpid())
     assert letter in "RS" and started > 0
     assert process_state(2**22 + 1) == ("X", 0)
@@ -266,9 +266,9 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
         assert capsys.readouterr().err == f"quorumlog cluster: {said}"
 
 
-def test_who_has_lost_its_data_is_told_how_to_return(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_lost_its_data_is_told_how_to_rejoin(monkeypatch: pytest.MonkeyPatch) -> None:
     last = "quorumlog serve: n1 refuses this member. In one step: `quorumlog member replace n2 n2 ...`"
-    monkeypatch.setattr(operations, "last_words", lambda node: ["started", last])
-    monkeypatch.setattr(probe, "ask", lambda *_, **__: {2: probe.Silent("connection refused")})
+    monkeypatch.setattr(operations, "last_log_lines", lambda node: ["started", last])
+    monkeypatch.setattr(probe, "ask", lambda *_, **__: {2: probe.NotServing("connection refused")})
     with pytest.raises(ClusterError, match="quorumlog cluster replace 2"):
         operations.wait_until_serving(cluster_of(1, 2, 3), [], linearizable=True)

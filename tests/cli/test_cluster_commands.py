@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -18,6 +19,7 @@ import pytest
 
 from quorumlog_cli.cluster.commands import main
 from quorumlog_cli.cluster.node import process_state
+from quorumlog_cli.demo.run import SCENARIOS
 from raft import DataDirectory, InitialMember
 from tests.cluster.script import Script, started_at
 from tests.ports import port_block
@@ -104,7 +106,7 @@ def test_a_port_that_is_taken(script: Script, above: int, variable: str) -> None
     [
         (
             "5",
-            "has 3 nodes, not 5. To keep its data, add 2 with `./cluster.sh add`. To begin anew, delete it",
+            "has 3 nodes, not 5. To keep its data, add 2 with `./cluster.sh add`. To start over, delete it",
         ),
         ("1", "has 3 nodes, not 1. To keep its data, remove 2 with `./cluster.sh remove NODE`"),
     ],
@@ -114,6 +116,28 @@ def test_another_number_of_nodes(
 ) -> None:
     script.pretend(sleeper.pid, 0)
     assert says in script.refused("start", size)
+
+
+def test_a_partition_of_more_nodes_than_exist_says_how_to_get_them(script: Script) -> None:
+    script.pretend(pid=1, started=-1)
+    assert script.refused("partition", "1,2|3,4,5", status=2) == (
+        "cluster.sh: no node '5': this cluster has nodes 1 to 3. To get 5 nodes, add 2 with `./cluster.sh "
+        "add`, or start over without the data: `./cluster.sh wipe`, then `./cluster.sh start 5` (see "
+        "./cluster.sh help)\n"
+    )
+
+
+def test_the_help_names_every_demo(script: Script) -> None:
+    assert set(re.findall(r"\w+", script.ok("help", "demo"))) >= {*SCENARIOS, "saga", "3pc", "patterns"}
+
+
+def test_the_partitions_in_the_help_fit_the_default_cluster(script: Script) -> None:
+    script.pretend(pid=1, started=-1)
+    texts = script.ok("help") + script.refused("partition", status=2)
+    examples = re.findall(r'"([\d,]+\|[\d,|]+)"', texts)
+    assert len(examples) >= 2
+    for groups in examples:
+        script.ok("partition", groups)
 
 
 def test_a_damaged_state_file_is_refused(script: Script) -> None:
@@ -178,7 +202,7 @@ def test_a_paused_node_can_be_stopped(script: Script, sleeper: subprocess.Popen[
 
 WRONG_NODES = [
     (["kill"], "which node? Give its number, 1 to 3"),
-    (["kill", "4"], "no node '4': this cluster has 1 to 3"),
+    (["kill", "4"], "no node '4': this cluster has nodes 1 to 3"),
     (["pause", "0"], "no node '0'"),
     (["logs", "one"], "no node 'one'"),
     (["wipe", "../n1"], "no node '../n1'"),
@@ -190,7 +214,7 @@ WRONG_NODES = [
     (["heal", "1"], "heal takes nothing"),
     (["slow", "3", "60001"], "'60001' is not a whole number of milliseconds from 0 to 60000"),
     (["flaky", "3", "101"], "'101' is not a percentage from 0 to 100"),
-    (["stop", "4"], "no node '4': this cluster has 1 to 3"),
+    (["stop", "4"], "no node '4': this cluster has nodes 1 to 3"),
     *(
         ([name, "1", "2"], f"{name} takes the number of one node")
         for name in (*NODE_COMMANDS, "stop", "wipe", "remove", "replace")

@@ -46,7 +46,7 @@ def test_groups(text: str, groups: list[str]) -> None:
     [
         ("1,2|2,3", "node 2 occurs twice"),
         ("1,1|2", "node 1 occurs twice"),
-        ("1,5|2", "no node '5': this cluster has 1 2 3 4 7 9"),
+        ("1,5|2", "no node '5': this cluster has nodes 1, 2, 3, 4, 7, 9"),
         ("1,2||3", "no node ''"),
         ("", "no node ''"),
         ("1;2", "no node '1;2'"),
@@ -159,7 +159,7 @@ def test_a_node_that_does_not_answer_is_reported(
         assert main(["faults"], "./cluster.sh") == 1
         asked = capsys.readouterr().err
     silence = "no answer within 0.1 s: the member hangs or is paused"
-    assert told == f"cluster.sh: n1 could not be told: {silence}, and may do it yet\n"
+    assert told == f"cluster.sh: n1 could not be told: {silence}, and may still apply the change\n"
     assert asked == f"cluster.sh: n1 could not be asked: {silence}\n", "there is nothing that it may do yet"
 
 
@@ -188,9 +188,9 @@ def run_to(output: int | IO[bytes], data_dir: Path, command: Sequence[str]) -> t
             with connection, connection.makefile("rwb") as stream:
                 assert stream.readline()
                 stream.write(json.dumps(ANSWER).encode() + b"\n")
-            complaints = process.communicate(timeout=30)[1]
+            errors = process.communicate(timeout=30)[1]
         os.unlink(path)
-    return process.returncode, complaints
+    return process.returncode, errors
 
 
 @pytest.mark.parametrize("command", [["partition", "1|2"], ["faults"]], ids=lambda command: command[0])

@@ -11,8 +11,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, Header, Member, MemberStatus
-from kvstore.errors import MISSING, RECOVERING
-from quorumlog_cli.doctor.cluster import Facts, Failing, Seen, diagnose
+from kvstore.errors import DISK_LOST, LOG_STALLED, MISSING, RECOVERING
+from kvstore.server.differences import Differences
+from kvstore.server.room import Shortage
+from kvstore.server.room import reason as shortage_reason
+from quorumlog_cli.doctor.cluster import Facts, Failing, Observation, diagnose
 from quorumlog_cli.doctor.directory import diagnose as diagnose_directory
 from quorumlog_cli.doctor.examination import _numbers
 from quorumlog_cli.doctor.findings import Section
@@ -29,17 +32,17 @@ MEMBERS = tuple(Member(i, f"n{i}", (f"http://h{i}:2380",), (f"http://h{i}:2379",
 
 def seen(
     member: int, *errors: str, leader: int = 1, applied: int = 100_000, release: str = "", **fields
-) -> Seen:
+) -> Observation:
     header = Header(7, member, 1, 1)
     status = MemberStatus(header, "3.5.1", 1, 1, leader, 100_000, 1, applied, False, errors, release)
-    return Seen(f"h{member}:2379", status, **fields)
+    return Observation(f"h{member}:2379", status, **fields)
 
 
-def silent(member: int) -> Seen:
-    return Seen(f"h{member}:2379", problem="connection refused")
+def silent(member: int) -> Observation:
+    return Observation(f"h{member}:2379", problem="connection refused")
 
 
-def unreaching(member: int, other: int) -> Seen:
+def unreaching(member: int, other: int) -> Observation:
     """Return what a member without a leader says that cannot reach another one."""
     one = seen(member, leader=0)
     return replace(one, status=replace(one.status, unreached={other: "Connection refused"}))
@@ -62,13 +65,17 @@ def test_nothing_is_wrong() -> None:
     [
         (Facts([silent(1)]), "", "no member answers at h1:2379: connection refused", "Start the members"),
         (
-            Facts([Seen("h1:2379", problem="its certificate is refused: unknown"), silent(2), silent(3)]),
+            Facts(
+                [Observation("h1:2379", problem="its certificate is refused: unknown"), silent(2), silent(3)]
+            ),
             "",
             "h1:2379: its certificate is refused: unknown; h2:2379, h3:2379: connection refused",
             "--cacert",
         ),
         (
-            Facts([Seen("h1:2379", problem="it closed the connection at once: no gRPC there, or TLS")]),
+            Facts(
+                [Observation("h1:2379", problem="it closed the connection at once: no gRPC there, or TLS")]
+            ),
             "",
             "no gRPC there, or TLS",
             "https://",
@@ -113,18 +120,19 @@ def test_nothing_is_wrong() -> None:
             "Stop it",
         ),
         (
-            Facts([seen(1), seen(2), Seen("h3:2379", problem="no answer within 2 s")], MEMBERS),
+            Facts([seen(1), seen(2), Observation("h3:2379", problem="no answer within 2 s")], MEMBERS),
             "n3",
             "no answer within 2 s",
             "paused",
         ),
         (
             Facts(
-                [seen(1), seen(2), Seen("h3:2379", problem="its certificate is refused: it expired")], MEMBERS
+                [seen(1), seen(2), Observation("h3:2379", problem="its certificate is refused: it expired")],
+                MEMBERS,
             ),
             "n3",
             "its certificate is refused",
-            "It runs",
+            "It is running",
         ),
         (
             Facts([seen(1), seen(2), seen(3)], (*MEMBERS[:2], replace(MEMBERS[2], is_learner=True))),
@@ -239,7 +247,8 @@ def test_what_is_wrong_and_what_to_do(facts: Facts, where: str, what: str, advic
         ("h2:2380: Temporary failure in name resolution", "DNS"),
         ("h2:2380: Connection refused", "listen-peer-urls"),
         ("h2:2380: no answer to the handshake", "firewall"),
-        ("the link is cut by an injected fault", "quorumlog fault heal"),
+        ("the link is cut by an injected fault", "For a local cluster: quorumlog cluster heal."),
+        ("the link is cut by an injected fault", "quorumlog fault heal --data-dir DIR"),
     ],
 )
 def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
@@ -252,6 +261,47 @@ def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
     (found,) = diagnose(Facts(answered, MEMBERS))
     assert (found.where, found.what) == ("n1, n3", f"cannot reach n2: {reason}")
     assert advice in found.advice
+
+
+@pytest.mark.parametrize(
+    ("line", "section"),
+    [
+        (LOG_STALLED, Section.DISK_HANGS),
+        (DISK_LOST, Section.MEMBER_LOST),
+        (RECOVERING, Section.RECOVERING),
+        ("ack policy recovering", Section.ACKS),
+        ("ack policy degraded", Section.ACKS),
+        ("slow disk: a sync of the log takes 2 s", Section.SLOW),
+        ("slow member recovering-2: it has a write on its disk after 2 s", Section.SLOW),
+        ("recovering-2: no space for new writes", Section.NO_SPACE),
+        (f"recovering-2: {Differences(frozenset({2}), frozenset()).about(2)}", Section.DIFFERS),
+        (f"recovering-2: {Differences(frozenset(), frozenset({2})).about(2)}", Section.DIFFERS),
+    ],
+)
+def test_a_status_line_is_recognized_by_its_beginning(line: str, section: Section) -> None:
+    """A word that appears later in the line, or in the name of a member, must not select the advice."""
+    members = (MEMBERS[0], replace(MEMBERS[1], name="recovering-2"))
+    (found,) = diagnose(Facts([seen(1, line), seen(2)], members))
+    assert found.section == section
+
+
+def test_a_full_disk_gets_other_advice_than_a_full_quota() -> None:
+    line = f"n1: no space for new writes: {shortage_reason(Shortage.DISK)}"
+    (found,) = diagnose(Facts([seen(1, line)], MEMBERS[:1]))
+    assert found.advice.startswith("Remove other files")
+
+
+def test_the_state_of_the_ack_policy_is_one_finding_about_the_cluster() -> None:
+    (found,) = diagnose(Facts([seen(i, "ack policy recovering") for i in (1, 2, 3)], MEMBERS))
+    assert (found.where, found.what) == ("", "ack policy recovering")
+    assert "--recover-hold" in found.advice
+
+
+def test_a_recovering_ack_policy_costs_no_member_its_vote() -> None:
+    """Otherwise an ordinary election looks like a lost majority, and the advice is force-new-cluster."""
+    found = diagnose(Facts([seen(i, "ack policy recovering", leader=0) for i in (1, 2, 3)], MEMBERS))
+    assert "3 of 3 voters answer" in found[0].what
+    assert not [one for one in found if "force-new-cluster" in one.advice]
 
 
 def test_all_members_have_moved() -> None:
@@ -322,8 +372,8 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
     for section in Section:
         assert section.heading in headings(section.page), section
     explained = {section.heading for section in Section}
-    troubles = headings("docs/members.md") | headings("docs/recovery.md") | headings("docs/disks.md")
-    assert troubles - explained == {
+    problems = headings("docs/members.md") | headings("docs/recovery.md") | headings("docs/disks.md")
+    assert problems - explained == {
         "Move the leader",
         "A disk fails",
         "A disk is an older copy",

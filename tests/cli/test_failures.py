@@ -86,7 +86,7 @@ async def test_a_write_without_an_answer_has_an_unknown_outcome() -> None:
     async with ScriptedServer(never) as server:
         put = await run("put", "k", "v", "--timeout", "1500ms", endpoints=server.endpoint)
         get = await run("get", "k", "--timeout", "1500ms", endpoints=server.endpoint)
-        assert server.calls.count("Put") == 1  # reads are repeated
+        assert server.calls.count("Put") == 1  # only reads are retried
     assert_one_line(put, 4, "outcome unknown", "no answer within 1.5 s", "may have been applied")
     assert_one_line(get, 3, "no answer within 1.5 s", "no quorum")
 

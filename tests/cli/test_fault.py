@@ -20,7 +20,7 @@ from quorumlog_cli.faults.client import (
     LOSS_PERCENT_MAX,
     NoAnswer,
     NotRunning,
-    Question,
+    PendingRequest,
     describe_counters,
     describe_links,
     peer_name,
@@ -125,7 +125,7 @@ async def test_what_a_killed_process_left_is_replaced(tmp_path: Path) -> None:
     finally:
         os.chdir(here)
     with pytest.raises(NotRunning, match="Connection refused"):
-        Question(str(target.data_dir), {"op": "show"}, 5.0)
+        PendingRequest(str(target.data_dir), {"op": "show"}, 5.0)
     await target.socket.start()
     assert (await target.ask({"op": "show"}))["ok"]
     await target.socket.stop()
@@ -301,13 +301,13 @@ async def test_the_commands_do_what_they_are_called(
 async def test_the_commands_say_what_went_wrong(
     target: Target, tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    async def complaint(status: int, *arguments: str) -> str:
+    async def error_of(status: int, *arguments: str) -> str:
         assert await target.run(*arguments) == status
         printed = capfdbinary.readouterr()
         assert printed.out == b"" and printed.err.count(b"\n") == 1
         return printed.err.decode()
 
-    assert "refused: no other member is called 'n9' here" in await complaint(1, "cut", "n9")
+    assert "refused: no other member is called 'n9' here" in await error_of(1, "cut", "n9")
     for name, bad, limits in (
         *(("flaky", text, "0 to 100 ") for text in ("101", "100.1", "nan", "x", "-1", "9" * 400, "5 x")),
         *(("slow", text, "0 to 60000 ") for text in ("60001", "9" * 5000, "-1", "1.5", "61s", "1ms2")),
@@ -317,9 +317,9 @@ async def test_the_commands_say_what_went_wrong(
         said = capfdbinary.readouterr().err.decode()
         assert said.startswith(f"quorumlog fault {name}: ") and said.count("\n") == 1 and limits in said
     await target.socket.stop()
-    assert "--enable-fault-injection" in await complaint(3, "show")
+    assert "--enable-fault-injection" in await error_of(3, "show")
     target.data_dir.rmdir()
-    assert "No such file or directory" in await complaint(3, "show")
+    assert "No such file or directory" in await error_of(3, "show")
     assert target.transport.rules == {}
 
 
@@ -333,7 +333,7 @@ async def test_a_paused_member_may_execute_the_request_later(
         listener.bind(f"/proc/self/fd/{directory}/faults.sock")
         listener.listen()
         assert await target.run("heal", "--timeout", "100ms") == 4
-        assert capfdbinary.readouterr().err.endswith(b"hangs or is paused, and may do it yet\n")
+        assert capfdbinary.readouterr().err.endswith(b"hangs or is paused, and may still apply the change\n")
         listener.accept()[0].close()
         # It got no request that it could execute later.
         assert await target.run("show", "--timeout", "100ms") == 3
@@ -347,7 +347,7 @@ async def test_a_paused_member_may_execute_the_request_later(
         accepted.close()
         assert await asked == 4
         assert b"outcome unknown: the member has ended without an answer" in capfdbinary.readouterr().err
-        question = Question(str(target.data_dir), {"op": "show"}, 5.0)
+        question = PendingRequest(str(target.data_dir), {"op": "show"}, 5.0)
         accepted, _ = listener.accept()
         accepted.sendall(b"[]\n")
         with pytest.raises(NoAnswer, match="does not understand"):
@@ -402,5 +402,5 @@ def test_words() -> None:
         describe_counters(
             {"dropped_cut": 1, "dropped_loss": 2, "dropped_overflow": 3, "delayed": 4, "pipes_broken": 5}
         )
-        == "dropped 6 messages (cut 1, lost 2, no room 3), delayed 4, broke 5 pipes"
+        == "dropped 6 messages (cut 1, lost 2, queue full 3), delayed 4, broke 5 pipes"
     )

@@ -161,7 +161,7 @@ def test_what_is_refused_changes_nothing(data_dir: Path) -> None:
     before = files(data_dir)
     assert_one_line(force(data_dir), 2, "needs a confirmation", "--yes")
     directory = DataDirectory.open(str(data_dir))
-    assert_one_line(force(data_dir, "--yes"), 1, "nothing was changed", f"process {os.getpid()} runs on")
+    assert_one_line(force(data_dir, "--yes"), 1, "nothing was changed", f"process {os.getpid()} is using")
     directory.close()
     for path in (data_dir.parent, data_dir.parent / "missing"):
         assert_one_line(force(path, "--yes"), 1, "is not the data directory of a member")

@@ -52,7 +52,7 @@ def test_a_lock_around_a_program(etcd: str, key: str) -> None:
     assert_one_line(quorumlog("lock", key, "--", "no-such-program", endpoints=etcd), 2, "no-such-program")
 
 
-def test_who_waits_at_a_terminal_is_told(
+def test_a_user_at_a_terminal_is_told_why_the_lock_waits(
     etcd: str, key: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(lock, "NOTICE_S", 0.0)
@@ -62,7 +62,7 @@ def test_who_waits_at_a_terminal_is_told(
         assert ("waiting: others were first" in capsys.readouterr().err) is is_terminal
 
 
-async def test_who_is_elected_leads_until_it_is_told_to_end(etcd: str, key: str) -> None:
+async def test_the_winner_leads_until_it_is_terminated(etcd: str, key: str) -> None:
     @asynccontextmanager
     async def elect(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
         command = (sys.executable, "-m", "quorumlog", "elect", key, *arguments, "--endpoints", etcd)

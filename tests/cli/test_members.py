@@ -90,7 +90,7 @@ def test_bad_arguments(etcd: str) -> None:
     assert_one_line(quorumlog("member", endpoints=etcd), 2, "COMMAND")
 
 
-def test_leadership_of_one_is_its_own_already(etcd: str) -> None:
+def test_moving_leadership_to_the_leader_succeeds(etcd: str) -> None:
     """etcd also reports success."""
     assert ok(quorumlog("move-leader", "n1", endpoints=etcd)).startswith("leadership moved from ")
     refused = quorumlog("move-leader", "5", endpoints=etcd)

@@ -35,7 +35,7 @@ def test_a_part_file_that_is_not_committed_leaves_nothing(tmp_path: Path) -> Non
     assert path.read_bytes() == b""
 
 
-def test_two_do_not_write_one_file(tmp_path: Path) -> None:
+def test_two_processes_cannot_write_the_same_file(tmp_path: Path) -> None:
     path = str(tmp_path / "file")
     with PartFile(path) as part:
         with pytest.raises(PartFileBusy):

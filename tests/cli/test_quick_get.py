@@ -1,4 +1,4 @@
-"""The quick way of `get` agrees with the client, and gives up where only the client knows what to do."""
+"""The fast path of `get` agrees with the client, and gives up where only the client knows what to do."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quorumlog top`: what it concludes from two looks at a cluster, and how it shows that."""
+"""`quorumlog top`: what it concludes from two samples of a cluster, and how it shows that."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.client import Header, Member, MemberStatus
 from quorumlog_cli.commands.top import compare, frame
-from quorumlog_cli.doctor.cluster import Facts, Seen
+from quorumlog_cli.doctor.cluster import Facts, Observation
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.endpoints import refusing_endpoint
 
@@ -19,7 +19,7 @@ MEMBERS = tuple(Member(i, f"n{i}", (), (), False) for i in (1, 2, 3))
 AT = datetime(2026, 1, 31, 18, 30, tzinfo=UTC)
 
 
-def seen(member: int, revision: int, *errors: str, syncs: int, took_s: float, requests: int) -> Seen:
+def seen(member: int, revision: int, *errors: str, syncs: int, took_s: float, requests: int) -> Observation:
     status = MemberStatus(
         Header(7, member, revision, 1), "3.5.1", 12_000_000, 1, 1, 1, 1, revision, False, errors
     )
@@ -30,7 +30,7 @@ def seen(member: int, revision: int, *errors: str, syncs: int, took_s: float, re
         "quorumlog_write_committed_seconds_count": syncs if member == 1 else 0,
         "quorumlog_write_committed_seconds_sum": took_s if member == 1 else 0,
     }
-    return Seen(f"h{member}:2379", status, metrics=metrics)
+    return Observation(f"h{member}:2379", status, metrics=metrics)
 
 
 BEFORE = Facts(
@@ -48,7 +48,7 @@ def test_a_screen_shows_what_happened_since_the_last_one() -> None:
         [
             seen(1, 4100, syncs=20, took_s=1.02, requests=5000),
             seen(2, 4090, "slow disk", syncs=20, took_s=1.5, requests=51),
-            Seen("h3:2379", problem="connection refused"),
+            Observation("h3:2379", problem="connection refused"),
         ],
         MEMBERS,
     )

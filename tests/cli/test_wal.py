@@ -119,7 +119,7 @@ def test_of_a_member_that_runs(data_dir: Path, capfdbinary: pytest.CaptureFixtur
         assert status == 0 and f"process {os.getpid()} uses it" in text
 
 
-def test_what_is_no_data_directory(data_dir: Path, tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_data_directory(data_dir: Path, tmp_path: Path) -> None:
     for path, part in (
         (tmp_path / "nothing", "No such file"),
         (tmp_path, "is not a data directory"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from pathlib import Path
 
 import pytest
@@ -35,8 +36,15 @@ def test_each_fault_at_each_step(kind, node, step) -> None:
     expected = EXPECTED[kind, node].split()[step - 1]
     assert [outcome.verdict for outcome in outcomes] == [VERDICTS[letter] for letter in expected]
     for outcome in outcomes:
-        assert not {"locked", "reserved"} & {part.has for part in outcome.end}, "something is left for ever"
+        assert not {"locked", "reserved"} & {part.has for part in outcome.end}, "something is left forever"
         assert {part.trouble for part in outcome.end} == {""}
+
+
+def test_the_simulated_nodes_log_no_warnings(caplog: pytest.LogCaptureFixture) -> None:
+    """They would be printed around the table, once for every run that loses a node."""
+    run(Fault("crash", "coordinator", 3))
+    assert caplog.messages == []
+    assert logging.getLogger("coordinator").level == logging.NOTSET
 
 
 def test_what_can_be_chosen_is_there(capsys: pytest.CaptureFixture[str]) -> None:
@@ -68,11 +76,11 @@ async def test_the_page_shows_what_one_chooses(page: Path, tmp_path: Path) -> No
         await browser.open(page.as_uri())
         shown = await browser.run("document.querySelector('main').innerText")
         assert shown.startswith("The coordinator dies when all three have done their parts")
-        assert "Locked\nuntil the repair: order, stock and payment" in shown and "Contradiction" not in shown
+        assert "Locked\nuntil the repair: order, stock and payment" in shown and "Inconsistent" not in shown
         await browser.run("for (const id of ['cut-order', 'step-4']) document.getElementById(id).click()")
         shown = await browser.run("document.querySelector('main').innerText")
-        assert shown.startswith("The order service is cut off when order has heard that all are ready")
-        assert "Contradiction\nfor ever: order did it, stock and payment did not" in shown
+        assert shown.startswith("The order service is cut off when order has learned that all are prepared")
+        assert "Inconsistent\npermanently: order did it, stock and payment did not" in shown
         assert await browser.run("document.documentElement.scrollHeight") <= 1080, "one need not scroll"
         await browser.look(width=390, height=844)
         assert await browser.run("document.documentElement.scrollWidth") == 390

@@ -182,7 +182,7 @@ def test_nodes_come_and_go(script: Script) -> None:
     assert not (script.directory / "n1" / "data").exists()
     assert "was removed from the cluster" in (script.directory / "n1" / "log").read_text()
     assert list(script.table()) == ["n2", "n3", "n4"]
-    assert "no node '1': this cluster has 2 3 4" in script.refused("kill", "1", status=2)
+    assert "no node '1': this cluster has nodes 2, 3, 4" in script.refused("kill", "1", status=2)
 
     script.ok("stop")
     script.ok("start", "3")

@@ -77,14 +77,14 @@ def test_a_partition_of_two_and_three(script: Script) -> None:
 
     # A restarted node has no faults, and the others keep theirs.
     said = script.ok("restart", str(few[1]))
-    assert "faults are in force" in said
+    assert "network faults are active" in said
     assert script.table()[f"n{few[1]}"]["FAULTS"] == "none"
     assert at(script, few[1], "get", "a", timeout="1s")[0] == 3
 
     script.ok("pause", str(many[0]))
     assert f"n{many[0]} is paused, and keeps its faults" in script.refused("heal")
     script.ok("resume", str(many[0]))
-    assert script.ok("heal") == "".join(f"n{node}  none\n" for node in nodes)
+    assert script.ok("heal") == "".join(f"n{node}  no faults\n" for node in nodes)
     for node in nodes:
         assert at(script, node, "get", "a") == (0, "a\nof the majority\n")
     until(lambda: len(hashes(script, nodes)) == 1, "all nodes are equal")

@@ -61,12 +61,13 @@ def in_table(report: str, outcome: str) -> int:
 @pytest.mark.slow
 @pytest.mark.ours
 @pytest.mark.parametrize("name", ["partition", "failover", "semisync"])
-async def test_a_demonstration_comes_to_its_end(name: str, tmp_path: Path) -> None:
+async def test_a_demonstration_runs_to_completion(name: str, tmp_path: Path) -> None:
     process = await begin(name, tmp_path)
     out, err = await asyncio.wait_for(process.communicate(), RUN_TIMEOUT_S)
     lines = out.decode().splitlines()
     text = " ".join(out.decode().split())  # the terminal decides where lines break
     assert process.returncode == 0, f"{text}\n{err.decode()}"
+    assert err == b""
     assert "\x1b" not in text, "no terminal"
     assert "ok all nodes have the same data" in text
     assert "ok the history is linearizable, and nothing that was acknowledged is lost" in text
@@ -76,14 +77,12 @@ async def test_a_demonstration_comes_to_its_end(name: str, tmp_path: Path) -> No
     marks = [mark.text for mark in history.marks]
     assert marks and all(mark in report for mark in marks), "both pictures show the same"
     if name == "partition":
-        assert (
-            "8 more writes are sent to n1 at once" in text and "8 of these writes were sent at once" in report
-        )
+        assert "8 more writes are sent to n1 at once" in text and "The demo sent 8 writes at once" in report
         unknown = history.count("info")
         assert unknown == in_table(report, "unknown") >= 8
-        assert f"Writes whose outcome was unknown to their clients: {unknown}. " in report
-        assert "the side of two acknowledged 0 writes" in text
-        assert "it has replaced them by those of the majority" in text
+        assert f"<p>{unknown} writes had an outcome that their clients could not know" in report
+        assert "the minority acknowledged 0 writes" in text
+        assert "The new leader has overwritten them with its own" in text
     elif name == "failover":
         assert "took over in term" in text
     else:
@@ -94,6 +93,8 @@ async def test_a_demonstration_comes_to_its_end(name: str, tmp_path: Path) -> No
             r"ok degrade: [1-9][\d,]* writes were acknowledged by the majority, and the answer said so; 0 wi"
         )
         assert re.search(told, text)
+        unmet = in_table(report, "unmet")
+        assert f"With <code>fail</code>, {unmet} writes" in report and f"<p>{unmet} writes failed" in report
     assert "as promised" in report and "NOT as promised" not in report
     assert str(tmp_path) not in report, "nothing of the machine"
     (command,) = (line.split() for line in lines if " check-history " in line)
@@ -132,8 +133,8 @@ async def test_an_interrupted_demonstration_leaves_nothing(tmp_path: Path) -> No
     process.send_signal(signal.SIGINT)
     _, err = await asyncio.wait_for(process.communicate(), END_TIMEOUT_S)
     assert process.returncode == 130, err.decode()
-    assert err.decode().strip() == "interrupted: all nodes are ended, the temporary directory is removed"
-    assert [path.name for path in tmp_path.iterdir()] == ["tmp"], "no report of half a story"
+    assert err.decode().strip() == "interrupted: all nodes are stopped, the temporary directory is removed"
+    assert [path.name for path in tmp_path.iterdir()] == ["tmp"], "no report of half a run"
     assert not list((tmp_path / "tmp").iterdir()) and not nodes_in(tmp_path)
 
 

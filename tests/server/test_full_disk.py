@@ -38,10 +38,10 @@ class Disk:
         monkeypatch.setattr(disk_reserve, "free_bytes", lambda _: 0 if self.is_full else 1 << 40)
         monkeypatch.setattr(full_disk, "_roomy_place", lambda _: str(place))
         monkeypatch.setattr(full_disk, "_places", lambda: [str(place)])
-        monkeypatch.setattr(full_disk, "LOOK_S", 0.01)
+        monkeypatch.setattr(full_disk, "POLL_INTERVAL_S", 0.01)
 
 
-async def test_it_serves_reads_and_goes_on_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_it_serves_reads_and_resumes_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     elsewhere = tmp_path / "elsewhere"
     disk = Disk(elsewhere, monkeypatch)
     config = config_for(tmp_path / "n1")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.server import loop_watchdog
-from quorumlog_cli.server.loop_watchdog import LoopWatchdog, queued_for_processor_s
+from quorumlog_cli.server.loop_watchdog import LoopWatchdog, queued_for_cpu_s
 
 
 async def test_a_blocked_loop_is_reported_once() -> None:
@@ -20,7 +20,7 @@ async def test_a_blocked_loop_is_reported_once() -> None:
         noticed.append(stood_s)
         told.set()
 
-    watch = LoopWatchdog(0.05, ended, look_s=0.01)
+    watch = LoopWatchdog(0.05, ended, interval_s=0.01)
     watch.start()
     # Block the loop until the thread notices it, like a call that does not return.
     assert told.wait(20)
@@ -55,12 +55,12 @@ def test_a_loop_that_is_often_late_but_runs_is_not_reported() -> None:
         noticed.clear()
 
 
-def test_time_in_the_queue_for_a_processor_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_spent_waiting_for_a_cpu_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     noticed: list[float] = []
     watch = LoopWatchdog(5.0, noticed.append)
     for share, expected in ((0.9, []), (0.5, [10.0]), (0.0, [5.0])):
         queued = (100 + share * second for second in range(100))
-        monkeypatch.setattr(loop_watchdog, "queued_for_processor_s", lambda _, queued=queued: next(queued))
+        monkeypatch.setattr(loop_watchdog, "queued_for_cpu_s", lambda _, queued=queued: next(queued))
         watch._stopped = Looks(watch, [True, *[False] * 40])  # type: ignore[assignment]
         watch._run()
         assert noticed == expected, share
@@ -69,14 +69,14 @@ def test_time_in_the_queue_for_a_processor_does_not_count(monkeypatch: pytest.Mo
 
 def test_the_kernel_tells_the_time_in_the_queue() -> None:
     thread = threading.get_native_id()
-    before = queued_for_processor_s(thread)
+    before = queued_for_cpu_s(thread)
     nanoseconds = int(Path(f"/proc/self/task/{thread}/schedstat").read_text().split()[1])
-    assert before <= nanoseconds / 1e9 <= queued_for_processor_s(thread)
-    assert queued_for_processor_s(0) == 0
+    assert before <= nanoseconds / 1e9 <= queued_for_cpu_s(thread)
+    assert queued_for_cpu_s(0) == 0
 
 
 async def test_it_ends_with_its_process() -> None:
-    watch = LoopWatchdog(3600.0, lambda _: None, look_s=0.01)
+    watch = LoopWatchdog(3600.0, lambda _: None, interval_s=0.01)
     watch.start()
     watch.stop()
     before = watch._rounds

@@ -46,7 +46,7 @@ def test_a_wrong_file(line, said) -> None:
     assert "hidden" not in str(raised.value)
 
 
-async def test_a_webhook_is_signed_and_repeated_until_it_answers() -> None:
+async def test_a_webhook_is_signed_and_retried_until_it_answers() -> None:
     received = []
     answers = [500, 302, 204, 410]
 
@@ -58,8 +58,8 @@ async def test_a_webhook_is_signed_and_repeated_until_it_answers() -> None:
     app.router.add_post("/hook", receive)
     async with TestServer(app) as server:
         recipient = Recipient(0, str(server.make_url("/hook")), SECRET)
-        assert [await notices.tell(recipient, NOTICE) for _ in range(4)] == [False, False, True, True]
-    assert not await notices.tell(recipient, NOTICE), "nobody listens"
+        assert [await notices.deliver(recipient, NOTICE) for _ in range(4)] == [False, False, True, True]
+    assert not await notices.deliver(recipient, NOTICE), "nobody listens"
     for headers, body in received:
         signed = f"n1.{headers['webhook-timestamp']}.{body}".encode()
         expected = b64encode(hmac.digest(b64decode(SECRET.removeprefix("whsec_")), signed, "sha256"))
@@ -71,15 +71,15 @@ async def test_a_command_gets_the_notice_and_a_mail_names_the_transactions(tmp_p
     command = tmp_path / "page"
     command.write_text(f"#!/bin/sh\ncat > {tmp_path}/got\n")
     command.chmod(0o700)
-    assert await notices.tell(Recipient(0, str(command)), NOTICE)
+    assert await notices.deliver(Recipient(0, str(command)), NOTICE)
     assert json.loads((tmp_path / "got").read_text())["data"]["cause"] == "http://pay:80"
     monkeypatch.setattr(notices, "SENDMAIL", str(command))
-    assert await notices.tell(Recipient(0, "mailto:ops@example.com"), NOTICE)
+    assert await notices.deliver(Recipient(0, "mailto:ops@example.com"), NOTICE)
     mail = (tmp_path / "got").read_text()
     assert "To: ops@example.com" in mail and "quorumlog tx show a\n" in mail
     assert "quorumlog tx show 'b;ls'" in mail, "people copy it into a shell"
     command.write_text("#!/bin/sh\nexit 3\n")
-    assert not await notices.tell(Recipient(0, str(command)), NOTICE)
+    assert not await notices.deliver(Recipient(0, str(command)), NOTICE)
 
 
 async def test_a_webhook_that_breaks_leaves_no_secret_in_the_log(caplog) -> None:
@@ -91,6 +91,6 @@ async def test_a_webhook_that_breaks_leaves_no_secret_in_the_log(caplog) -> None
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         for url in (f"http://127.0.0.1:{port}/hidden", "http://127.0.0.1:99999/hidden"):
-            assert not await notices.tell(Recipient(0, url), NOTICE)
+            assert not await notices.deliver(Recipient(0, url), NOTICE)
     assert len(caplog.records) == 2
     assert "hidden" not in caplog.text

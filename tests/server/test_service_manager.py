@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from quorumlog_cli.server import member as member_module
-from quorumlog_cli.server.service_manager import tell
+from quorumlog_cli.server.service_manager import notify
 from tests.server.members import config_for, running
 
 
@@ -30,7 +30,7 @@ def manager(
 
 
 def test_the_manager_is_told(manager: socket.socket) -> None:
-    tell("READY=1")
+    notify("READY=1")
     assert manager.recv(100) == b"READY=1"
 
 
@@ -63,5 +63,5 @@ def test_a_manager_that_is_gone_does_no_harm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "none"))
-    tell("READY=1")
+    notify("READY=1")
     assert "the service manager was not told 'READY=1'" in caplog.text

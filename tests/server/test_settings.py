@@ -149,8 +149,8 @@ def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
     [
         ("{}\r", "a control character"),
         ("a\t{}", "a control character"),
-        (" {}", "a blank at its beginning or end"),
-        ("{}\u00a0", "a blank at its beginning or end"),
+        (" {}", "a space at its beginning or end"),
+        ("{}\u00a0", "a space at its beginning or end"),
         ('"{}"', "quotes around it"),
     ],
 )
@@ -287,7 +287,7 @@ def test_with_client_certificates_any_address_is_allowed() -> None:
     assert config.listen_client_urls == ("https://10.0.0.1:1", "https://0.0.0.0:2", "http://127.0.0.1:1")
     assert config.advertise_client_urls == ("https://n1.example.org:1",)
     assert config.client_tls == ("c", "k", "ca")
-    assert config.warnings == ("no TLS at http://127.0.0.1:1: certificates are for https URLs alone",)
+    assert config.warnings == ("no TLS at http://127.0.0.1:1: certificates apply only to https URLs",)
     assert settings(*CERTIFICATE).client_tls is None
 
 
@@ -327,7 +327,7 @@ def test_a_directory_for_a_cluster_that_could_not_start_is_refused() -> None:
         new_member("--name", "n3", "--initial-cluster", "n1=http://10.0.0.1:2380")
 
 
-def test_all_faults_are_told_at_once(tmp_path: Path) -> None:
+def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text("nmae = 'x'\ninsecure = { a = 1 }\n")
     found = faults(
@@ -400,7 +400,7 @@ def test_all_faults_are_told_at_once(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_fault_says_which_setting(args: list[str], text: str) -> None:
+def test_an_error_names_its_setting(args: list[str], text: str) -> None:
     assert any(text in fault for fault in faults(*args))
 
 

@@ -16,6 +16,7 @@ from urllib.request import urlopen
 
 import pytest
 
+import ngrpc
 from kvstore import ApiContext
 from kvstore.client import Client, RequestRefused
 from kvstore.mvcc.keys import INDEX
@@ -26,6 +27,7 @@ from quorumlog_cli.server import member as member_module
 from quorumlog_cli.server import serve
 from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved
 from raft.storage.errors import CorruptLog
+from tests.cluster.cluster import wait_until
 from tests.kvstore.files import active_slot
 from tests.ports import free_port
 from tests.server.members import config_for, running, served
@@ -173,3 +175,18 @@ def test_members_flush_their_states_at_different_times(tmp_path: Path) -> None:
         ) as directory:
             limits.append(member_module._own_flush_bytes(1000, directory))
     assert limits == [900, 1000, 800]
+
+
+async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_clone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The project is on no package index, where its name could belong to anybody."""
+    monkeypatch.setattr(ngrpc, "WHY_GRPCIO", "it was installed without its compiled part")
+    caplog.set_level("INFO", "quorumlog.serve")
+
+    async def has_started() -> bool:
+        return "listens for clients" in caplog.text
+
+    async with running(config_for(tmp_path)):
+        await wait_until(has_started, "the member has logged its addresses", 20)
+    assert "reinstall from the clone" in caplog.text and "install quorumlog" not in caplog.text

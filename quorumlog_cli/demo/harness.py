@@ -1,4 +1,4 @@
-"""The cluster of a demonstration, from start to end, and the verdict on what its clients were told.
+"""The harness of a demo: starts and stops its cluster, and checks the history of its clients.
 
 The nodes use free ports and a temporary directory, so a cluster of `quorumlog cluster` is not touched.
 However a demonstration ends, its processes end, too: the kernel kills them if this process dies.
@@ -38,13 +38,13 @@ VIOLATIONS_SHOWN = 3
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """How long the parts of a story last, in seconds."""
+    """How long the phases of a scenario last, in seconds."""
 
     before_s: float = 4.0
     fault_s: float = 10.0
     after_s: float = 4.0
     deadline_s: float = 2.0
-    """The time limit of each client call."""
+    """The timeout of each client call."""
 
 
 SHORT = Times(before_s=0.6, fault_s=3.5, after_s=1.0, deadline_s=0.8)
@@ -52,8 +52,8 @@ SHORT = Times(before_s=0.6, fault_s=3.5, after_s=1.0, deadline_s=0.8)
 
 
 @dataclass(slots=True)
-class Stage:
-    """Everything that a story needs: the cluster, its clients, the screen and the recording."""
+class Harness:
+    """Everything that a scenario needs: the cluster, its clients, the screen and the recording."""
 
     cluster: Nodes
     clients: Clients
@@ -101,7 +101,7 @@ class Stage:
         self.recording.absences.append(Absence(self.gone.pop(name), self.clients.now_s(), name))
 
     async def move_leader(self, target: int) -> None:
-        """Hand leadership over to `target`, so that the story is always about the same node."""
+        """Hand leadership over to `target`, so that the scenario is always about the same node."""
         leader = await self.cluster.leader()
         if leader == target:
             return
@@ -117,7 +117,7 @@ class Stage:
 
 
 @contextlib.asynccontextmanager
-async def staged(recording: Recording, screen: Screen, times: Times) -> AsyncIterator[Stage]:
+async def running_harness(recording: Recording, screen: Screen, times: Times) -> AsyncIterator[Harness]:
     """Start the cluster, and end it afterwards, whatever happens."""
     with scratch_directory() as directory:
         indices = range(len(recording.nodes))
@@ -128,7 +128,7 @@ async def staged(recording: Recording, screen: Screen, times: Times) -> AsyncIte
             clients = Clients(cluster, recording, deadline_s=times.deadline_s)
             recording.conditions = conditions()
             try:
-                yield Stage(cluster, clients, recording, screen, times)
+                yield Harness(cluster, clients, recording, screen, times)
             finally:
                 await clients.abandon()
 
@@ -138,34 +138,34 @@ def conditions() -> str:
     date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     return (
         f"{date}; Python {platform.python_version()}, {platform.system()} {platform.release()}, "
-        f"{len(sched_getaffinity(0))} processor(s); all nodes and clients share them."
+        f"{len(sched_getaffinity(0))} CPU(s); all nodes and clients share them."
     )
 
 
-async def check(stage: Stage) -> bool:
-    """Check what the clients were told, and compare the nodes, which must all run. Add a section to the
+async def check(harness: Harness) -> bool:
+    """Check the clients' history, and compare the nodes, which must all run. Add a section to the
     report for each check. Return whether all is well."""
-    equal = await _check_equality(stage)
-    right = await _check_history(stage)
+    equal = await _check_equality(harness)
+    right = await _check_history(harness)
     return equal and right
 
 
-async def _last_read(stage: Stage) -> int:
+async def _last_read(harness: Harness) -> int:
     """Read all keys as one more client. Return the revision."""
-    async with Rpc(stage.cluster.members[0].endpoint) as rpc:
-        process = stage.clients.new_process()
-        stage.clients.deadline_s = CHECK_TIMEOUT_S
-        operation = await stage.clients.call(rpc, 0, process, Range(b"\0", b"\0"))
+    async with Rpc(harness.cluster.members[0].endpoint) as rpc:
+        process = harness.clients.new_process()
+        harness.clients.deadline_s = CHECK_TIMEOUT_S
+        operation = await harness.clients.call(rpc, 0, process, Range(b"\0", b"\0"))
     if operation.outcome != "ok":
         raise ClusterError(f"the last read failed: {operation.error}")
     return operation.revision
 
 
-async def _check_equality(stage: Stage) -> bool:
+async def _check_equality(harness: Harness) -> bool:
     """Compare the hashes of all nodes at one revision."""
-    revision = await _last_read(stage)
+    revision = await _last_read(harness)
     rows = []
-    for member in stage.cluster.members:
+    for member in harness.cluster.members:
         async with Rpc(member.endpoint, timeout_s=CHECK_TIMEOUT_S) as rpc:
 
             async def reached(rpc: Rpc = rpc) -> bool:
@@ -179,8 +179,8 @@ async def _check_equality(stage: Stage) -> bool:
             rows.append((member.name, f"{(await rpc.hash_kv(revision)).hash:08x}"))
     is_equal = len({hashed for _, hashed in rows}) == 1
     words = "all nodes have the same data" if is_equal else "the nodes DIFFER"
-    stage.screen.result(f"{words}: hash of everything at revision {revision:,}", is_good=is_equal)
-    stage.recording.sections.append(
+    harness.screen.result(f"{words}: hash of everything at revision {revision:,}", is_good=is_equal)
+    harness.recording.sections.append(
         Section(
             "Are all nodes equal?",
             (
@@ -193,12 +193,12 @@ async def _check_equality(stage: Stage) -> bool:
     return is_equal
 
 
-async def _check_history(stage: Stage) -> bool:
-    history = stage.clients.history
-    async with Rpc(stage.cluster.members[0].endpoint) as rpc:
+async def _check_history(harness: Harness) -> bool:
+    history = harness.clients.history
+    async with Rpc(harness.cluster.members[0].endpoint) as rpc:
         records = await past(rpc, missing_revisions(history.operations))
     try:
-        # In a thread: a search is long, and Ctrl-C is to be heard.
+        # In a thread: the search is slow, and Ctrl-C must still work.
         violations = await asyncio.to_thread(
             lambda: (
                 check_revisions(history.operations, records=records) + check_linearizable(history.operations)
@@ -207,7 +207,7 @@ async def _check_history(stage: Stage) -> bool:
     except Undecided as error:
         violations = [Violation("undecided", str(error))]
     found = {value for changed in records.values() for value in changed.values()}
-    # One that was told with its revision stands in the history as done: the check looks for it.
+    # A write whose error named its revision is recorded as successful, so the checker has verified it.
     open_writes = [
         (one, one.outcome == "ok" or one.request.value in found)
         for one in history.operations
@@ -218,24 +218,33 @@ async def _check_history(stage: Stage) -> bool:
     if not all(unmet):
         violations.append(Violation("told-and-missing", "a write that was said to be committed is not there"))
     is_right = not violations
-    told: tuple[str, ...] = (
+    paragraphs: tuple[str, ...] = (
         f"{len(history.operations):,} calls on {KEYS} keys were recorded with their times, and checked "
         "afterwards. They are linearizable: there is one order of all calls that agrees with the times "
         "and with every answer. No acknowledged write is missing, and no refused one took effect.",
     )
-    if unmet:
-        told += (
-            f"Writes that were said to be committed with the policy unmet: {len(unmet):,}. All are there.",
-        )
-    if unknown:
-        told += (
-            f"Writes whose outcome was unknown to their clients: {len(unknown):,}. {sum(unknown):,} of "
-            "them had happened. The server could promise neither.",
-        )
+    paragraphs += describe_failed_writes(unmet=unmet, unknown=unknown)
     if violations:
-        told = tuple(str(violation) for violation in violations[:VIOLATIONS_SHOWN])
+        paragraphs = tuple(str(violation) for violation in violations[:VIOLATIONS_SHOWN])
     words = "the history is linearizable, and nothing that was acknowledged is lost"
     words = words if is_right else f"the history is WRONG: {violations[0].kind}"
-    stage.screen.result(f"{words} ({len(history.operations):,} calls checked)", is_good=is_right)
-    stage.recording.sections.append(Section("Was every answer true?", told))
+    harness.screen.result(f"{words} ({len(history.operations):,} calls checked)", is_good=is_right)
+    harness.recording.sections.append(Section("Was every answer correct?", paragraphs))
     return is_right
+
+
+def describe_failed_writes(*, unmet: Sequence[bool], unknown: Sequence[bool]) -> tuple[str, ...]:
+    """Return a paragraph about each kind of write that failed but may have been applied. The lists say for
+    each write whether it was."""
+    paragraphs = []
+    if unmet:
+        paragraphs.append(
+            f"{len(unmet):,} writes failed with `committed, ack policy unmet`, and {sum(unmet):,} of them "
+            "are in the store."
+        )
+    if unknown:
+        paragraphs.append(
+            f"{len(unknown):,} writes had an outcome that their clients could not know, and {sum(unknown):,} "
+            "of them turned out to be applied. Either result is correct for such a write."
+        )
+    return tuple(paragraphs)

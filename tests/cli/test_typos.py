@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog_cli.commands.slips import did_you_mean
+from quorumlog_cli.commands.typos import did_you_mean
 from quorumlog_cli.main import as_options, build_parser, main
 
 COMMANDS = ("put", "get", "del", "txn", "compact", "status", "members", "member", "snapshot")
@@ -35,11 +35,14 @@ def test_the_nearest_command(typed: str, meant: str | None) -> None:
         ("delete user/ --prefix", "quorumlog: there is no command 'delete': did you mean 'del'?"),
         ("del user/ --prefx", "quorumlog del: unrecognized arguments: --prefx: did you mean '--prefix'?"),
         ("get k --lim=3", "quorumlog get: unrecognized arguments: --lim=3: did you mean '--limit'?"),
-        ("put k two words", "quorumlog put: unrecognized arguments: words: a text with blanks needs quotes"),
+        (
+            "put k two words",
+            "quorumlog put: unrecognized arguments: words: an argument with spaces needs quotes",
+        ),
         (
             "lock backup ./backup.sh",
             "quorumlog lock: unrecognized arguments: ./backup.sh: "
-            "write -- before a program, and quotes around a name with blanks",
+            "write -- before a program, and quotes around a name with spaces",
         ),
         (
             "status http://127.0.0.1:1",
@@ -50,7 +53,7 @@ def test_the_nearest_command(typed: str, meant: str | None) -> None:
         ("member rm n1", "quorumlog member: there is no command 'rm': did you mean 'remove'?"),
     ],
 )
-def test_a_slip_sends_nothing_and_gets_a_hint(
+def test_a_typo_sends_nothing_and_gets_a_hint(
     line: str, says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as end:

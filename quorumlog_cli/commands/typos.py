@@ -29,15 +29,15 @@ _OTHER_WORDS: Final = {
     "backup": ("snapshot save",),
     "restore": ("snapshot restore",),
 }
-"""What people and other programs call our commands, where the spelling does not tell."""
+"""Names that other tools use for our commands, and that fuzzy matching would not find."""
 
 _LIKENESS_MIN: Final = 0.65
-"""Enough for two letters that changed places in a word of three."""
+"""Low enough to match a three-letter word with two letters swapped."""
 
 
 def did_you_mean(word: str, words: Collection[str]) -> str:
     """Return ": did you mean ...?" with the nearest of `words`, or "" if none is near."""
-    import difflib  # takes 5 ms, which commands without a slip save
+    import difflib  # imported late: it takes 5 ms, and only a typo needs it
 
     plain = word.lower()
     borrowed = [other for other in _OTHER_WORDS.get(plain, ()) if other.partition(" ")[0] in words]
