@@ -81,6 +81,7 @@ class Reader:
             "TMPDIR": str(self.clone.parent),
             "LANG": "C.UTF-8",
             "PIP_NO_INDEX": "1",
+            "PYTHONUNBUFFERED": "1",  # keeps standard output and standard error in a terminal's order
         }
 
     def _type(self, command: Command) -> None:
