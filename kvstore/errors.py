@@ -66,7 +66,7 @@ class ApiError(Exception):
         retryable: bool = False,
         trailers: Trailers = (),
     ) -> None:
-        assert applied != "yes" or code is not Code.UNAVAILABLE, "clients repeat what is UNAVAILABLE"
+        assert applied != "yes" or code is not Code.UNAVAILABLE, "clients retry what is UNAVAILABLE"
         super().__init__(message)
         self.code = code
         self.message = message
@@ -92,7 +92,7 @@ def applied_fault(text: str) -> ApiError:
     """Return the error for a client whose write is applied, while something else that it asked for is
     missing.
 
-    The code is ABORTED: clients repeat a call that is UNAVAILABLE, and they must not repeat this write.
+    The code is ABORTED: clients retry a call that is UNAVAILABLE, and they must not retry this write.
     """
     return ApiError(Code.ABORTED, f"etcdserver: {text}", applied="yes")
 

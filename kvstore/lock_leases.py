@@ -1,10 +1,10 @@
-"""Which leases belong to locks and elections of kvstore.client: their ids say so.
+"""Marks the leases of kvstore.client's locks and elections, by a pattern in their ids.
 
-Such a client counts the time to live from when it sent the last renewal that was answered. When that time
-has passed, it has lost the lease for good, whatever answer comes later. So then a leader may end the lease,
-even if the clock of the leases stood still (`kvstore.tasks.lease_expiry`).
+Such a client counts the TTL from when it sent the last renewal that was acknowledged. Once that has passed,
+it considers the lease permanently lost, whatever response arrives later. So a leader may then revoke the
+lease, even if the lease clock was stopped (`kvstore.tasks.lease_expiry`).
 
-Members of earlier releases take it for any other lease.
+Members that run release c576c7b or c5f6273 treat it as an ordinary lease.
 """
 
 from __future__ import annotations

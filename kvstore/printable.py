@@ -1,8 +1,9 @@
-"""Makes text harmless for terminals, logs and pages.
+r"""Escapes untrusted text for terminals, logs and web pages.
 
-Keys, values, names of members and files, and messages come from anybody. An escape sequence in one could
-clear a terminal or hide a line, a line break could forge a log entry, and some characters turn the direction
-of writing. So whatever people read passes through here, which shows them as "\\x1b" or "\\u202e".
+Keys, values, names of members and files, and messages can come from anybody. An escape sequence in one could
+clear a terminal or hide a line, a line break could forge a log entry, and some characters reverse the
+direction of text. So whatever people read passes through here, which shows such characters as "\x1b" or
+"\u202e".
 """
 
 from __future__ import annotations

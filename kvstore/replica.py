@@ -130,7 +130,7 @@ class Replica(Protocol):
 
     @property
     def command_kinds(self) -> Sequence[int]:
-        """The kinds of commands that the log may hold besides those of the first release."""
+        """The kinds of commands that the log may hold besides those of release c576c7b."""
         ...
 
     @property
@@ -200,8 +200,8 @@ class Replica(Protocol):
     ) -> None: ...
 
     async def allow_command_kind(self, kind: int, *, timeout_s: float) -> None:
-        """Let the log hold commands of this kind, for good. While an earlier release leads, nothing
-        happens."""
+        """Permanently allow commands of this kind in the log. Has no effect while the leader runs release
+        c576c7b."""
         ...
 
     async def set_ack_policy(

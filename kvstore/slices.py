@@ -1,9 +1,9 @@
-"""Long work on the event loop, cut into slices.
+"""Cooperative time slicing of long work on the event loop.
 
 No turn of the loop may take over 20 ms, since it also sends heartbeats. So work that walks over many keys is
-a generator that yields None after about `SLICE_BYTES` of work. The same generator serves two callers:
-`run_sliced` drives a read and lets the loop turn in between; `run_at_once` drives what must not be
-interrupted.
+a generator that yields None (a *yield point*) after about `SLICE_BYTES` of work. The same generator serves
+two callers: `run_sliced` drives a read and lets the loop run in between; `run_at_once` drives what must not
+be interrupted.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, _Turns] = WeakKeyDictionary
 
 
 def run_at_once(work: Sliced[T]) -> T:
-    """Run `work` to its end without a pause."""
+    """Run `work` to completion without yielding to the event loop."""
     while True:
         try:
             next(work)

@@ -2,13 +2,13 @@
 
 A read
     The newest version of one key is one LevelDB get. Everything else runs on a view of one moment, in slices
-    between which the loop turns. A read ends on the database on which it began, even if another state takes
+    between which the loop runs. A read ends on the database on which it began, even if another state takes
     its place meanwhile.
 
 When LevelDB's files turn out to be corrupt
     At open: StateCorrupt. While running: the store leaves a marker, raises the failure at every later call,
-    and calls `on_failure` so that the process ends: it must not answer from a state that it cannot read. The
-    next start sets the state aside and builds it anew (`kvstore.store.open_or_rebuild`).
+    and calls `on_failure` so that the process exits: it must not answer from a state that it cannot read. The
+    next start sets the state aside and rebuilds it (`kvstore.store.open_or_rebuild`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""gRPC for asyncio, based on nghttp2. Has the names of grpc and grpc.aio that servers and clients need.
+"""gRPC for asyncio, based on nghttp2. It implements the parts of the grpc and grpc.aio APIs that servers and
+clients need.
 
 grpcio does not have these:
 
@@ -10,7 +11,7 @@ grpcio does not have these:
     one while `call.has_room`.
   * HTTP/1.1 on the same port: `server(http1=factory)`, for instance with an `aiohttp.web.Server(handler)`.
 
-Without the compiled part, grpcio does the work under the same names, and `WHY_GRPCIO` gives the reason.
+Without the compiled extension, grpcio does the work under the same names, and `WHY_GRPCIO` gives the reason.
 NGRPC=grpcio in the environment has the same effect. Then handlers have no `direct`, `http1=` has no effect,
 and certificate files are read only once.
 
@@ -33,7 +34,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 WHY_GRPCIO: str | None = None
-"""Why grpcio serves the calls, which takes many times the processor time. None if ngrpc does."""
+"""Why grpcio serves the calls, which takes many times the CPU time. None if ngrpc does."""
 
 if os.environ.get("NGRPC", "").strip().lower() == "grpcio":
     WHY_GRPCIO = "the environment has NGRPC=grpcio"

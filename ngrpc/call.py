@@ -58,7 +58,7 @@ class Call:
     async def _next_message(self) -> bytes | None:
         """Return the next message, or None after the last one. Raises CompressionError."""
         while True:
-            stream = self._stream  # each time, since a client's call that is repeated gets another one
+            stream = self._stream  # each time, since a client's call that is retried gets another one
             assert stream is not None
             message = stream.take()
             if message is not None:

@@ -1,9 +1,9 @@
 """The client: a channel with its connection, and callable objects for methods, as in grpc.aio.
 
 A channel dials when a call needs a connection. If the connection ends, or the server accepts no more calls on
-it, the channel dials again for the next call. There is no pause between attempts, because callers know best
-when to try again. If the connection ends before a call is answered, the call ends with UNAVAILABLE. Only a
-call that the server refused before it began is repeated.
+it, the channel dials again for the next call. There is no backoff between attempts, because callers know best
+when to retry. If the connection ends before a call is answered, the call fails with UNAVAILABLE. Only a call
+that the server refused before it began is retried, as in gRPC's transparent retry.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ class Channel:
         await self.link()
 
     async def close(self, grace: float | None = None) -> None:
-        """Accept no new calls, and close the connection. Calls under way have `grace` seconds to end."""
+        """Accept no new calls, and close the connection. Calls in flight have `grace` seconds to finish."""
         self.is_closed = True
         if self._dialling is not None:
             self._dialling.cancel()

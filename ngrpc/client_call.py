@@ -62,8 +62,8 @@ class Outcome(NamedTuple):
 
 
 _CANCELLED: Final = Outcome(StatusCode.CANCELLED, "Locally cancelled by application!", is_given_up=True)
-REPEATS_MAX: Final = 3
-"""How often a call is repeated that was refused before it began: several servers may leave one after the
+RETRIES_MAX: Final = 3
+"""How often a call is retried that was refused before it began: several servers may shut down one after the
 other."""
 
 _EXPIRED: Final = Outcome(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
@@ -92,7 +92,7 @@ class ClientCall(Call):
         self._serializer = serializer
         self._deserializer = deserializer
         self._request = request
-        self._repeats_left = REPEATS_MAX
+        self._retries_left = RETRIES_MAX
         self._outcome: asyncio.Future[Outcome] = loop.create_future()
         self._begun: asyncio.Future[None] | None = None
         """Set when the response's headers have come. None if nobody waits for them."""
@@ -153,7 +153,7 @@ class ClientCall(Call):
         return convert(self._deserializer, message)
 
     async def write(self, request: Any) -> None:
-        """Send a message, and return when little of this call is unsent. Raises AioRpcError."""
+        """Send a message, and wait until the call's send buffer is below its limit. Raises AioRpcError."""
         if self._stream is None:
             await self.wait_for_connection()
         if self._outcome.done():
@@ -167,7 +167,8 @@ class ClientCall(Call):
 
     @property
     def has_room(self) -> bool:
-        """Whether `write_nowait` may be called: the call has begun and not ended, and little is unsent."""
+        """Whether `write_nowait` may be called: the call is in progress, and its send buffer is below the
+        limit."""
         stream, link = self._stream, self._link
         return (
             stream is not None
@@ -261,7 +262,7 @@ class ClientCall(Call):
         try:
             stream = link.http2.open(self._headers)
         except _http2.ConnectionFault as fault:
-            if not self._repeat():  # the server has just left
+            if not self._retry():  # the server has just left
                 self._finish(Outcome(StatusCode.UNAVAILABLE, str(fault)))
             return
         self._link, self._stream = link, stream
@@ -270,12 +271,12 @@ class ClientCall(Call):
             stream.send(compress(self._request, self._encoding) if self._encoding else self._request)
             stream.finish()
 
-    def _repeat(self) -> bool:
+    def _retry(self) -> bool:
         """Make a call again that reached no handler, on another connection if necessary. Return False if that
         is impossible."""
-        if self._request is None or not self._repeats_left or self._channel.is_closed:
+        if self._request is None or not self._retries_left or self._channel.is_closed:
             return False
-        self._repeats_left -= 1
+        self._retries_left -= 1
         self._opening = asyncio.get_running_loop().create_task(self._dial())
         return True
 
@@ -289,7 +290,7 @@ class ClientCall(Call):
         if stream.fault is not None:
             self._give_up(Outcome(CODES[stream.fault_status], stream.fault))
         elif not self._outcome.done() and (stream.is_ended or stream.is_closed):
-            if stream.error_code == _http2.REFUSED_STREAM and not stream.is_begun and self._repeat():
+            if stream.error_code == _http2.REFUSED_STREAM and not stream.is_begun and self._retry():
                 return
             self._finish(self._outcome_of(stream))
             if not stream.is_answered:

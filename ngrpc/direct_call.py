@@ -39,8 +39,8 @@ class DirectCall(Call):
         self._link = link
         self._stream = stream
         self.timeout_s = timeout_s
-        """How long the client waits, from the arrival of the call on; None: for ever. The handler watches
-        it."""
+        """The client's timeout, counted from the arrival of the call; None if it has none. The handler
+        enforces it."""
         self.is_over = False
         self.when_over: Callable[[StatusCode], None] | None = None
         """Called when the call is answered, or its client has gone: then with CANCELLED."""
@@ -95,7 +95,7 @@ class DirectCall(Call):
             self.when_over(code)
 
     def withdraw(self) -> None:
-        """Let somebody else answer."""
+        """Give the call back, so that the ordinary handler can answer it."""
         self.when_over = None
         self._end(StatusCode.OK)
 

@@ -23,7 +23,7 @@ _ANY_METHOD = "/ngrpc/Nothing"
 """The path of a call that only finds out why there is no connection, which grpcio tells only to calls."""
 
 _NEXT_ATTEMPT_S = 0.65
-"""Long enough for one more attempt of grpcio, if callers limit its pauses to half a second."""
+"""Long enough for one more attempt of grpcio, if callers limit its reconnect backoff to half a second."""
 
 
 _WAITING_MAX: Final = 2**31 - 1
@@ -82,7 +82,7 @@ def _check_process() -> None:
 
 
 class Channel:
-    """A grpc.aio.Channel whose `channel_ready` fails without a server, instead of trying for ever."""
+    """A grpc.aio.Channel whose `channel_ready` fails without a server, instead of trying forever."""
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel

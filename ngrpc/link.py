@@ -84,20 +84,20 @@ class Link(asyncio.Protocol):
         http2 = self.http2
         http2.is_output_due = True  # everything is sent at the end of this method
         try:
-            news = http2.receive(data)
+            changed = http2.receive(data)
         except _http2.ConnectionFault as fault:
             self.end(str(fault))
             return
-        self._tell(news)
+        self._tell(changed)
         self.flush()
         if self._is_blocked and http2.is_full and self.transport is not None:
             # Each further request would add an answer to those that the other side does not read.
             self._is_deaf = True
             self.transport.pause_reading()
 
-    def _tell(self, news: Iterable[_http2.Stream]) -> None:
+    def _tell(self, changed: Iterable[_http2.Stream]) -> None:
         """Tell the calls what has changed. If one of them raises, that must not keep it from the others."""
-        for stream in news:
+        for stream in changed:
             try:
                 self.stream_changed(stream)
             except Exception as error:
@@ -148,8 +148,8 @@ class Link(asyncio.Protocol):
         except _http2.ConnectionFault as fault:
             self.end(str(fault))
             return
-        if news := http2.take_news():
-            self._tell(news)
+        if changed := http2.take_news():
+            self._tell(changed)
         if http2.is_over:
             self.is_ending = True
             transport.close()
@@ -181,12 +181,12 @@ class Link(asyncio.Protocol):
             self.end(cause)
             return
         settings = self._settings
-        pause_s = min(settings.keepalive_s, settings.stalled_write_s, settings.idle_timeout_s or math.inf)
+        interval_s = min(settings.keepalive_s, settings.stalled_write_s, settings.idle_timeout_s or math.inf)
         if not self.http2.is_ready:
-            pause_s = min(pause_s, settings.handshake_timeout_s)
+            interval_s = min(interval_s, settings.handshake_timeout_s)
         elif self._pinged_s is not None:
-            pause_s = min(pause_s, settings.keepalive_timeout_s)
-        self._next_check = self.loop.call_later(max(pause_s / 4, 0.01), self._check)
+            interval_s = min(interval_s, settings.keepalive_timeout_s)
+        self._next_check = self.loop.call_later(max(interval_s / 4, 0.01), self._check)
 
     def _fault(self, now_s: float) -> str | None:
         """Return why the connection must end, or None. Send a ping if one is due."""

@@ -25,8 +25,8 @@ logger = logging.getLogger(__name__)
 
 _ACCEPTED_MAX: Final = 64
 """Accepted in one turn of the event loop, which has other work, too."""
-_PAUSE_S: Final = 1.0
-"""Pause after a lasting failure, such as no free descriptors or memory."""
+_BACKOFF_S: Final = 1.0
+"""The backoff after a persistent failure, such as no free descriptors or memory."""
 _SILENCE_S: Final = 60.0
 """Minimum time between equal warnings."""
 _REFUSALS_LOGGED_MAX: Final = 10
@@ -96,7 +96,7 @@ class Listener:
                     "no connection can be accepted on %s, with %d descriptors for them: " + str(error)
                 )
                 self._loop.remove_reader(self._listening)
-                self._resuming = self._loop.call_later(_PAUSE_S, self._listen)
+                self._resuming = self._loop.call_later(_BACKOFF_S, self._listen)
                 return
             self._take(accepted)
 

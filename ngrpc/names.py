@@ -1,8 +1,8 @@
-"""Looks up names without a thread that others need.
+"""Resolves host names without occupying the event loop's thread pool.
 
 The system's resolver blocks its thread until a name server answers, or for ten seconds and more if none does.
 The event loop has only a few threads for everything that blocks, and hanging lookups would take all of them.
-So each name has a thread of its own, and all who need the same one wait for the same lookup.
+So each name gets its own thread, and concurrent lookups of the same name share it.
 """
 
 from __future__ import annotations

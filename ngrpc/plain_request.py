@@ -43,7 +43,7 @@ class PlainRequest(asyncio.Transport):
         self._protocol: Any = http1()
         stream.call = self
         if int(dict(stream.headers).get(b"content-length", b"0")) > WINDOW_BYTES:
-            stream.reset(_http2.REFUSED_STREAM)  # the rest would wait for ever: see `wake`
+            stream.reset(_http2.REFUSED_STREAM)  # the rest would wait forever: see `wake`
         self._protocol.connection_made(self)
         self.wake()
 

@@ -77,7 +77,7 @@ class ServerContext(Call):
         return EOF if message is None else convert(self._handler.request_deserializer, message)
 
     async def write(self, message: Any) -> None:
-        """Send a message, and return when little of this call is unsent."""
+        """Send a message, and wait until the call's send buffer is below its limit."""
         if self._stream.is_answered or self._stream.is_closed:
             raise UsageError("the call is over")
         data = convert(self._handler.response_serializer, message)
@@ -144,7 +144,8 @@ class ServerContext(Call):
         return self.task.done()
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """Call `callback` with this context when the handler has ended and little of its answer is unsent."""
+        """Call `callback` with this context when the handler has ended and its response has mostly been
+        sent."""
         self.task.add_done_callback(lambda _: callback(self))
 
     def peer(self) -> str:

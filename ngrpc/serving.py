@@ -116,7 +116,7 @@ class Server:
         """The paths of UNIX sockets."""
         self._listeners: list[Listener] = []
         self.is_leaving = False
-        """Whether clients should go elsewhere."""
+        """Whether the server is draining, so that clients should go elsewhere."""
         self._is_stopping = False
         self._quiet = asyncio.Event()
         """Set when the last handler has ended while the server stops."""
@@ -182,7 +182,7 @@ class Server:
         for link in list(itertools.islice(self.links, _ROOM_LOOKS)):
             self.links[link] = self.links.pop(link)
             if link.is_idle():
-                link.end("it was idle, and others need its place")
+                link.end("it was idle, and the connection limit is near")
 
     async def stop(self, grace: float | None) -> None:
         """Accept no more connections, and close the present ones.

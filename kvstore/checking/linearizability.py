@@ -42,7 +42,7 @@ from kvstore.checking.history import (
 from kvstore.checking.revision_checker import Undecided, Violation, check_processes
 
 STEPS_MAX = 3_000_000
-"""This takes some seconds of processor time for each key."""
+"""This takes some seconds of CPU time for each key."""
 CALLS_SHOWN = 8
 
 Value = bytes | None

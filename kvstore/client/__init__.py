@@ -12,12 +12,12 @@
     loop_thread     the event loop that all these run on
     operations      what a request or a transaction does, as values
     results         what it returns
-    errors          what a failed call means: whether to repeat it, and whether a write was applied
-    acks            acknowledgements beyond a majority
-    lease, lock     what lives as long as somebody renews it
+    errors          what a failed call means: whether to retry it, and whether a write was applied
+    acks            semi-sync: acknowledgements beyond a majority
+    lease, lock     leases, locks with fencing tokens, and leader elections
     watch           changes, as they happen
     service         services that are registered, and found by name
-    failover        which endpoint gets a request, and when it is sent again
+    failover        which endpoint gets a request, and when it is retried
     connection      one endpoint
     arguments, endpoints    what callers pass, checked
 

@@ -1,5 +1,5 @@
-"""Acknowledgements beyond a majority: requests for them, reports of them, and the ack policy of the
-cluster.
+"""Semi-sync acknowledgements: the cluster's ack policy, and what a single write can ask for beyond a
+majority.
 
 Only quorumlog supports them (docs/ack-policy.md). etcd accepts such a write and ignores the request.
 """
@@ -23,12 +23,13 @@ LEADER_ACK: Final = (("x-ack", "leader"),)
 
 @dataclass(frozen=True, slots=True)
 class AckWish:
-    """The acknowledgements that a write asks for. It can only demand more than the ack policy, not less."""
+    """The semi-sync acknowledgements that one write requires. It can strengthen the cluster's ack policy, but
+    not weaken it."""
 
     replicas: int = 0
-    """The number of members besides the leader that must have it."""
+    """The number of members besides the leader that must acknowledge the write."""
     stage: Stage | None = None
-    """None for that of the ack policy."""
+    """Whether they must have persisted it, or also applied it. None uses the ack policy's stage."""
     timeout_s: float | None = None
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
@@ -41,15 +42,16 @@ class AckWish:
 
 
 class LeaderAck(NamedTuple):
-    """A write that only the leader has acknowledged. `Client.confirm_write` tells what became of it."""
+    """A write that only the leader has acknowledged. `Client.confirm_write` tells whether it was
+    committed."""
 
     term: int
     index: int  # type: ignore[assignment] # shadows tuple.index, which nobody calls
 
 
 class AckRule(NamedTuple):
-    """Demands `count` members with this value of a label; with value "", members with `count` different
-    values."""
+    """Requires `count` members whose label has this value; if the value is "", members with `count` different
+    values of the label."""
 
     label: str
     value: str
@@ -87,12 +89,12 @@ class AckMember:
     is_leader: bool
     labels: tuple[tuple[str, str], ...]
     is_known: bool
-    """Whether the asked member knows the following fields."""
+    """Whether the responding member knows the following fields."""
     is_heard: bool
     persisted_index: int
     applied_index: int
-    """0 if it was not asked. The value is old unless something demands `applied` now: see
-    `AckStatus.tells_applied`."""
+    """0 if the member was never asked for it. The value is stale unless something requires the stage
+    `applied` now: see `AckStatus.tells_applied`."""
     lag_entries: int
     lag_bytes: int | None
     """None unless the leader answered: only it knows."""
@@ -117,7 +119,7 @@ class AckStatus:
 
     @property
     def tells_applied(self) -> bool:
-        """Whether the members constantly report what they have applied, so that it is known."""
+        """Whether the members are reporting their applied indexes, so that `applied_index` is current."""
         return self.settings.is_on and self.settings.stage == "applied"
 
 

@@ -1,4 +1,4 @@
-"""The requests of a client, one method each."""
+"""The asyncio client, with one method for each request."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from kvstore.registry import ServiceInstance, check_name, instances_from, prefix
 from kvstore.text.words import split_list
 
 CONNECT_TIMEOUT_S = 2.0
-"""etcdctl's --dial-timeout."""
+"""The default timeout for connecting to an endpoint, in seconds (etcdctl: --dial-timeout)."""
 
 TIMEOUT_S = 5.0
-"""etcdctl's --command-timeout."""
+"""The default timeout of a call, in seconds (etcdctl: --command-timeout)."""
 
 PAGE_KEYS = 1000
 """Keys in one page of `range_pages`."""
@@ -45,19 +45,19 @@ Answer = TypeVar("Answer")
 
 
 class Client:
-    """A client of one cluster: `async with Client(["127.0.0.1:2379"]) as client: ...`.
+    """An asyncio client for one cluster: `async with Client(["127.0.0.1:2379"]) as client: ...`.
 
-    `endpoints` are "host:port", "http://host:port" or, for TLS, "https://host:port"; a string may have
-    several, separated by commas. `cacert`, `cert` and `key` are PEM files: the authorities to trust (by
-    default those of the system), and the certificate and key of this client. If any of them is given,
-    "host:port" means TLS as well. Raises ValueError for a malformed endpoint or file, OSError for a missing
-    file.
+    `endpoints` are "host:port", "http://host:port" or, for TLS, "https://host:port"; one string may hold
+    several, separated by commas. `cacert`, `cert` and `key` are PEM files: the certificate authorities to
+    trust (by default the system's), and this client's certificate and key. If any of them is given,
+    "host:port" means TLS as well. Raises ValueError for a malformed endpoint or file, and OSError for a
+    missing file.
 
-    `timeout_s` limits each call as a whole, including all endpoints and repetitions (see
+    `timeout_s` is the timeout of each call as a whole, including failover and retries (see
     kvstore.client.failover). Each method has a parameter to override it. All methods raise ClientError (see
     kvstore.client.errors). You may make any number of concurrent calls on one event loop.
 
-    Keys and values are bytes; text that you pass becomes UTF-8.
+    Keys and values are bytes; a str is encoded as UTF-8.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Client:
         )
 
     def elsewhere(self, endpoints: str | Iterable[str]) -> Client:
-        """Return a client of other endpoints, with the settings of this one. It is not open yet."""
+        """Return a new, unopened client for other endpoints, with the settings of this one."""
         return Client(
             endpoints,
             timeout_s=self._timeout_s,
@@ -104,7 +104,7 @@ class Client:
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Calls under way are cancelled."""
+        """Close all connections, and cancel the calls in flight."""
         await self._calls.close()
 
     # Key-value requests
@@ -121,15 +121,22 @@ class Client:
         ack: acks.AckWish | None = None,
         timeout_s: float | None = None,
     ) -> results.PutResult:
-        """Set `key`. See operations.Put. For `ack` see acks.AckWish; delete and txn have it, too."""
+        """Set `key` to `value`. See Put for the options.
+
+        `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `delete` and `txn` take it
+        too.
+        """
         operation = Put(key, value, lease, prev_kv, ignore_value, ignore_lease)
         return results.put_from(*await self._acked_write(wire.PUT, operation.to_request(), ack, timeout_s))
 
     async def put_leader_acked(
         self, key: StrOrBytes, value: StrOrBytes = b"", *, timeout_s: float | None = None
     ) -> acks.LeaderAck:
-        """Set `key`, and return as soon as the leader alone has it on disk. The write may be lost: read
-        docs/ack-policy.md first. The server refuses this without --unsafe-allow-leader-ack."""
+        """Set `key`, and return as soon as the leader has it on disk, before it is replicated.
+
+        The write may be lost: read docs/ack-policy.md first. The server refuses this unless it runs with
+        --unsafe-allow-leader-ack.
+        """
         request = Put(key, value).to_request()
         _, trailers = await self._calls.write(wire.PUT, request, timeout_s, acks.LEADER_ACK)
         found = acks.leader_ack_from(trailers)
@@ -138,8 +145,8 @@ class Client:
         return found
 
     async def confirm_write(self, write: acks.LeaderAck, *, timeout_s: float | None = None) -> acks.Fate:
-        """Return what became of a write that only the leader had acknowledged; "unknown" if the log no
-        longer reaches back that far."""
+        """Return whether a write from `put_leader_acked` was committed or lost; "unknown" if that part of the
+        log has been compacted."""
         request = build(ack_pb2.ConfirmWriteRequest, term=write.term, index=write.index)
         return acks.fate_from(await self._calls.read(wire.CONFIRM_WRITE, request, timeout_s))
 
@@ -200,8 +207,8 @@ class Client:
         max_create_revision: int = 0,
         timeout_s: float | None = None,
     ) -> results.RangeResult:
-        """Return the keys in [key, range_end). See operations.Range. prefix_range returns the ends for a
-        prefix."""
+        """Return the keys in [key, range_end). See Range for the options, and `prefix_range` for the bounds
+        of a prefix."""
         operation = Range(
             key=key,
             range_end=range_end,
@@ -274,8 +281,11 @@ class Client:
         ack: acks.AckWish | None = None,
         timeout_s: float | None = None,
     ) -> results.DeleteResult:
-        """Delete the keys that begin with `prefix`. Raises ValueError for an empty one, which is more often a
-        mistake than the wish to delete everything: that is `delete(*prefix_range(""))`."""
+        """Delete the keys that begin with `prefix`.
+
+        Raises ValueError for an empty prefix, which is usually a mistake. To delete every key, call
+        `delete(*prefix_range(""))`.
+        """
         if not prefix:
             raise ValueError("prefix is empty, which would delete every key")
         return await self.delete(*prefix_range(prefix), prev_kv=prev_kv, ack=ack, timeout_s=timeout_s)
@@ -283,7 +293,7 @@ class Client:
     async def txn(
         self, txn: Txn, *, ack: acks.AckWish | None = None, timeout_s: float | None = None
     ) -> results.TxnResult:
-        """Carry out a transaction. If neither branch writes, it is treated as a read."""
+        """Execute a transaction. If neither branch writes, it is treated as a read."""
         if not isinstance(txn, Txn):
             raise TypeError(f"a transaction is a Txn, not {type(txn).__name__}")
         request = txn.to_request()
@@ -302,12 +312,12 @@ class Client:
         tell_stale: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[WatchEvent, None]:
-        """Yield every change of the keys in [key, range_end), in order and once, as it happens.
+        """Yield every change to the keys in [key, range_end) as it happens, in order and exactly once.
 
-        The watch begins with the first step of the iteration, or at `start_revision`. It continues at another
-        endpoint when one fails; `timeout_s` applies only until it has begun. With `tell_stale`, events of the
-        kind STALE and CURRENT say when changes may be missing, and when that is over. Raises HistoryCompacted
-        if changes are no longer there. Ends when the client closes.
+        The watch starts when the iteration does, or at `start_revision`. If its endpoint fails, it resumes at
+        another; `timeout_s` applies only until the watch is established. With `tell_stale`, a STALE event
+        says that changes may be delayed, and a CURRENT event that the watch has caught up. Raises
+        HistoryCompacted if the next changes have been compacted. Ends when the client closes.
         """
         return self._calls.until_closed(
             watch(
@@ -342,15 +352,17 @@ class Client:
         )
 
     def follow_prefix(self, prefix: StrOrBytes) -> AsyncGenerator[results.RangeResult, None]:
-        """Yield what `get_prefix` returns, now and after each change, and when `is_stale` changes. That is
-        True while changes may be missing, because no member with a majority can be reached. Each result has
-        all keys, so this is meant for some thousand. Ends when the client closes."""
+        """Yield the result of `get_prefix`: now, after each change, and whenever its `is_stale` changes.
+
+        `is_stale` is True while changes may be missing because no member with a quorum can be reached. Each
+        result holds all keys, so this is meant for a few thousand at most. Ends when the client closes.
+        """
         return self._calls.until_closed(follow_prefix(self, prefix))
 
     # Leases and locks
 
     def lease(self, ttl_s: int) -> Lease:
-        """Return a lease that lives as long as the code inside `async with`. See kvstore.client.lease."""
+        """Return a lease that is kept alive for the duration of an `async with` block. See Lease."""
         return Lease(self._calls, ttl_s)
 
     def lock(
@@ -361,11 +373,14 @@ class Client:
         timeout_s: float | None = None,
         lease_file: str | os.PathLike[str] | None = None,
     ) -> Lock:
-        """Return a lock: `async with client.lock("printer") as lock`. See kvstore.client.lock.
+        """Return a distributed lock: `async with client.lock("printer") as lock`. See kvstore.client.lock.
 
-        `timeout_s` limits how long that waits for others; None means for ever. Then it raises LockTimeout.
-        `lease_file`: a local file, made if necessary. If this process dies, the next one that gives the same
-        file need not wait for `ttl_s`. Its work must end with it, and not go on in child processes."""
+        `timeout_s` limits the wait for the lock, after which LockTimeout is raised; None waits forever.
+
+        `lease_file` is a local file, created if necessary. If this process dies, the next one that passes the
+        same file need not wait `ttl_s` for the old lease to expire. This is safe only if the holder's work
+        ends with its process, and does not continue in child processes.
+        """
         return Lock(self, name, ttl_s, timeout_s=timeout_s, lease_file=lease_file)
 
     def elect(
@@ -377,13 +392,13 @@ class Client:
         timeout_s: float | None = None,
         lease_file: str | os.PathLike[str] | None = None,
     ) -> Lock:
-        """Return a candidacy: the code inside `async with` runs when this client is elected, and `leader`
-        then returns `value`. `timeout_s` and `lease_file` are those of `lock`."""
+        """Campaign in a leader election: the `async with` block runs once this client is elected, and
+        `leader` then reports `value`. `timeout_s` and `lease_file` are as for `lock`."""
         return Lock(self, name, ttl_s, value, timeout_s, lease_file)
 
     async def leader(self, name: StrOrBytes, *, timeout_s: float | None = None) -> results.KeyValue | None:
-        """Return the key of who is elected, or has the lock `name`; None if nobody is. Its `create_revision`
-        is the fencing token."""
+        """Return the key of the leader of the election `name`, or of the holder of that lock; None if there
+        is none. Its `create_revision` is the fencing token."""
         low, end = prefix_range(to_bytes("name", name) + b"/")
         found = await self.range(
             low, end, sort_target="CREATE", sort_order="ASCEND", limit=1, timeout_s=timeout_s
@@ -391,28 +406,28 @@ class Client:
         return found.kvs[0] if found.kvs else None
 
     def watch_leader(self, name: StrOrBytes) -> AsyncGenerator[results.KeyValue, None]:
-        """Yield the key of who is elected, now and after each change of the leader or its value."""
+        """Yield the key of the elected leader: now, and whenever the leader or its value changes."""
         return self._calls.until_closed(follow_leader(self, name))
 
     async def lease_grant(self, ttl_s: int, *, lease_id: int = 0, timeout_s: float | None = None) -> int:
-        """Grant a lease that nobody renews unless you do; return its id. `lease_id`: 0 lets the server
-        choose."""
+        """Grant a lease and return its id. It is not renewed automatically. If `lease_id` is 0, the server
+        chooses the id."""
         request = build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id)
         return (await self._write(wire.LEASE_GRANT, request, timeout_s)).ID
 
     async def lease_revoke(self, lease_id: int, *, timeout_s: float | None = None) -> None:
-        """End a lease, and delete its keys."""
+        """Revoke a lease, which deletes its keys."""
         await self._write(wire.LEASE_REVOKE, build(rpc_pb2.LeaseRevokeRequest, ID=lease_id), timeout_s)
 
     async def lease_keep_alive(self, lease_id: int, *, timeout_s: float | None = None) -> int:
-        """Renew a lease once. Return for how many seconds; 0 if it has ended."""
+        """Renew a lease once. Return its new TTL in seconds, or 0 if it no longer exists."""
         request = build(rpc_pb2.LeaseKeepAliveRequest, ID=lease_id)
         return (await self._calls.read(wire.LEASE_KEEP_ALIVE, request, timeout_s)).TTL
 
     async def lease_status(
         self, lease_id: int, *, keys: bool = False, timeout_s: float | None = None
     ) -> results.LeaseStatus | None:
-        """Return what is left of a lease, and its keys if requested; None if it has ended."""
+        """Return the remaining TTL of a lease, and its keys if requested; None if it no longer exists."""
         request = build(rpc_pb2.LeaseTimeToLiveRequest, ID=lease_id, keys=keys)
         found = await self._calls.read(wire.LEASE_TIME_TO_LIVE, request, timeout_s)
         if found.TTL < 0:
@@ -431,14 +446,14 @@ class Client:
     ) -> Registration:
         """Register an instance of a service: `async with client.service_register("pay", "10.0.0.7:8080")`.
 
-        See kvstore.client.service. If its process dies, it is still found for `ttl_s` seconds.
+        If its process dies, the instance stays registered for up to `ttl_s` seconds. See Registration.
         """
         return Registration(self, ServiceInstance(name, address, dict(labels or {})), ttl_s)
 
     async def service_resolve(
         self, name: str, *, serializable: bool = False, timeout_s: float | None = None
     ) -> tuple[ServiceInstance, ...]:
-        """Return the instances of a service; none if it is not registered."""
+        """Return the instances of a service. The result is empty if none is registered."""
         check_name(name)
         return await self._instances(prefix_of(name), serializable, timeout_s)
 
@@ -449,7 +464,7 @@ class Client:
         return await self._instances(SERVICES, serializable, timeout_s)
 
     def service_watch(self, name: str) -> AsyncGenerator[tuple[ServiceInstance, ...], None]:
-        """Yield the instances of a service: first those of now, and after each change all that are left."""
+        """Yield all instances of a service: now, and after each change."""
         return self._calls.until_closed(follow(self, name))
 
     async def _instances(
@@ -461,7 +476,8 @@ class Client:
     async def compact(
         self, revision: int, *, physical: bool = False, timeout_s: float | None = None
     ) -> results.Header:
-        """Drop the history before `revision`. `physical`: wait until the asked member has freed the space."""
+        """Compact the history before `revision`. With `physical`, wait until the member that takes the
+        request has removed it from its disk."""
         request = build(rpc_pb2.CompactionRequest, revision=revision, physical=physical)
         return results.header_from((await self._write(wire.COMPACT, request, timeout_s)).header)
 
@@ -470,7 +486,7 @@ class Client:
     async def member_list(
         self, *, linearizable: bool = True, timeout_s: float | None = None
     ) -> results.MemberListResult:
-        """Return the members. With linearizable=False, return them as the asked member knows them."""
+        """Return the members. With linearizable=False, return the responding member's local view."""
         request = rpc_pb2.MemberListRequest(linearizable=linearizable)
         metadata = wire.REQUIRE_LEADER if linearizable else ()
         response = await self._calls.read(wire.MEMBER_LIST, request, timeout_s, metadata)
@@ -488,7 +504,7 @@ class Client:
     async def member_remove(
         self, member_id: int, *, timeout_s: float | None = None
     ) -> results.MemberListResult:
-        """Remove a member for good. Return the remaining ones."""
+        """Remove a member permanently. Return the remaining members."""
         request = build(rpc_pb2.MemberRemoveRequest, ID=member_id)
         response = await self._write(wire.MEMBER_REMOVE, request, timeout_s)
         return results.member_list_from(response)
@@ -496,7 +512,7 @@ class Client:
     async def member_update(
         self, member_id: int, peer_urls: str | Iterable[str], *, timeout_s: float | None = None
     ) -> results.MemberListResult:
-        """Tell the other members the new address of a member."""
+        """Change the peer URLs at which the other members reach a member."""
         request = build(rpc_pb2.MemberUpdateRequest, ID=member_id, peerURLs=to_urls(peer_urls))
         response = await self._write(wire.MEMBER_UPDATE, request, timeout_s)
         return results.member_list_from(response)
@@ -504,7 +520,7 @@ class Client:
     async def member_promote(
         self, member_id: int, *, timeout_s: float | None = None
     ) -> results.MemberListResult:
-        """Give a learner its vote. Refused while it lacks much of the log."""
+        """Promote a learner to a voter. Refused until it has nearly caught up with the leader."""
         request = build(rpc_pb2.MemberPromoteRequest, ID=member_id)
         response = await self._write(wire.MEMBER_PROMOTE, request, timeout_s)
         return results.member_list_from(response)
@@ -528,7 +544,7 @@ class Client:
     async def ack_status_all(
         self, *, timeout_s: float | None = None
     ) -> dict[str, acks.AckStatus | ClientError]:
-        """Ask all endpoints at once. An endpoint that did not answer has the error as its value."""
+        """Call `ack_status` on all endpoints concurrently. An endpoint that fails maps to its error."""
         return await self._ask_all(
             self.ack_status(endpoint, timeout_s=timeout_s) for endpoint in self.endpoints
         )
@@ -536,8 +552,10 @@ class Client:
     async def ack_set(
         self, settings: acks.AckSettings, *, timeout_s: float | None = None
     ) -> tuple[acks.AckSettings, str]:
-        """Change the settings of the ack policy that are not None. Return all settings, and the state. The
-        server refuses a policy that the members cannot meet."""
+        """Change the ack policy (semi-sync). Settings that are None stay as they are.
+
+        Return all settings, and the policy's state. The server refuses a policy that the members cannot meet.
+        """
         request = ack_pb2.AckSetRequest(settings=acks.settings_message(settings))
         response = await self._write(wire.ACK_SET, request, timeout_s)
         return acks.settings_from(response.settings), acks.state_from(response.state)
@@ -550,24 +568,25 @@ class Client:
         await self._write(wire.ACK_SET_LABELS, request, timeout_s)
 
     async def move_leader(self, endpoint: str, target_id: int, *, timeout_s: float | None = None) -> None:
-        """Make the leader, at `endpoint`, one of `self.endpoints`, hand over to another voter."""
+        """Transfer leadership to another voter. `endpoint` must be the leader's, and one of
+        `self.endpoints`."""
         request = build(rpc_pb2.MoveLeaderRequest, targetID=target_id)
         await self._calls.ask(endpoint, wire.MOVE_LEADER, request, timeout_s)
 
     async def defragment(self, endpoint: str, *, timeout_s: float | None = None) -> None:
-        """Make the member at `endpoint`, one of `self.endpoints`, give unused space back to its disk. etcd
-        serves nobody meanwhile."""
+        """Make the member at `endpoint`, one of `self.endpoints`, release unused disk space. An etcd member
+        blocks all requests meanwhile."""
         await self._calls.ask(endpoint, wire.DEFRAGMENT, rpc_pb2.DefragmentRequest(), timeout_s)
 
     async def status(self, endpoint: str, *, timeout_s: float | None = None) -> results.MemberStatus:
-        """Ask the member at `endpoint`, one of `self.endpoints`, for its own view."""
+        """Return the status of the member at `endpoint`, one of `self.endpoints`."""
         response = await self._calls.ask(endpoint, wire.STATUS, rpc_pb2.StatusRequest(), timeout_s)
         return results.status_from(response)
 
     async def status_all(
         self, *, timeout_s: float | None = None
     ) -> dict[str, results.MemberStatus | ClientError]:
-        """Ask all endpoints at once. An endpoint that did not answer has the error as its value."""
+        """Call `status` on all endpoints concurrently. An endpoint that fails maps to its error."""
         return await self._ask_all(self.status(endpoint, timeout_s=timeout_s) for endpoint in self.endpoints)
 
     async def _ask_all(self, calls: Iterable[Awaitable[Answer]]) -> dict[str, Answer | ClientError]:
@@ -588,13 +607,13 @@ class Client:
         return results.hash_kv_from(await self._calls.ask(endpoint, wire.HASH_KV, request, timeout_s))
 
     async def snapshot(self, *, timeout_s: float | None = None) -> AsyncGenerator[bytes, None]:
-        """Yield a backup of the whole state, piece by piece, in the format of kvstore/snapshots/backup.py.
+        """Stream a backup of the whole state in chunks, in the format of kvstore/snapshots/backup.py.
 
-        It shows the state at the time of the call, or later. `timeout_s` applies to the first piece, and
-        then to each one. After the first piece the client tries no other endpoint: if the stream fails,
-        start over. The backup is complete only if this ends without an error and the pieces pass
-        `kvstore.snapshots.backup`. Only quorumlog supports this (others answer UNIMPLEMENTED). Close the
-        generator (contextlib.aclosing) if you leave it early.
+        It contains the state at the time of the call, or a later one. `timeout_s` applies to each chunk.
+        After the first chunk there is no failover: if the stream fails, start over. The backup is complete
+        only if the stream ends without an error and the chunks pass the checks of `kvstore.snapshots.backup`.
+        Only quorumlog supports this (other servers answer UNIMPLEMENTED). Close the generator
+        (contextlib.aclosing) if you leave it early.
         """
         async with aclosing(
             self._calls.stream(wire.SNAPSHOT, backup_pb2.SnapshotRequest(), timeout_s)

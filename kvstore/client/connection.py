@@ -41,7 +41,7 @@ Response = TypeVar("Response", bound=Message)
 
 
 class Deadline:
-    """The end of a call that begins now. Errors name the whole limit, which is what the user gave."""
+    """The deadline of a call that begins now. Errors quote the full timeout, which is what the user gave."""
 
     __slots__ = ("_clock", "_end_s", "limit_s")
 
@@ -63,7 +63,7 @@ class Method(Generic[Response]):
     path: str
     response_type: type[Response]
     is_write: bool
-    """A write is repeated only if it certainly was not applied."""
+    """A write is retried only if it certainly was not applied."""
 
 
 RANGE: Final = Method("/etcdserverpb.KV/Range", rpc_pb2.RangeResponse, False)
@@ -82,7 +82,7 @@ ACK_SET: Final = Method("/quorumlogpb.Ack/Set", ack_pb2.AckSetResponse, True)
 ACK_SET_LABELS: Final = Method("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsResponse, True)
 ACK_GET: Final = Method("/quorumlogpb.Ack/Get", ack_pb2.AckGetResponse, False)
 CONFIRM_WRITE: Final = Method("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteResponse, False)
-# No writes: repeating these requests does no harm.
+# No writes: these requests are safe to retry.
 MOVE_LEADER: Final = Method("/etcdserverpb.Maintenance/MoveLeader", rpc_pb2.MoveLeaderResponse, False)
 DEFRAGMENT: Final = Method("/etcdserverpb.Maintenance/Defragment", rpc_pb2.DefragmentResponse, False)
 STATUS: Final = Method("/etcdserverpb.Maintenance/Status", rpc_pb2.StatusResponse, False)
@@ -128,7 +128,7 @@ class Connection:
             ("grpc.max_send_message_length", _MESSAGE_BYTES_MAX),
             ("grpc.initial_reconnect_backoff_ms", _RECONNECT_BACKOFF_MS_MAX // 5),
             ("grpc.max_reconnect_backoff_ms", _RECONNECT_BACKOFF_MS_MAX),
-            # Despite its name, this is the time limit for one attempt.
+            # Despite its name, this is the timeout for one attempt.
             ("grpc.min_reconnect_backoff_ms", max(1, round(connect_timeout_s * 1000))),
             ("grpc.keepalive_time_ms", _KEEPALIVE_INTERVAL_MS),
             ("grpc.keepalive_timeout_ms", _KEEPALIVE_TIMEOUT_MS),
@@ -147,7 +147,7 @@ class Connection:
         if self._connect_timeout_s < deadline.left_s:
             deadline = Deadline(self._connect_timeout_s)
         if not deadline.left_s:
-            raise self._no_connection("not tried, for lack of time")
+            raise self._no_connection("not tried: the timeout had expired")
         try:
             async with asyncio.timeout(deadline.left_s):
                 await self._channel.channel_ready()
@@ -271,7 +271,7 @@ class Connection:
                 return await call.read()
         except TimeoutError:
             raise Unavailable(
-                "nothing came within the time limit", code="DEADLINE_EXCEEDED", endpoint=self.endpoint
+                "nothing came within the timeout", code="DEADLINE_EXCEEDED", endpoint=self.endpoint
             ) from None
         except ngrpc.AioRpcError as error:
             raise self._error_from(error, method.is_write) from None
@@ -310,7 +310,7 @@ class Connection:
 
 
 def _no_answer(deadline: Deadline | None) -> str:
-    return f"no answer within {deadline.limit_s:g} s" if deadline else "no answer within the time limit"
+    return f"no answer within {deadline.limit_s:g} s" if deadline else "no answer within the timeout"
 
 
 def _texts(trailing: Any) -> dict[str, str]:

@@ -1,15 +1,15 @@
 """The errors of requests, grouped by their consequence.
 
-Each error says whose fault it is (`fault`), whether repeating the request may help (`retryable`), and
-whether the write took effect (`applied`). "unknown" is never turned into "no". Repeating a write with an
+Each error says whose fault it is (`fault`), whether retrying the request may help (`retryable`), and
+whether the write took effect (`applied`). "unknown" is never turned into "no". Retrying a write with an
 unknown outcome may apply it twice; a client library that does so silently breaks linearizability (Jepsen
 found this in jetcd in 2024).
 
     class              fault     applied   what to do
-    RequestRefused     request   no        change the request: repeating it will fail again
-    Unavailable        cluster   no        try again later, or at another endpoint
+    RequestRefused     request   no        change the request: a retry will fail again
+    Unavailable        cluster   no        retry later, or at another endpoint
     OutcomeUnknown     cluster   unknown   read the current state, then decide
-    AppliedWithFault   cluster   yes       do not repeat the write: it is done, read the message
+    AppliedWithFault   cluster   yes       do not retry: the write is applied; read the message
     PolicyUnmet        cluster   yes       the same: it has fewer acknowledgements than it should have
 
 `str(error)` is the explanation for people. The command line prints it, too.
@@ -24,20 +24,20 @@ from kvstore.client.results import AckReport
 Applied = Literal["yes", "no", "unknown"]
 
 Fault = Literal["request", "cluster", "nobody"]
-"""Whose fault an error is. "cluster" includes the way to it: the network, proxies, and wrong endpoints."""
+"""Whose fault an error is. "cluster" includes the path to it: the network, proxies, and wrong endpoints."""
 
 APPLIED_TRAILER = "quorumlog-applied"
 """The trailing metadata in which a quorumlog server says whether a failed write took effect. Its values are
-those of `Applied`. etcd sends nothing like it."""
+those of `Applied`. etcd has no equivalent."""
 
 
 class ClientError(Exception):
-    """The base of all errors of requests."""
+    """The base class of all request errors."""
 
     fault: ClassVar[Fault] = "cluster"
     """Whose fault it is."""
     retryable: ClassVar[bool] = False
-    """True if the same request may succeed later or at another endpoint, and repeating is safe."""
+    """True if retrying is safe, and may succeed later or at another endpoint."""
     applied: ClassVar[Applied] = "no"
     """Whether the write took effect. Always "no" for a read."""
 
@@ -80,14 +80,14 @@ class Unavailable(ClientError):
 
 
 class OutcomeUnknown(ClientError):
-    """The write was sent, but no answer tells what became of it. It may still be applied later."""
+    """The write was sent, but no response says whether it was applied. It may still be applied later."""
 
     applied = "unknown"
 
     def _explain(self, reason: str) -> str:
         return (
             f"outcome unknown: {reason}; the write may have been applied or may still be, so read before "
-            "repeating it"
+            "retrying it"
         )
 
 
@@ -101,15 +101,15 @@ class AppliedWithFault(ClientError):
 
 
 class PolicyUnmet(AppliedWithFault):
-    """The write is committed, but has fewer acknowledgements than the ack policy or its caller demands. Or
-    their number is unknown, because the leader changed or the asked member stopped."""
+    """The write is committed, but has fewer semi-sync acknowledgements than the ack policy or the caller
+    requires, or their number is unknown because the leader changed or the member stopped. Do not retry it."""
 
     def __init__(self, message: str, *, code: str, endpoint: str = "", ack: AckReport) -> None:
         super().__init__(message, code=code, endpoint=endpoint, is_write=True)
         self.ack = ack
 
     def _explain(self, reason: str) -> str:
-        return f"{reason}; it is done, do not repeat it"
+        return f"{reason}; it is applied, do not retry it"
 
 
 def _reason(text: str, code: str, endpoint: str) -> str:
@@ -118,7 +118,7 @@ def _reason(text: str, code: str, endpoint: str) -> str:
     if code == "DEADLINE_EXCEEDED":
         return f"{text}{where}, perhaps the cluster has no quorum"
     if text == "etcdserver: no leader":
-        return f"{text}{where}: no quorum, or an election is going on"
+        return f"{text}{where}: no quorum, or an election is in progress"
     if "larger than max" in text or text == "etcdserver: request is too large":
         return f"the request is larger than the server takes: {text}{where}"
     if code == "UNIMPLEMENTED":
@@ -184,7 +184,7 @@ def classify(
     elif applied_trailer == "yes":
         kind = AppliedWithFault
     elif applied_trailer == "no":
-        kind = Unavailable if _is_passing(code, message) else RequestRefused
+        kind = Unavailable if _is_transient(code, message) else RequestRefused
     elif applied_trailer is None:
         kind = _classify_write(code, message)
     else:
@@ -197,7 +197,7 @@ def _classify_read(code: str, message: str) -> type[ClientError]:
         return Unavailable
     if code in _REFUSALS or code in _PROXY_REFUSALS:
         return RequestRefused
-    if code == "DATA_LOSS" or (code == "RESOURCE_EXHAUSTED" and not _is_passing(code, message)):
+    if code == "DATA_LOSS" or (code == "RESOURCE_EXHAUSTED" and not _is_transient(code, message)):
         return RequestRefused
     return Unavailable
 
@@ -222,7 +222,7 @@ def _is_by_server(code: str, message: str) -> bool:
     return message.startswith("etcdserver: ")
 
 
-def _is_passing(code: str, message: str) -> bool:
+def _is_transient(code: str, message: str) -> bool:
     if code == "RESOURCE_EXHAUSTED" and not message.startswith("etcdserver:"):
         return True  # gRPC's own word for too much at a time
     return code == "UNAVAILABLE" or message in _REFUSED_BEFORE_PROPOSAL

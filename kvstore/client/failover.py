@@ -1,11 +1,11 @@
-"""Which endpoint gets a request, and when it is sent again.
+"""Which endpoint gets a request, and when it is retried.
 
 A *read* moves on to the next endpoint when one fails, or is silent for `connect_timeout_s`. The client keeps
 waiting for the silent one as well, and takes the first answer. So a slow read is not cut short, and a paused
 member costs two seconds once. A *write* goes to one endpoint at a time. It moves on only if it certainly was
 not applied: no connection was made, or the server said so. Anything else is OutcomeUnknown, and the caller
-decides. If servers answer that they cannot serve now, for example during an election, the client goes round
-again until the time limit. If it cannot connect to any endpoint, the call fails at once.
+decides. If servers answer that they cannot serve now, for example during an election, the client retries with
+exponential backoff until the timeout. If it cannot connect to any endpoint, the call fails at once.
 
 A *subscription* ends only when its caller wants that: see `subscribe`.
 """
@@ -23,17 +23,18 @@ from kvstore.client.arguments import check_seconds
 from kvstore.client.connection import REQUIRE_LEADER, Connection, Deadline, Metadata, Method, NoConnection
 from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
 
-_ROUND_PAUSE_S_MIN = 0.05
-_ROUND_PAUSE_S_MAX = 0.5
-"""The pause between rounds over the endpoints. It doubles each time. An election takes one to two seconds."""
+_BACKOFF_S_MIN = 0.05
+_BACKOFF_S_MAX = 0.5
+"""The backoff between rounds over the endpoints. It doubles each time. An election takes one to two
+seconds."""
 
 _ROUND_S_MIN = 0.5
 """No round begins with less time than this. A write that is sent just before the end would have no time for
 its answer, and turn the certain "not applied" of the previous round into "unknown"."""
 
-_INSISTING_S = 1.0
-"""The time limit of a write that is repeated until it succeeds. Its rounds stay close together then, so it is
-done soon after an outage."""
+_ATTEMPT_TIMEOUT_S = 1.0
+"""The timeout of each attempt at a write that is retried until it succeeds. Its rounds stay close together
+then, so it is done soon after an outage."""
 
 WRITES_SOON_MAX = 1000
 """Writes that go on in the background. They end leases that are lost: the rest end by themselves."""
@@ -43,8 +44,8 @@ Item = TypeVar("Item")
 
 
 class Failover:
-    """The connections of a client. `timeout_s` limits each call as a whole, including all endpoints and
-    repetitions; None means that of the client."""
+    """The connections of a client. `timeout_s` limits each call as a whole, including failover and retries;
+    None means that of the client."""
 
     def __init__(
         self, endpoints: Sequence[str], *, timeout_s: float, connect_timeout_s: float, credentials: Any
@@ -102,7 +103,7 @@ class Failover:
         """Return the response and the trailing metadata. The write is never applied twice."""
         metadata = (*REQUIRE_LEADER, *metadata)
         deadline = self._deadline(timeout_s)
-        pause_s = _ROUND_PAUSE_S_MIN
+        backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
             for connection in self._in_order():
@@ -117,23 +118,24 @@ class Failover:
                 else:
                     self._preferred = connection.endpoint
                     return answer
-            pause_s = await _pause_or_raise(errors, deadline, pause_s, is_write=True)
+            backoff_s = await _back_off_or_raise(errors, deadline, backoff_s, is_write=True)
 
     def write_soon(self, method: Method[Response], request: Message) -> None:
-        """Send a write that may be applied twice. Repeat it until a server answers or the client closes."""
+        """Send an idempotent write in the background. Retry it until a server answers or the client
+        closes."""
         if self.is_open and len(self._soon) < WRITES_SOON_MAX:
-            task = asyncio.create_task(self._insist(method, request))
+            task = asyncio.create_task(self._write_until_done(method, request))
             self._soon.add(task)
             task.add_done_callback(self._soon.discard)
 
-    async def _insist(self, method: Method[Response], request: Message) -> None:
+    async def _write_until_done(self, method: Method[Response], request: Message) -> None:
         while True:
             try:
-                await self.write(method, request, _INSISTING_S)
+                await self.write(method, request, _ATTEMPT_TIMEOUT_S)
             except RequestRefused:
                 return
             except ClientError:
-                await asyncio.sleep(_ROUND_PAUSE_S_MIN)
+                await asyncio.sleep(_BACKOFF_S_MIN)
             else:
                 return
 
@@ -149,13 +151,13 @@ class Failover:
         """Return the first answer. `silence_s`: ask the next endpoint after this time; None means the connect
         timeout."""
         deadline = self._deadline(timeout_s)
-        pause_s = _ROUND_PAUSE_S_MIN
+        backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
             response = await self._read_round(method, request, metadata, deadline, errors, silence_s)
             if response is not None:
                 return response
-            pause_s = await _pause_or_raise(errors, deadline, pause_s)
+            backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
 
     async def stream(
         self, method: Method[Response], request: Message, timeout_s: float | None = None
@@ -164,7 +166,7 @@ class Failover:
         first one, no other endpoint is tried."""
         deadline = self._deadline(timeout_s)
         silence_s = max(deadline.left_s, _ROUND_S_MIN)
-        pause_s = _ROUND_PAUSE_S_MIN
+        backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
             for connection in self._in_order():
@@ -181,7 +183,7 @@ class Failover:
                     if has_begun:
                         raise
                     errors.append(error)
-            pause_s = await _pause_or_raise(errors, deadline, pause_s)
+            backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
 
     async def subscribe(
         self,
@@ -191,11 +193,11 @@ class Failover:
         more: Callable[[Connection], AsyncIterator[Message]] | None = None,
     ) -> AsyncGenerator[Response | None, None]:
         """Yield the responses to a request for all that will happen, and None when their stream ends. Then
-        continue at another endpoint with what `next_request` returns, for as long as it takes. `timeout_s`
+        resume at another endpoint with what `next_request` returns, for as long as it takes. `timeout_s`
         applies until the first response. `more` makes further requests for each stream."""
         deadline = self._deadline(timeout_s)
         has_begun = False
-        pause_s = _ROUND_PAUSE_S_MIN
+        backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
             for connection in self._in_order():
@@ -212,7 +214,7 @@ class Failover:
                     async with aclosing(stream):
                         async for response in stream:
                             is_heard = has_begun = True
-                            pause_s = _ROUND_PAUSE_S_MIN
+                            backoff_s = _BACKOFF_S_MIN
                             self._preferred = connection.endpoint
                             yield response
                 except Unavailable as error:
@@ -221,10 +223,10 @@ class Failover:
                 if is_heard:
                     yield None
             if has_begun:
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _ROUND_PAUSE_S_MAX)
+                await asyncio.sleep(backoff_s)
+                backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)
             else:
-                pause_s = await _pause_or_raise(errors, deadline, pause_s)
+                backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
 
     async def until_closed(self, items: AsyncGenerator[Item, None]) -> AsyncGenerator[Item, None]:
         """Yield what `items` yields, and end quietly when the client closes."""
@@ -245,7 +247,7 @@ class Failover:
         metadata: Metadata,
         deadline: Deadline,
         errors: list[Unavailable],
-        patience_s: float | None,
+        hedge_after_s: float | None,
     ) -> Response | None:
         """Ask the endpoints in turn, each at most once, and return the first answer.
 
@@ -265,7 +267,7 @@ class Failover:
             while waiting or running:
                 if waiting:
                     running.add(asyncio.create_task(attempt(waiting.pop(0))))
-                silence_s = (patience_s or self._connect_timeout_s) if waiting else None
+                silence_s = (hedge_after_s or self._connect_timeout_s) if waiting else None
                 finished, running = await asyncio.wait(
                     running, timeout=silence_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -309,19 +311,19 @@ class Failover:
         return Deadline(timeout_s)
 
 
-async def _pause_or_raise(
-    errors: Sequence[Unavailable], deadline: Deadline, pause_s: float, *, is_write: bool = False
+async def _back_off_or_raise(
+    errors: Sequence[Unavailable], deadline: Deadline, backoff_s: float, *, is_write: bool = False
 ) -> float:
-    """Wait before the next round, and return the pause after it. Raise the errors of this round if another
+    """Wait before the next round, and return the next backoff. Raise the errors of this round if another
     one is pointless.
 
     A further round helps only if a server answered that it may serve later.
     """
     answers = [error for error in errors if not isinstance(error, NoConnection)]
-    if not answers or deadline.left_s < pause_s + _ROUND_S_MIN:
+    if not answers or deadline.left_s < backoff_s + _ROUND_S_MIN:
         _raise_summary(errors, answers, is_write)
-    await asyncio.sleep(pause_s)
-    return min(2 * pause_s, _ROUND_PAUSE_S_MAX)
+    await asyncio.sleep(backoff_s)
+    return min(2 * backoff_s, _BACKOFF_S_MAX)
 
 
 def _raise_summary(errors: Sequence[Unavailable], answers: Sequence[Unavailable], is_write: bool) -> NoReturn:

@@ -1,8 +1,8 @@
 """A lease that renews itself: `async with client.lease(10) as lease`.
 
-The client counts from the moment in which it sent the last renewal that succeeded. The servers begin to count
-later. So the client knows that the lease may be lost before anybody else can take over, even if it reaches no
-server, was paused, or its machine has slept.
+The client counts the TTL from the moment it sent the last successful renewal; the servers start counting
+later. So the client considers the lease lost before anybody else can take over, even if it cannot reach a
+server, its process was paused, or its machine was suspended.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from kvstore.pb import rpc_pb2
 logger = logging.getLogger(__name__)
 
 RENEWALS_PER_TTL: Final = 3
-"""As etcd's clients."""
+"""Renewals per TTL, as in etcd's clients."""
 
 SILENCES_PER_TTL: Final = 10
-"""Another member is asked after this part of the time to live, so that a paused one does not cost the lease.
-"""
+"""If a renewal gets no response within the TTL divided by this, another member is tried, so that a paused
+member does not cost the lease."""
 
-RETRY_PAUSE_S: Final = 0.2
-"""After a renewal that failed."""
+RETRY_BACKOFF_S: Final = 0.2
+"""The backoff after a failed renewal."""
 
 _SLEEPING_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """It goes on while the machine sleeps. The clocks of event loops stand still then."""
 
 SLEEP_S_MIN: Final = 0.01
-"""Less than this is not a sleep, but the time between two looks at clocks."""
+"""A smaller difference between the clocks is only the time between reading them, not a suspend."""
 
 REVOKE_S_MAX: Final = 2.0
-"""How long the end of the block waits until the lease is revoked. If it takes longer, the code after `async
-with` continues, and the client goes on trying."""
+"""How long leaving the block waits for the lease to be revoked. After that the program continues, and the
+client keeps retrying in the background."""
 
 
 def slept_s() -> float:
-    """Return how long the machine has slept since its boot."""
+    """Return how long the machine has been suspended since it booted."""
     while True:
         now_s = time.monotonic()
         found_s = time.clock_gettime(_SLEEPING_CLOCK) - now_s
@@ -53,7 +53,8 @@ def slept_s() -> float:
 
 
 class LeaseLost(RequestRefused):
-    """The lease has ended, or may end now. What depends on it must stop."""
+    """The lease has expired or was revoked, or may expire at any moment. Work that depends on it must
+    stop."""
 
     fault: ClassVar[Fault] = "cluster"
 
@@ -65,30 +66,31 @@ class LeaseLost(RequestRefused):
 
 
 class Lease:
-    """Granted at the beginning of `async with`, renewed until its end, and then revoked.
+    """A lease that is granted on entering the `async with` block, renewed in the background, and revoked on
+    leaving.
 
-    If the lease is lost, the code inside is cancelled, and `async with` raises LeaseLost.
+    If the lease is lost, the block is cancelled, and `async with` raises LeaseLost.
     """
 
     def __init__(self, calls: Failover, ttl_s: int) -> None:
         check_seconds("ttl_s", ttl_s)
         self._calls = calls
         self.ttl_s = ttl_s
-        """The server may have chosen a longer time than was requested."""
+        """The lease's TTL. The server may grant a longer one than was requested."""
         self.id = 0
         """For `put(..., lease=lease.id)`."""
         self.is_revoked_if_lost = False
-        """After an outage, the servers keep a lost lease for a while. By default, its keys stay until then,
-        and can be put again with another lease before they disappear. True: the client ends it as soon as a
-        server answers, so that nobody waits for its keys. If the client has gone, the next leader may do that
-        (`kvstore.lock_leases`)."""
+        """After an outage, the servers keep a lost lease for a while. By default its keys stay until then,
+        and can be put again under another lease before they disappear. If True, the client revokes the lease
+        as soon as a server responds, so that nobody waits for its keys. If the client has died, the next
+        leader may do that (`kvstore.lock_leases`)."""
         self.is_abandoned = False
-        """True: the client never ends it, since somebody may still rely on it."""
+        """If True, the client never revokes the lease, since somebody may still rely on it."""
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease certainly exists still. Right at once after the process was paused or the
-        machine has slept, and in other threads."""
+        """Whether the lease certainly still exists. This is accurate immediately after a process pause or a
+        suspend, and can be read from any thread."""
         return self._left_s() > 0
 
     def _left_s(self) -> float:
@@ -126,9 +128,9 @@ class Lease:
 
     async def _renew(self) -> None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=self.id)
-        pause_s = self._left_s() / RENEWALS_PER_TTL  # little, if the servers took long to grant the lease
+        delay_s = self._left_s() / RENEWALS_PER_TTL  # little, if the servers took long to grant the lease
         while self._left_s():
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
             sent_s, sent_slept_s = self._now_s(), slept_s()
             try:
                 response = await self._calls.read(
@@ -136,13 +138,13 @@ class Lease:
                 )
             except ClientError as error:
                 logger.info("the lease %x is not renewed yet: %s", self.id, error)
-                pause_s = RETRY_PAUSE_S
+                delay_s = RETRY_BACKOFF_S
                 continue
             if not response.TTL or not self._left_s():
                 break  # if it comes too late, somebody else may have the lock by now, whatever it says
             self._life.reschedule(sent_s + response.TTL)
             self._slept_s = sent_slept_s
-            pause_s = self._left_s() / RENEWALS_PER_TTL
+            delay_s = self._left_s() / RENEWALS_PER_TTL
         if not self._life.expired():
             self._life.reschedule(self._now_s())
 

@@ -43,9 +43,7 @@ class LeaseFile:
         try:
             return int(text, 16) if text else 0
         except ValueError:
-            raise ValueError(
-                f"{self._path} contains something else than a lease: give another file"
-            ) from None
+            raise ValueError(f"{self._path} does not contain a lease: give another file") from None
 
     def write(self, lease_id: int) -> None:
         self.forget()

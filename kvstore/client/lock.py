@@ -1,13 +1,13 @@
-"""A lock with a fencing token, as etcd's clients build it: `etcdctl lock` waits for it too. An election is a
-lock whose key tells who has it: `etcdctl elect` takes part in it.
+"""Distributed locks with fencing tokens, and leader elections. They use etcd's protocol, so they interoperate
+with `etcdctl lock` and `etcdctl elect`. An election is a lock whose key names its holder.
 
-Each client that wants the lock puts a key below its name, with a lease. The key with the lowest create
-revision has the lock, and each other waits until the one before it is gone.
+Each client that wants the lock puts a key under the lock's name, with a lease. The key with the lowest create
+revision holds the lock, and every other client waits until the key before its own is gone.
 
 A lock alone protects nothing. Its holder may be paused for a minute right before it writes: meanwhile its
-lease ends, somebody else takes the lock, and then both write. Therefore each holder has a *token*, which is
-larger than those of all holders before. Send it along with every write, and let the receiver refuse a token
-that is smaller than one that it has seen.
+lease expires, somebody else takes the lock, and then both write. Therefore each holder has a *fencing token*,
+which is larger than those of all earlier holders. Send it with every write, and have the receiver reject a
+token that is smaller than one it has already seen.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ LOCK_TTL_S: Final = 10
 
 
 class LockTimeout(Unavailable):
-    """The lock did not become free in time. This client neither has it nor waits for it any more."""
+    """The lock was not acquired within the timeout. This client neither holds it nor waits for it any
+    more."""
 
     fault: ClassVar[Fault] = "nobody"
 
@@ -48,9 +49,9 @@ class LockTimeout(Unavailable):
 
 
 class Lock:
-    """Taken at the beginning of `async with`, however long that takes, and released at its end.
+    """A distributed lock that is acquired on entering the `async with` block, and released on leaving it.
 
-    If the lease of the lock is lost, the code inside is cancelled, and `async with` raises LeaseLost.
+    If the lock's lease is lost, the block is cancelled, and `async with` raises LeaseLost.
     """
 
     def __init__(
@@ -75,14 +76,15 @@ class Lock:
         self._is_used = self._is_taken = False
         self._has_seen_others = False
         self.key = b""
-        """Exists as long as the lock is held: a transaction can compare its create revision with `token`."""
+        """The key that exists while the lock is held. A transaction can compare its create revision with
+        `token`."""
         self.token = 0
         """The fencing token: larger than that of every earlier holder."""
 
     @property
     def is_held(self) -> bool:
-        """Whether nobody else can have the lock yet. Right at once after a pause of the process, and in other
-        threads."""
+        """Whether the lock is certainly still held. This is accurate immediately after a process pause, and
+        can be read from any thread."""
         return self._is_taken and self._lease.is_held
 
     @property
@@ -90,14 +92,16 @@ class Lock:
         return self._lease.id
 
     def abandon(self) -> None:
-        """Let nobody else have the lock before its lease ends by itself: the code inside goes on."""
+        """Do not release the lock, but let its lease expire: the work that it protects is still running."""
         self._lease.is_abandoned = True
         if self._lease_file is not None:
             self._lease_file.forget()
 
     async def __aenter__(self) -> Lock:
         if self._is_used:
-            raise RuntimeError("this lock is used already: call client.lock() or elect() for each `with`")
+            raise RuntimeError(
+                "this lock object was already used: call client.lock() or elect() for each `with`"
+            )
         self._is_used = True
         self._has_seen_others = False
         try:
@@ -180,14 +184,14 @@ class Lock:
                             break
 
     async def _check_oldest(self) -> None:
-        """Raise RequestRefused if the oldest key is nobody's, and so would have the lock for ever."""
+        """Raise RequestRefused if the oldest key is nobody's, and so would have the lock forever."""
         found = await self._client.range(
             *prefix_range(self._prefix), sort_target="CREATE", sort_order="ASCEND", limit=1
         )
         for oldest in found:
             if not oldest.lease:
                 raise RequestRefused(
-                    f"the lock {_text(self._prefix[:-1])} would wait for ever for the key "
+                    f"the lock {_text(self._prefix[:-1])} would wait forever for the key "
                     f"{_text(oldest.key)}, which has no lease: give one of them another name",
                     code="FAILED_PRECONDITION",
                 )

@@ -1,7 +1,8 @@
 """The requests of a client as immutable values: operations, comparisons, transactions.
 
-The same values serve as single requests and inside a transaction. Only what cannot be encoded is refused
-here. For everything else the error of the server is part of the API, and the same for both.
+The same values serve as single requests and inside a transaction. The client rejects only what cannot be
+encoded. All other validation is left to the server, whose errors are part of the API and the same for both
+uses.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def prefix_range(prefix: StrOrBytes) -> tuple[bytes, bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Set a key. `lease` attaches it (0 detaches it from any)."""
+    """Set a key. `lease` attaches it to that lease; 0 detaches it from any."""
 
     key: StrOrBytes
     value: StrOrBytes = b""
@@ -63,8 +64,8 @@ class Range:
     sort_target: SortTarget = "KEY"
     sort_order: SortOrder = "NONE"
     serializable: bool = False
-    """Read the state of the asked member, which may be old. This works without a majority. The default is a
-    linearizable read."""
+    """Read the responding member's local state, which may be stale. This works without a quorum. The default
+    is a linearizable read."""
     keys_only: bool = False
     count_only: bool = False
     min_mod_revision: int = 0
@@ -185,7 +186,7 @@ class Txn:
 
     @property
     def is_write(self) -> bool:
-        """True if either branch may change the store: then it must not be repeated blindly."""
+        """True if either branch may change the store. Then it is not safe to retry blindly."""
         return any(map(_is_write, self.success + self.failure))
 
     @property

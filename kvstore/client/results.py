@@ -31,19 +31,19 @@ class KeyValue:
     version: int
     """1 when created, one more for each put, reset by a delete."""
     lease: int
-    """Id of the lease that the key dies with; 0 for none."""
+    """Id of the lease that the key is attached to; 0 for none."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseStatus:
-    """What is left of a lease."""
+    """The remaining TTL of a lease, and its keys."""
 
     id: int
     ttl_s: int
-    """What it had at the beginning, and has again after each renewal."""
+    """The TTL that the lease was granted, to which each renewal resets it."""
     left_s: int
     keys: tuple[bytes, ...]
-    """If they were requested."""
+    """The attached keys, if they were requested."""
 
 
 class AckReport(NamedTuple):
@@ -67,12 +67,12 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """`for kv in result` visits `result.kvs`."""
+    """The keys that a range read found. Iterating over the result iterates over `kvs`."""
 
     header: Header
     kvs: tuple[KeyValue, ...]
     more: bool
-    """True if `limit` cut something off."""
+    """True if `limit` truncated the result."""
     count: int
     """Number of keys in the range, whatever the limit."""
     is_stale: bool = False
@@ -151,7 +151,7 @@ class MemberStatus:
     is_learner: bool
     errors: tuple[str, ...]
     release: str = ""
-    """The version of quorumlog; "" from etcd and from the first release, which do not tell. `version` is
+    """The version of quorumlog; "" from etcd and from release c576c7b, which do not tell. `version` is
     that of etcd's API."""
     unreached: Mapping[int, str] = field(default_factory=dict, hash=False)
     """Other members that get no messages from this one now, by id, each with the reason."""
@@ -163,7 +163,7 @@ class MemberStatus:
 
 @dataclass(frozen=True, slots=True)
 class HashKVResult:
-    """Hash of one member's history up to a revision. Only equality between members means much."""
+    """The hash of one member's history up to a revision, for comparison with those of other members."""
 
     header: Header
     hash: int

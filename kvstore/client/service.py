@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SERVICE_TTL_S: Final = 10
-"""How long an instance is still found after its process has died."""
+"""How long an instance stays registered after its process has died."""
 
-RETRY_PAUSE_S: Final = 0.5
+RETRY_BACKOFF_S: Final = 0.5
 
 
 class Registration:
-    """An instance that is registered from the beginning of `async with` until its end.
+    """An instance of a service that is registered for the duration of an `async with` block.
 
-    If its lease is lost, because no server could be reached in time, the code inside continues, and the
-    instance is registered again as soon as that is possible.
+    If its lease is lost because no server could be reached in time, the block keeps running, and the instance
+    is registered again as soon as possible.
     """
 
     def __init__(self, client: Client, instance: ServiceInstance, ttl_s: int) -> None:
@@ -74,7 +74,7 @@ class Registration:
                     if not begun.done():
                         raise
                     logger.info("%s is not registered at %s yet: %s", *self._place, error)
-                    await asyncio.sleep(RETRY_PAUSE_S)
+                    await asyncio.sleep(RETRY_BACKOFF_S)
         except Exception as error:
             if begun.done():
                 raise

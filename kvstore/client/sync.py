@@ -1,8 +1,8 @@
-"""`SyncClient`: the same client for programs without an event loop.
+"""`SyncClient`: the blocking client, for programs without an event loop.
 
-It runs a `Client` on an event loop of its own, in a thread. So it notices between two calls that a connection
-has ended, and never sends a write into a dead one. It also works inside a running event loop, as in a
-notebook, which it blocks.
+It runs a `Client` on its own event loop in a background thread. So it notices between calls that a connection
+has closed, and never sends a write on a dead one. It also works inside a running event loop, as in a
+notebook, but blocks that loop.
 """
 
 from __future__ import annotations
@@ -129,11 +129,11 @@ def _stop(thread: LoopThread, client: weakref.ref[SyncClient]) -> None:
 
 
 class SyncClient:
-    """A client of one cluster: `with SyncClient("127.0.0.1:2379") as client: ...`.
+    """A blocking client for one cluster: `with SyncClient("127.0.0.1:2379") as client: ...`.
 
-    Has the arguments, methods and errors of `Client`, except `lease`. Only asyncio can cancel the code inside
-    `with` when a lock is lost; SyncLock says what to do here. Any number of threads may share a client. It
-    can also be used without `with`, and after a fork. It connects at the first call.
+    It has the arguments, methods and errors of `Client`, except `lease`. Blocking code cannot be cancelled
+    when it loses a lock; see SyncLock for what to do instead. The client is thread-safe, and can also be used
+    without `with`, and after a fork. It connects at the first call.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class SyncClient:
         self.close()
 
     def close(self) -> None:
-        """Close all connections. Calls under way in other threads are cancelled."""
+        """Close all connections, and cancel the calls in flight in other threads."""
         with self._lock:
             self._is_closed = True
             if self._running is not None:

@@ -1,7 +1,7 @@
-"""Locks for code without an event loop.
+"""Distributed locks for blocking code.
 
-Nobody can cancel such code when its lock is lost. So it asks: `check` and `sleep` raise LeaseLost, and so
-does the end of `with`.
+Such code cannot be cancelled when it loses its lock, so it has to poll: `check` and `sleep` raise LeaseLost,
+and so does leaving the `with` block.
 """
 
 from __future__ import annotations
@@ -18,21 +18,22 @@ from kvstore.client.loop_thread import Inside, LoopThread
 
 
 class SyncLock:
-    """Taken at the beginning of `with`, however long that takes, and released at its end.
+    """A distributed lock that is acquired on entering the `with` block, and released on leaving it.
 
-    If it is lost meanwhile, the end of `with` raises LeaseLost, unless the code inside has raised another
-    error. Until then, nobody removes what the lock has left on the servers: that ends by itself.
+    If the lock is lost meanwhile, leaving the block raises LeaseLost, unless the block has raised another
+    error. Until then the client does not remove the lock's key from the servers; it expires with its lease.
     """
 
     def __init__(self, thread: Callable[[], LoopThread], lock: Lock) -> None:
-        """`thread` returns that of the client."""
+        """`thread` returns the client's event loop thread."""
         self._thread = thread
         self._lock = lock
         self._inside: Inside[Lock] | None = None
 
     @property
     def key(self) -> bytes:
-        """Exists as long as the lock is held: a transaction can compare its create revision with `token`."""
+        """The key that exists while the lock is held. A transaction can compare its create revision with
+        `token`."""
         return self._lock.key
 
     @property
@@ -42,11 +43,11 @@ class SyncLock:
 
     @property
     def is_held(self) -> bool:
-        """False once the lock is lost, because no server could be reached in time, or released."""
+        """False once the lock is released, or lost because its lease could not be renewed in time."""
         return self._lock.is_held and self._inside is not None and not self._inside.is_ending.is_set()
 
     def check(self) -> None:
-        """Raise LeaseLost unless the lock is held. Call this before each step that others must not repeat."""
+        """Raise LeaseLost unless the lock is held. Call this before each step that needs mutual exclusion."""
         if not self.is_held:
             raise LeaseLost(self._lock.lease_id)
 

@@ -1,7 +1,7 @@
-"""Watching keys: every change once and in order, whatever happens to members and connections.
+"""Watches: every change exactly once and in order, across failures of members and connections.
 
-A watch knows the next revision that it needs. When its member or its connection fails, it asks another member
-for the changes from there on.
+A watch tracks the next revision that it needs. When its member or its connection fails, it resumes from that
+revision at another member.
 """
 
 from __future__ import annotations
@@ -25,25 +25,26 @@ if TYPE_CHECKING:
 
 
 PROGRESS_ID: Final = -1
-"""The watch to which the answer to a progress request belongs: all of the stream."""
+"""The watch id in the response to a progress request. It stands for all watches of the stream."""
 
 PROGRESS_S: Final = 1.0
-"""Between two questions whether a watch is current again. Not every server answers each. etcd 3.5.1 answers
-too early, before it has told everything."""
+"""The interval between progress requests while a watch is stale. Not every server answers each one, and etcd
+3.5.1 answers too early, before it has sent all events."""
 
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent:
-    """A change of one key, or whether changes may be missing."""
+    """A change to one key, or a notice that the watch has become stale or current."""
 
     kind: Literal["PUT", "DELETE", "STALE", "CURRENT"]
-    """The last two come only with `tell_stale`. STALE: changes may be missing from now on, because the member
-    is gone or has no majority. CURRENT: all that were acknowledged meanwhile have been told."""
+    """STALE and CURRENT come only with `tell_stale`. STALE: changes may be missing from now on, because the
+    member is unreachable or has no quorum. CURRENT: all changes that were acknowledged meanwhile have been
+    delivered."""
     kv: KeyValue
-    """After a delete only `key` and `mod_revision` are set; for STALE and CURRENT only `mod_revision`, up to
-    which everything was told."""
+    """After a delete, only `key` and `mod_revision` are set. For STALE and CURRENT only `mod_revision` is:
+    the revision up to which all changes were delivered."""
     prev_kv: KeyValue | None
-    """The key before, if it was requested, existed, and is not compacted."""
+    """The previous version of the key, if it was requested, existed, and is not compacted."""
     has_more: bool
     """Whether another event of the same revision follows."""
 
@@ -53,15 +54,16 @@ class WatchEvent:
 
 
 class HistoryCompacted(RequestRefused):
-    """The next changes are no longer there. Read the keys again, and watch from the revision after that."""
+    """The changes that the watch needs next have been compacted. Read the keys again, and watch from the
+    revision after that read."""
 
     def __init__(self, compact_revision: int) -> None:
         super().__init__(
-            f"the history before revision {compact_revision} is compacted, and was not all seen",
+            f"the history before revision {compact_revision} is compacted, so this watch has missed changes",
             code="OUT_OF_RANGE",
         )
         self.compact_revision = compact_revision
-        """The first revision from which on a watch is possible."""
+        """The oldest revision from which a watch can start."""
 
 
 async def watch(
@@ -156,8 +158,8 @@ class KeysNow:
 
 
 async def states(client: Client, prefix: bytes, *, tell_stale: bool = False) -> AsyncGenerator[KeysNow, None]:
-    """Yield the keys that begin with `prefix`: those of now, and all of them again after each revision that
-    changes them. It is always the same object, until history is compacted."""
+    """Yield all keys that begin with `prefix`: now, and after each revision that changes them. The same
+    object is yielded each time, until the history is compacted."""
     while True:
         found = await client.get_prefix(prefix)
         keys = KeysNow(found.header, {kv.key: kv for kv in found})

@@ -1,8 +1,8 @@
-"""The memory that all answers together may take while they are made and sent.
+"""A memory budget for all responses together, while they are built and sent.
 
-Each answer has a limit of its own (`kvstore.mvcc.ranges`), but a few dozen below it would still fill the
-memory of the machine. So each takes its share of `AnswerMemory` as it grows, and gives it back when it is
-sent. An answer that finds nothing left is refused, and the client may ask again. Small ones are not counted
+Each response has its own limit (`kvstore.mvcc.ranges`), but a few dozen below it would still fill the
+machine's memory. So each takes a share of `AnswerMemory` as it grows, and releases it when it is sent. A
+request that finds the budget exhausted is refused, and the client may retry. Small responses are not counted
 and never refused.
 """
 

@@ -15,7 +15,7 @@ So one pass over the events in their order, up to C, removes exactly what must g
 and a live key that nobody writes costs a compaction nothing. (etcd walks all keys each time.) `swept` tells
 how far the pass has come. It is written in the same batch as the removals, so
 
-    a crash                    leaves a pass that continues from where its batches reached the disk
+    a crash                    leaves a pass that resumes from where its batches reached the disk
     a compaction at a higher C in the middle of a pass only moves the end of the pass
 
 A read at R >= C never misses what is gone: whatever an event <= C removes is hidden by that event. But a

@@ -24,7 +24,7 @@ A crash before the switch leaves at most tombstones above the revision. The log 
 and with it the same tombstones at the same places: the command begins on a state without anything pending
 (`Store.apply_sliced`), so numbers do not depend on how commands were grouped. After the switch the delete is
 done. Reads of `c` go by the range tombstones until the removal is over, reads of history by the unwritten
-ones, and the background work continues where it was.
+ones, and the background work resumes where it was.
 
 The index of history tells which keys a deferred delete has deleted: those alive just below its revision.
 Newest versions do not tell, since they go on changing. So compacted history is removed only up to the first
@@ -236,7 +236,7 @@ def _few_living(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes]
 
 
 def _living(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[bytes, int] | None]:
-    """Yield the living `c` records in [start, stop) in order, and the size of each; None at pauses.
+    """Yield the living `c` records in [start, stop) in order, and the size of each; None at yield points.
 
     A range that was deleted just before may hold a million deleted records. What lives among them is newer,
     so the events since then tell it.
@@ -366,7 +366,7 @@ def write_deferred_slice(
                         event = event_of_index(version.record)
                         size_bytes = len(event) + len(view.get(event) or b"")
                         removed += (version.record, len(version.record)), (event, size_bytes)
-                        if view.get(EVENT + at) is not None:  # written ahead by an earlier release
+                        if view.get(EVENT + at) is not None:  # written ahead by a release up to c5f6273
                             removed += (prefix + at, len(prefix)), (EVENT + at, len(prefix))
                     else:
                         tombstone = tombstone_event(index_key(prefix))

@@ -1,4 +1,4 @@
-"""Reads of the past: which keys lived at a revision, and all records of history in their order.
+"""Historical reads: which keys existed at a revision, and all records of history in their order.
 
 The key tombstones of a deferred delete are written after it has taken effect (kvstore.mvcc.deletes). Until
 then they are missing among the records, and its range tombstone stands for them. Callers of this module see
@@ -47,7 +47,7 @@ VERSIONS_WALKED_MAX = 16
 """Versions of one key that a read at an old revision steps over before it seeks instead."""
 
 VERSIONS_CHUNK = 256
-"""Records of the index that Python walks between two pauses: half a millisecond."""
+"""Records of the index that Python walks between two yield points: half a millisecond."""
 
 LEASED_CHUNK = 32
 """Keys of a lease, each of which takes three reads."""
@@ -79,7 +79,7 @@ class Version(NamedTuple):
 def versions_at(
     view: View, start: bytes, stop: bytes, revision: int
 ) -> Generator[Version | None, None, None]:
-    """Yield every key with `k` records in [start, stop), in order. None stands for a pause, before which all
+    """Yield every key with `k` records in [start, stop), in order. None is a yield point, before which all
     earlier keys have been yielded. Unwritten tombstones do not count."""
     bound = pack_revision(revision + 1, 0)
     walked = 0
@@ -118,8 +118,8 @@ def versions_between(start: bytes, stop: bytes) -> tuple[bytes, bytes]:
 
 
 def alive_at(view: View, start: bytes, stop: bytes, revision: int) -> Iterator[bytes | None]:
-    """Yield, for each key alive at `revision`, the `k` record of its version then; None at pauses. `start`,
-    `stop`: a range of `c` records."""
+    """Yield, for each key alive at `revision`, the `k` record of its version then; None at yield points.
+    `start`, `stop`: a range of `c` records."""
     unwritten = view.unwritten(start, stop)
     for version in versions_at(view, *versions_between(start, stop), revision):
         if version is None:
@@ -167,7 +167,7 @@ def stored_at(view: View, index_record: bytes, key: bytes) -> bytes:
 
 def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Version | None, None, None]:
     """Yield every key that had the lease of `deleted`, from its first unwritten tombstone on, in order. It is
-    a put if the key still had the lease just before that. None at pauses."""
+    a put if the key still had the lease just before that. None at yield points."""
     revision = deleted.revision - 1
     names = leased_meta(deleted.lease_id)
     start, stop = (names + bound[len(LATEST) :] for bound in (deleted.unwritten_from, deleted.stop))
@@ -185,14 +185,16 @@ def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Versio
 
 
 def event_records(view: View, revision: int, after: int = 0) -> Iterator[Record | None]:
-    """Yield the `r` records above the revision `after` and up to `revision`, in order; None at pauses."""
+    """Yield the `r` records above the revision `after` and up to `revision`, in order; None at yield
+    points."""
     start = EVENT + pack_revision(after + 1, 0)
     for deleted in view.unwritten(LATEST, LATEST_END):
         if deleted.revision > revision:
             break
         if deleted.revision <= after:
             continue
-        # An earlier release that was killed may have written tombstones ahead at these places: skip them.
+        # A release up to c5f6273 that was killed may have written tombstones ahead at these places: skip
+        # them.
         yield from view.items(start, EVENT + pack_revision(deleted.revision, deleted.sub + deleted.count))
         for tombstone in _unwritten(view, deleted):
             if tombstone is None:
@@ -245,7 +247,7 @@ def events_after(
 
 
 def index_records(view: View) -> Iterator[Record | None]:
-    """Yield all `k` records, in order; None at pauses."""
+    """Yield all `k` records, in order; None at yield points."""
     records: Iterator[Record | None] = view.items(INDEX, INDEX_END)
     for deleted in view.unwritten(LATEST, LATEST_END):
         records = _merged(records, _unwritten_index(view, deleted))
@@ -291,7 +293,7 @@ def _merged(records: Iterator[Record | None], more: Iterator[Record | None]) -> 
             while following is None or following < record:
                 yield following
                 following = next(more, _END)
-            if following == record:  # written ahead by an earlier release (`event_records`)
+            if following == record:  # written ahead by a release up to c5f6273 (`event_records`)
                 following = next(more, _END)
         yield record
     while following is not _END:

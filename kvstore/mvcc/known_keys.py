@@ -1,6 +1,6 @@
-"""Knows in memory which keys a state has, and the values of a few, so that a command need not ask LevelDB.
+"""An in-memory filter of the keys in a state, and a cache of a few values, to spare reads of LevelDB.
 
-LevelDB counts the reads that look into a table in vain. After a few hundred, it merges that table with all
+LevelDB counts the reads that miss in a table. After a few hundred, it merges that table with all
 below it. Each put of a new key would be such a read, so LevelDB would rewrite a large part of the state after
 each flush.
 
@@ -8,7 +8,7 @@ This is a Bloom filter. It may take a missing key for a known one, and then Leve
 key, or the members' states would differ: each write of the store is added, and until the keys that the state
 had before are read as well (`learn`), every key may be there.
 
-It also keeps the records that were last read or written: up to 4,096 of at most 2 KiB, then it begins anew. A
+It also keeps the records that were last read or written: up to 4,096 of at most 2 KiB, then it is cleared. A
 txn compares a key and then changes it, and a distributed transaction does so again a moment later. An old
 value would let the members' states differ, too. So whoever changes a `c` record in LevelDB calls
 `note_write`, or else `forget_values`. What is still in a delayed batch is not known here.
@@ -27,7 +27,7 @@ WORDS_MIN: Final = 1 << 17
 WORDS_MAX: Final = 1 << 23
 """64 MiB. With 5 million keys, one missing key in 150 is taken for a known one, and with more keys more."""
 LEARNED_AT_ONCE: Final = 256
-"""Keys that `learn` adds between two pauses."""
+"""Keys that `learn` adds between two yield points."""
 
 
 class _Uncompiled:
@@ -58,7 +58,7 @@ def known_keys(*, is_complete: bool) -> KnownKeys:
 
 
 def learn(known: KnownKeys, view: SnapshotView) -> Sliced[None]:
-    """Add all records of `view`, with pauses. It must have been made after `known`."""
+    """Add all records of `view`, in slices. It must have been made after `known`."""
     for number, record in enumerate(view.keys(LATEST, LATEST_END), 1):
         known.add(record)
         if number % LEARNED_AT_ONCE == 0:

@@ -1,7 +1,7 @@
-"""The leases of a store, in memory: which exist, and whose time is over.
+"""The leases of a store, in memory: which exist, and which have expired.
 
-It follows the records of the state. Only the leader needs to know what is due, but a member cannot know when
-it will lead.
+It mirrors the records of the state. Only the leader needs to know what is due, but any member may become the
+leader at any time.
 """
 
 from __future__ import annotations

@@ -5,11 +5,11 @@ revision. Everything about leases is in the log, so every member knows the same,
 where the last one stopped. The commands:
 
     grant, renew, revoke    what clients ask for
-    time                    moves the clock of the leases on. Nothing else does
-    expire                  revokes leases, except those whose time is not over at this place in the log
+    time                    advances the lease clock. Nothing else does
+    expire                  revokes leases, except those that have not expired at this point in the log
 
 Time
-    The clock of the leases is a number in the state. A leader measures how long the clock has shown its
+    The lease clock is a number in the state. A leader measures how long the clock has shown its
     present value, and proposes the next one (kvstore.tasks.lease_expiry). The command names the value from
     which it continues, and is void if another one came first. So the clock never runs faster than real time,
     whoever proposes.
@@ -59,7 +59,7 @@ TTL_S_MAX: Final = 9_000_000_000
 """As in etcd."""
 
 KEYS_AT_ONCE: Final = 128
-"""How many keys of a lease are handled between two pauses."""
+"""How many keys of a lease are handled between two yield points."""
 
 TTL_EXPONENT_MAX: Final = 23
 """Leases are counted by their TTL in powers of two up to this one, as etcd does: 2**23 s are 97 days."""
@@ -215,7 +215,7 @@ def _renew(state: Overlay, lease_id: int) -> int:
 
 
 def _write(state: Overlay, lease_id: int, ttl_s: int) -> None:
-    """Let a lease begin anew."""
+    """Restart the TTL of a lease."""
     state.set_lease(lease_meta(lease_id), Lease.begun(ttl_s, clock_ms(state)).packed())
 
 

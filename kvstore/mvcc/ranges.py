@@ -214,7 +214,7 @@ def _collect(
 
 
 def _stored(view: View, span: Span, revision: int) -> Iterator[Item | None]:
-    """Yield (key, stored) in key order as of `revision` (0: now); None where the work may pause."""
+    """Yield (key, stored) in key order as of `revision` (0: now); None at yield points."""
     if span.end is None:
         stored = lookup(view, span.key, revision)
         if stored is not None:

@@ -59,7 +59,7 @@ from kvstore.slices import Sliced
 from kvstore.validation import is_known
 
 PUTS_AT_ONCE = 64
-"""How many puts of a txn are applied between two pauses."""
+"""How many puts of a txn are applied between two yield points."""
 
 PUT, DELETED, NOTHING_THERE = range(3)
 """What became of an op of a plain txn. Compiled code has the same numbers."""
@@ -207,7 +207,8 @@ def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:
     """Apply a txn that compares single keys, and then puts and deletes a few.
 
     Returns None if `request` asks for more, or is invalid. Then nothing has changed, and `txn` must take it.
-    Services that coordinate send such txns. They need no pauses and no undo, and so half of the time.
+    Services that coordinate send such txns. They need no yield points and no rollback, and so half of the
+    time.
     """
     if not is_plain(request):
         return None

@@ -40,7 +40,7 @@ from kvstore.mvcc.range_tombstones import (
 )
 
 DELETED_AT_ONCE_MAX = 256
-"""Deleted records that a scan skips before it offers a pause."""
+"""Deleted records that a scan skips before a yield point."""
 
 
 class View(Protocol):
@@ -57,7 +57,7 @@ class View(Protocol):
     def get(self, record: bytes) -> bytes | None: ...
 
     def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
-        """Yield the `c` records in [start, stop) that are alive; None where the work may pause."""
+        """Yield the `c` records in [start, stop) that are alive; None at yield points."""
         ...
 
     def may_hide(self, start: bytes, stop: bytes) -> bool:
@@ -190,7 +190,7 @@ class SnapshotView:
         self._points.seek_to_last()
 
     def everything(self, after: bytes = b"") -> Iterator[tuple[bytes, bytes] | None]:
-        """Yield the records of this state that follow `after`, and None where the work may pause: all that a
+        """Yield the records of this state that follow `after`, and None at yield points: all that a
         copy of it needs to continue with the same log.
 
         Tombstones that a large delete under way has written ahead are left out (kvstore.mvcc.deletes): the

@@ -1,2 +1,1 @@
-"""Reads the data directory of a member that does not run: to save a backup, or to check a history by its
-log."""
+"""Reads the data directory of a stopped member: to save a backup, or to check a history against its log."""

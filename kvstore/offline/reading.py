@@ -1,7 +1,8 @@
-"""Lets the store's API serve what a member has that cannot run: a log that takes nothing.
+"""Serves reads from a member that cannot run normally, by giving the store's API a log that refuses all
+writes.
 
 The only voter of a cluster has everything that was ever acknowledged, so its reads are linearizable. Any
-other member may have missed something, like one that is cut off: it only serves serializable reads.
+other member may have missed something, like a partitioned one: it serves only serializable reads.
 """
 
 from __future__ import annotations

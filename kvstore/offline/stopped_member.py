@@ -1,7 +1,7 @@
-"""Reads a member that does not run from its data directory.
+"""Reads the state of a stopped member from its data directory.
 
-The state in that directory is that of some flush, and must not change. So a copy of it is brought up to the
-end of the log, and the copy is read or saved.
+The state in that directory is that of some flush, and must not change. So the log is replayed onto a copy of
+it, and the copy is read or saved.
 """
 
 from __future__ import annotations

@@ -106,7 +106,9 @@ def parse_ack_options(pairs: Sequence[tuple[str, str | bytes]]) -> AckOptions | 
 def refuse_ack_options(call: Call) -> None:
     """Refuse metadata about acknowledgements for a request that has none. Raises ApiError."""
     if parse_ack_options(call.metadata_under(ACK_KEY)) is not None:
-        raise _bad("acknowledgements can be asked for puts, deletes, compactions and txns that write alone")
+        raise _bad(
+            "acknowledgements can be requested only for puts, deletes, compactions and txns that write"
+        )
 
 
 def check_possible(request: AckRequest, view: AckView) -> None:
@@ -155,7 +157,7 @@ def leader_trailers(ack: LeaderAck) -> Trailers:
 def policy_unmet(error: PolicyUnmet, revision: int) -> ApiError:
     """Return what a client is told whose write is committed, but not acknowledged as the policy demands.
 
-    The code is ABORTED: clients repeat a call that is UNAVAILABLE, and they must not repeat this write.
+    The code is ABORTED: clients retry a call that is UNAVAILABLE, and they must not retry this write.
     """
     if error.is_known:
         text = f"committed, ack policy unmet ({error.shortfall}, revision {revision})"

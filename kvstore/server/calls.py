@@ -1,4 +1,4 @@
-"""What a server and the services know of each other: a request as it came, and the served methods."""
+"""The interface between a server and the services: an incoming request, and the methods that are served."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Call(Protocol):
         ...
 
     def time_left_s(self) -> float | None:
-        """Seconds until the client gives up; None if it waits for ever."""
+        """Seconds until the client gives up; None if it waits forever."""
         ...
 
     def metadata(self, key: str) -> str | None: ...
@@ -50,7 +50,7 @@ class DirectCall(Protocol):
         ...
 
     def time_left_s(self) -> float | None:
-        """Return how long the client waits from now on, which is when the request came; None: for ever."""
+        """Return how long the client waits from now on, which is when the request came; None: forever."""
         ...
 
     def answer(self, reply: bytes, trailers: Trailers = ()) -> None: ...
@@ -69,7 +69,7 @@ class Method(NamedTuple):
     request_type: type[Message]
     handler: Callable[[Any, Call], Awaitable[Reply]]
     is_endless: bool = False
-    """It may wait for ever, and ends when the server stops."""
+    """It may wait forever, and ends when the server stops."""
     direct: Callable[[bytes, DirectCall], bool] | None = None
     """Answers simple requests faster than `handler`, with the same result (direct.py). Returns whether it has
     taken the request."""

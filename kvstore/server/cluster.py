@@ -117,7 +117,7 @@ class ClusterService:
         return context.with_header(MemberAddResponse(member=member, members=self._listed(added=member)))
 
     async def member_remove(self, request: MemberRemoveRequest, call: Call) -> MemberRemoveResponse:
-        """Remove a member for good. Its process ends when it learns of that."""
+        """Remove a member permanently. Its process exits when it learns of that."""
         context = self._context
         context.admit(call)
 
@@ -335,7 +335,7 @@ def new_member_id(
     """Return an id that no member ever had. As in etcd it is the first 8 bytes of a SHA-1, but of the present
     and past members instead of the time.
 
-    An addition may be repeated while the first one, of unknown outcome, may still be committed. Then it has
+    An addition may be retried while the first one, of unknown outcome, may still be committed. Then it has
     the same id and is refused. With another id it would add a second member with the same URLs.
     """
     text = repr((list(peer_urls), cluster_id, list(members), list(removed))).encode()

@@ -1,19 +1,19 @@
 """Commands that not every release knows, in a cluster whose members are upgraded one by one.
 
-If a member ignored a command that the others apply, its state would differ from theirs for good. So the
+If a member ignored a command that the others apply, its state would differ from theirs permanently. So the
 configuration, which each member has in its log, lists the kinds of commands that the log may hold besides
-those of the first release:
+those of the first release, c576c7b:
 
     published    At its start each member publishes which kinds it knows (PublishRequest).
     allowed      The first request that needs a kind has it allowed, if all members have published it.
-    unknown      The first release ignores commands that it does not know, but it cannot read such a
+    unknown      Release c576c7b ignores commands that it does not know, but it cannot read such a
                  configuration: it gets no further entries, and refuses to start on a log that has it. Later
-                 releases end at a command that they do not know (kvstore.storage.errors.CommandUnknown).
+                 releases stop at a command that they do not know (kvstore.storage.errors.CommandUnknown).
 
 Batches of puts use such a kind, and batches of txns another (write_batches.py). These are allowed without a
-request that needs them, unless a member was upgraded and may go back.
+request that needs them, unless a member was upgraded and may be downgraded.
 
-So a member that is added or downgraded in the moment in which a kind is allowed may fall behind or end, but
+So a member that is added or downgraded in the moment in which a kind is allowed may fall behind or stop, but
 its state never differs. Until then every member can be downgraded without harm.
 """
 
@@ -32,7 +32,7 @@ from kvstore.store import Store
 FIRST_PUBLICATION_S: Final = 2.0
 """A request waits this long for members that have not published anything yet. In a new cluster they are about
 to."""
-FIRST_PUBLICATION_PAUSE_S: Final = 0.05
+FIRST_PUBLICATION_POLL_S: Final = 0.05
 
 
 class Member(Protocol):
@@ -78,7 +78,7 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
         )
     await replica.allow_command_kind(kind, timeout_s=timeout_s())
     await replica.read_barrier(timeout_s=timeout_s())
-    if kind not in replica.command_kinds:  # a member with an older release has just become the leader
+    if kind not in replica.command_kinds:  # a member that runs release c576c7b has just become the leader
         raise TIMEOUT.error()
 
 
@@ -88,6 +88,6 @@ async def _published_members(member: Member, timeout_s: float) -> Mapping[int, P
     end_s = now_s() + min(FIRST_PUBLICATION_S, timeout_s / 2)
     published = member.store.published_members()
     while not set(member.replica.members) <= set(published) and now_s() < end_s:
-        await asyncio.sleep(FIRST_PUBLICATION_PAUSE_S)
+        await asyncio.sleep(FIRST_PUBLICATION_POLL_S)
         published = member.store.published_members()
     return published

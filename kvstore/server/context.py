@@ -84,7 +84,7 @@ class ApiSettings:
     """All members use TLS among themselves: their URLs are shown, and given, with https."""
 
     progress_interval_s: float = 600.0
-    """How often watches without news hear that they have everything, if they want to (etcd: 10 minutes)."""
+    """How often idle watches get a progress notification, if they ask for it (etcd: 10 minutes)."""
 
     quota_backend_bytes: int = 0
     """For the status of this member (kvstore.tasks.space); 0: none."""
@@ -221,7 +221,7 @@ class ApiContext:
         return from_raft(error, leader_known=bool(self.replica.leader))
 
     write_error = api_error
-    """The name in earlier releases."""
+    """The name in release c5f6273."""
 
     async def read_barrier(self, call: Call) -> None:
         """Wait until the state here includes everything committed before this call: then reads are

@@ -1,4 +1,4 @@
-"""Which members have another state than the others, by the hashes that they have published.
+"""Finds members whose state has diverged from that of the others, by the hashes that they have published.
 
 kvstore.tasks.state_comparison makes them publish these.
 """

@@ -108,7 +108,7 @@ class GrpcCall:
         self.request_bytes = request_bytes
         self._context = context
         self._metadata: Any = None
-        """Kept, since grpcio makes it anew each time that it is asked."""
+        """Cached, since grpcio rebuilds it at every access."""
 
     def time_left_s(self) -> float | None:
         left: float | None = self._context.time_remaining()
@@ -299,7 +299,7 @@ class _Gate:
     @asynccontextmanager
     async def until_closed(self) -> AsyncGenerator[None, None]:
         """Let the code inside run until the gate closes. Raises ApiError then: whatever it has written, the
-        client may repeat the call at another member."""
+        client may retry the call at another member."""
         try:
             async with asyncio.timeout(None) as ending:
                 self._endless.add(ending)
@@ -485,6 +485,6 @@ def _health(gate: _Gate) -> Any:
 
 
 GrpcDoor = GrpcServer
-"""The name in earlier releases."""
+"""The name in release c576c7b."""
 GrpcDoorSettings = GrpcServerSettings
-"""The name in earlier releases."""
+"""The name in release c576c7b."""

@@ -127,7 +127,7 @@ class KvService:
             revision = await context.propose(CommandKind.COMPACT, call, request)
         except ApiError as error:
             if request.physical and error.message == COMPACTED.message:
-                await self._wait_removed(request, call)  # a client that repeats the call waits for this
+                await self._wait_removed(request, call)  # a client that retries the call waits for this
             raise
         assert isinstance(revision, int)
         if request.physical:

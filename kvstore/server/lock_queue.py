@@ -1,11 +1,12 @@
-"""The queue for a lock or an election: its candidates, in the order in which they came.
+"""The wait queue of a lock or an election: its candidates, in order of arrival.
 
-A candidate is a client here, not a member that wants to lead the cluster. Locks and elections are the same:
-it puts a key below a name, with a lease, and the oldest key has it. That is how etcd's clients do it, so they
-and these services respect each other.
+A candidate here is a client, not a Raft candidate. Locks and elections work alike: each candidate puts a key
+under a name, with a lease, and the oldest key wins. That is how etcd's clients do it, so they interoperate
+with these services.
 
-A candidate waits only for the one before it and looks again when that key is gone, so a lock with a thousand
-candidates wakes one of them. It also wakes when its own key is gone, with its lease.
+A candidate waits only for the one before it, and checks again when that key is gone. So releasing a lock with
+a thousand candidates wakes one of them, not a thundering herd. A candidate also wakes when its own key is
+deleted with its lease.
 """
 
 from __future__ import annotations

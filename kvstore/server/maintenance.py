@@ -91,7 +91,7 @@ class MaintenanceService:
         )
         for member, why in status.unreached.items():
             response.unreached.add(ID=member, reason=why)
-        response.errors.extend([*_troubles(status), *lost])
+        response.errors.extend([*_status_errors(status), *lost])
         published = {} if context.store.is_lost else context.store.published_members()
         response.errors.extend(_delays(status, {i: member.name for i, member in published.items()}))
         for member, shortage in context.shortages.items():
@@ -174,8 +174,8 @@ def _delays(status: ReplicaStatus, names: Mapping[int, str]) -> Iterator[str]:
             yield f"slow member {name}: it has a write on its disk after {delay_s:.2g} s"
 
 
-def _troubles(status: ReplicaStatus) -> list[str]:
-    """Return what is wrong with a member, for its status. etcd reports its own troubles in the same place:
+def _status_errors(status: ReplicaStatus) -> list[str]:
+    """Return what is wrong with a member, for its status. etcd reports its own errors in the same place:
     clients show these lines, and none takes a member for dead because of one."""
     found = [] if status.leader else [NO_LEADER.message]
     if status.is_log_stalled:
@@ -214,7 +214,7 @@ class BackupService:
             async with aclosing(pieces):
                 began = time.perf_counter()
                 async for piece in pieces:
-                    # Pause as long as the work took, so that others get at least half of the loop's time.
+                    # Sleep as long as the work took, so that others get at least half of the loop's time.
                     await asyncio.sleep(time.perf_counter() - began)
                     if piece:
                         yield SnapshotResponse(data=piece)

@@ -1,8 +1,9 @@
-"""Renewals of leases go into the log together.
+"""Batches lease renewals into one command of the log.
 
-While one command with renewals is under way, further ones gather, and the next command takes them all. So a
-hundred thousand leases cost few entries, and a lone renewal does not wait. A command may also be lost on its
-way to the leader. Then the next one begins after `PATIENCE_S`, so that this costs no other client its lease.
+While one command with renewals is in flight, further ones accumulate, and the next command takes them all. So
+a hundred thousand leases cost few entries, and a single renewal does not wait. A command may also be lost on
+its way to the leader. Then the next one is sent after `BATCH_WAIT_S_MAX`, so that this costs no other client
+its lease.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ LEASES_AT_ONCE_MAX: Final = 1000
 """How many leases a command renews. Applying it takes a few milliseconds."""
 
 
-PATIENCE_S: Final = 0.5
-"""How long renewals wait for the command before them: a part of the shortest lease."""
+BATCH_WAIT_S_MAX: Final = 0.5
+"""The longest that renewals wait for the previous command: a fraction of the shortest lease."""
 
 
 class Renewal(NamedTuple):
@@ -63,7 +64,7 @@ class Renewals:
             renewing = asyncio.create_task(self._renew(batch))
             self._under_way.add(renewing)
             renewing.add_done_callback(self._under_way.discard)
-            await asyncio.wait([renewing], timeout=PATIENCE_S)
+            await asyncio.wait([renewing], timeout=BATCH_WAIT_S_MAX)
         self._task = None
 
     async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]]) -> None:

@@ -8,7 +8,7 @@
               the index escapes the zero bytes of a key, and a key may be as large as a request.
 
 All numbers are big endian. `position` is that of the last record of the chunk before, and empty in the first.
-So a gap, a repetition and a chunk of another state are noticed wherever chunks are joined. The carrier
+So a gap, a duplicate and a chunk of another state are noticed wherever chunks are joined. The carrier
 protects the bytes of a chunk (with a CRC, see proto/raft/pb/peer.proto).
 
 The records are those of `kvstore.mvcc.keys`, all of them, in strictly ascending order.

@@ -2,5 +2,5 @@
 
 Read database.py first. leveldb.py opens, syncs and merges; slots.py tells which of several directories holds
 the state, and what each crash leaves. In the background sweeper.py removes what is deleted or compacted, and
-gives the space back. repair.py makes good what an earlier release has done to the records.
+gives the space back. repair.py repairs records that release c576c7b may have damaged.
 """

@@ -9,7 +9,7 @@ lie, and only if
                                                          tables are never merged by themselves
 
 The second condition is a trap. The events of history are written in ascending order, so nothing is ever
-written again where they were removed, and markers that had sunk to the deepest level stayed there for ever.
+written again where they were removed, and markers that had sunk to the deepest level stayed there forever.
 After ten million overwritten keys half of the state was markers, and the first event lay behind a second of
 stepping over them. `compact_range` saw no reason to touch them. So before it is asked, `touch` writes the
 first and the last record of the range once more, unchanged: a table with these two then lies above the whole

@@ -1,4 +1,4 @@
-"""Why the state on this member's disk cannot be used. Clients never see these errors: the member ends."""
+"""Errors that make this member's state on disk unusable. Clients never see them: the member stops."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ class StateCorrupt(StateError):
     """
 
     def __init__(self, path: str, reason: str) -> None:
-        super().__init__(
-            f"the state in {path} is corrupt: {reason}. The next start builds it anew from the log"
-        )
+        super().__init__(f"the state in {path} is corrupt: {reason}. The next start rebuilds it from the log")
         self.path = path
         self.reason = reason
 
@@ -63,8 +61,8 @@ def state_failed(path: str, error: Exception) -> StateFailed:
     """Return the exception to raise after `error`, of LevelDB or the system, in the files under `path`."""
     return StateFailed(
         path,
-        f"{reason_of(error)}. Nothing acknowledged is lost: the log has it. What to do: see that the disk is "
-        f"well, has room, and can be written by this user, then start this member again",
+        f"{reason_of(error)}. Nothing acknowledged is lost: the log has it. What to do: check that the disk "
+        "is healthy, has room, and is writable by this user, then start this member again",
     )
 
 

@@ -59,7 +59,7 @@ _YOUNG_TABLES_WAIT_S_MAX = 30.0
 """After this something is wrong with the disk, and the next write will tell."""
 
 MERGES_NICENESS = 10
-"""The niceness of LevelDB's thread, relative to the rest of the process: when both want a processor, the
+"""The niceness of LevelDB's thread, relative to the rest of the process: when both want a CPU, the
 event loop gets nine tenths of it. Not all: sometimes that thread holds LevelDB's mutex, for which the loop
 waits."""
 

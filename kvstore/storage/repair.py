@@ -1,8 +1,8 @@
 r"""Restores deletions that a state has lost, before anything reads it.
 
-An earlier release read through LevelDB snapshots (`kvstore.mvcc.view` tells why no longer), and let two large
-deletes of one txn share a record. So in a state that it has written, deleted records may be back, or come
-back with a later merge:
+This serves only upgrades from release c576c7b. That release read through LevelDB snapshots
+(`kvstore.mvcc.view` tells why no longer), and let two large deletes of one txn share a record. So in a state
+that it has written, deleted records may be back, or come back with a later merge:
 
     c   of a key that was deleted                   its history says so, or is gone altogether
     k   of a version that was compacted away        its `r` record is missing
@@ -18,7 +18,7 @@ older value is gone: then the state is corrupt.
 
 The pass takes a while for a large state and may be stopped at any point: the next start begins it again. A
 file beside LevelDB's notes that it was done, with the name of the manifest, which changes with each start. So
-the pass runs again if the earlier release has been at work in between.
+the pass runs again if c576c7b has opened the state in between.
 """
 
 from __future__ import annotations
@@ -246,7 +246,7 @@ class Progress:
         if monotonic() >= self._report_at_s:
             self._report_at_s = monotonic() + REPORT_S
             logger.info(
-                "looking through the state in %s: step %d of %d, %d%% done",
+                "checking the state in %s: step %d of %d, %d%% done",
                 self._level_db.name,
                 self._families.index(record[:1]) + 1,
                 len(self._families),

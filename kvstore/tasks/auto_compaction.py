@@ -1,12 +1,12 @@
 """Compacts history automatically: etcd's --auto-compaction-mode and --auto-compaction-retention.
 
-    periodic    keeps the history of the last `retention` seconds. The revision is noted ten times in each
-                period (of at most an hour), and history below the oldest note is given up once a period.
+    periodic    keeps the history of the last `retention` seconds. The revision is sampled ten times in each
+                period (of at most an hour), and history below the oldest sample is compacted once a period.
     revision    keeps the last `retention` revisions, checked every five minutes.
 
-All members take notes, but only the leader proposes. So after a change of leader the new one knows the past.
-After a restart it does not, and one retention passes before the next compaction: late is harmless, early is
-not.
+All members take samples, but only the leader proposes. So after a change of leader the new one knows the
+past. After a restart it does not, and one retention passes before the next compaction: late is harmless,
+early is not.
 """
 
 from __future__ import annotations
@@ -149,5 +149,5 @@ class AutoCompactor:
         except RaftError as error:
             logger.warning("automatic compaction at revision %d: %s", revision, error)
             return False
-        logger.info("history below revision %d was given up by automatic compaction", revision)
+        logger.info("history below revision %d was removed by automatic compaction", revision)
         return True

@@ -1,16 +1,17 @@
-"""Lets leases expire. Each member runs this, and only a leader does anything.
+"""Expires leases. Each member runs this task, but only the leader does anything.
 
-kvstore.mvcc.leases has the rules. Here is what needs a real clock: how much time the leader may let pass.
+kvstore.mvcc.leases has the rules. This module has what needs a real clock: how far the leader may advance the
+lease clock.
 
 Locks after an outage
-    The clock of the leases stands still during an outage, since a client without a clock of its own works on.
-    Clients that hold locks have one (`kvstore.lock_leases`). They count from when they sent the last renewal
-    that was answered, and ignore answers that come after their time.
+    The lease clock stops during an outage, since a client that does not track its lease's TTL keeps working.
+    Clients that hold locks do track it (`kvstore.lock_leases`). They count from when they sent the last
+    renewal that was acknowledged, and ignore responses that arrive after the TTL.
 
-    A new leader knows for how long before its election no write was sent that had been answered by then
-    (`Replica.quiet_s`). If that is longer than the time to live of a lock's lease, its client has given up,
-    alive or not. So the leader ends that lease at once. It spares those that were granted in its own term:
-    their clients have just come.
+    A new leader knows for how long before its election no write was sent that had been acknowledged by then
+    (`Replica.quiet_s`). If that is longer than the TTL of a lock's lease, its client has given up, alive or
+    not. So the leader revokes that lease immediately. It spares those granted in its own term, whose clients
+    have only just arrived.
 """
 
 from __future__ import annotations

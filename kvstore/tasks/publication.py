@@ -1,8 +1,8 @@
-"""What a member tells the others about itself, by the log: its name, addresses and labels, and what it has
-found.
+"""Publishes a member's attributes through the log: its name, addresses, labels, and the results of its
+checks.
 
-All but the labels lies in one record of the store, a PublishRequest, which each change replaces. The labels
-are in the configuration of the log.
+Everything but the labels is in one record of the store, a PublishRequest, which each change replaces. The
+labels are in the Raft configuration.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from raft import ChangeRefusal, ChangeRefused, RaftError, Stopping
 
 logger = logging.getLogger(__name__)
 
-PUBLISH_PAUSE_S: Final = 0.5
-"""Between two attempts, so that a member without a leader does not spin."""
-REFUSED_PAUSE_S: Final = 10.0
+PUBLISH_BACKOFF_S: Final = 0.5
+"""The backoff between attempts, so that a member without a leader does not spin."""
+REFUSED_BACKOFF_S: Final = 10.0
 """The same while the ack policy needs the labels that were there before: only a person can end that."""
 
 
@@ -37,7 +37,7 @@ async def publish_member(
     If it has run an earlier release, it publishes also that it may go back to that, unless
     `is_upgrade_finished`.
 
-    Run it as a task beside the server. It ends by itself, or by Stopping. Repeating it after an unknown
+    Run it as a task beside the server. It ends by itself, or by Stopping. Retrying it after an unknown
     outcome is safe: the command replaces what it stored before.
     """
     member_id = context.replica.node_id
@@ -55,7 +55,7 @@ async def publish_member(
     )
     while context.store.published_members().get(member_id) != request:
         if not await _publish(context, request):
-            await asyncio.sleep(PUBLISH_PAUSE_S)
+            await asyncio.sleep(PUBLISH_BACKOFF_S)
 
 
 async def change_published(context: ApiContext, **changed: int) -> bool:
@@ -69,7 +69,7 @@ async def change_published(context: ApiContext, **changed: int) -> bool:
                 setattr(own, name, value)
             return await _publish(context, own)
         except (Stopping, ApiError) as error:
-            logger.info("what this member publishes could not be changed: %s", error)
+            logger.info("cannot update this member's published attributes: %s", error)
             return False
 
 
@@ -81,7 +81,7 @@ async def _publish(context: ApiContext, request: PublishRequest) -> bool:
     except Stopping:
         raise
     except RaftError as error:
-        logger.info("cannot publish what the others should know of this member: %s", error)
+        logger.info("cannot publish this member's attributes: %s", error)
         return False
     return True
 
@@ -101,7 +101,7 @@ async def allow_put_batches(context: ApiContext) -> None:
                 raise
             except RaftError as error:
                 logger.info("writes cannot share entries of the log yet: %s", error)
-                await asyncio.sleep(PUBLISH_PAUSE_S)
+                await asyncio.sleep(PUBLISH_BACKOFF_S)
 
 
 async def publish_labels(context: ApiContext, labels: tuple[tuple[str, str], ...]) -> None:
@@ -111,7 +111,7 @@ async def publish_labels(context: ApiContext, labels: tuple[tuple[str, str], ...
     """
     replica, timeout_s = context.replica, context.settings.request_timeout_s
     while True:
-        pause_s = PUBLISH_PAUSE_S
+        delay_s = PUBLISH_BACKOFF_S
         try:
             # While this member was down, others may have changed its labels. Its log may not tell that yet.
             await replica.read_barrier(timeout_s=timeout_s)
@@ -126,8 +126,8 @@ async def publish_labels(context: ApiContext, labels: tuple[tuple[str, str], ...
             if error.refusal is ChangeRefusal.NOTHING_TO_DO:
                 return
             if error.refusal is ChangeRefusal.ACKS_IMPOSSIBLE:
-                pause_s = REFUSED_PAUSE_S
+                delay_s = REFUSED_BACKOFF_S
                 logger.warning("the ack policy needs the labels that this member had: change it first")
         except RaftError as error:
             logger.info("cannot publish the labels of this member yet: %s", error)
-        await asyncio.sleep(pause_s)
+        await asyncio.sleep(delay_s)

@@ -34,8 +34,8 @@ logger = logging.getLogger(__name__)
 LOOK_S: Final = 0.25
 """The time between two measurements. What is written meanwhile must fit into the reserve."""
 
-PUBLISH_PAUSE_S: Final = 1.0
-"""The pause after a failed attempt to publish."""
+PUBLISH_BACKOFF_S: Final = 1.0
+"""The backoff after a failed attempt to publish."""
 
 LITTLE_ROOM_BYTES: Final = 1024 * 1024 * 1024
 """With less than this above the reserve, requests are counted. Three members may each have 64 MiB of them
@@ -190,12 +190,12 @@ class SpaceWatch:
 
     async def _keep_publishing(self) -> None:
         while True:
-            pause_s = LOOK_S
+            delay_s = LOOK_S
             if self._is_news() and not await change_published(
                 self._context, shortage=self._own, room_bytes=self._room.room_bytes
             ):
-                pause_s = PUBLISH_PAUSE_S
-            await asyncio.sleep(pause_s)
+                delay_s = PUBLISH_BACKOFF_S
+            await asyncio.sleep(delay_s)
 
     def _is_news(self) -> bool:
         """Whether this member has measured something else than the others know."""

@@ -4,11 +4,11 @@
               hashes its state as of there, in a small share of its time.
     hashed    Each member publishes that it has begun, and then its hash, in the record that also has its
               name. The log brings that to all. The next comparison waits until all have done so.
-    judged    A majority with one hash is right. A member with another hash condemns its state and ends, and
-              its next start builds the state anew. If there is no majority, and the members that are still
+    judged    A majority with one hash is right. A member with another hash marks its state as corrupt and
+    exits, and its next start rebuilds the state. If there is no majority, and the members that are still
               hashing cannot make one, nobody can tell which state is right, and all report that.
 
-A member of the first release keeps these records, but hashes nothing.
+A member that runs release c576c7b keeps these records, but hashes nothing.
 """
 
 from __future__ import annotations

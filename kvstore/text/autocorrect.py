@@ -1,9 +1,10 @@
-"""Recognizes dashes, quotes and blanks that text programs and web pages put in place of ours.
+"""Detects the typographic dashes, quotes and spaces that autocorrection and web pages substitute for ASCII
+ones.
 
-Word processors, chats and telephones turn `--prefix` into `—prefix`, and `"old"` into `“old”`. Text copied
-from a page has no-break spaces, which separate nothing in a shell. All these could be part of a key or a
-value. Taken as such, they change the meaning of a request without notice: `del user/ —prefix` would delete
-every key from "user/" up to "—prefix".
+Word processors, chat programs and phones turn `--prefix` into `—prefix`, and `"old"` into `“old”`. Text
+copied from a page has no-break spaces, which separate nothing in a shell. All these could be part of a key or
+a value. Taken as such, they silently change the meaning of a request: `del user/ —prefix` would delete every
+key from "user/" up to "—prefix".
 """
 
 from __future__ import annotations

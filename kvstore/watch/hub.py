@@ -3,7 +3,7 @@
 Where the changes come from
     The store reports each group of commands that it has applied (kvstore.mvcc.change_feed). The hub only
     queues it, so a write pays for one call, and nothing at all while nobody watches. A task hands out the
-    queued groups, with pauses in which the event loop does other work.
+    queued groups, and yields to the event loop in between.
 
 Two kinds of watches
     A *live* watch has everything up to `position`, and gets its changes from the queue. A watch that is
@@ -210,7 +210,8 @@ class WatchHub:
                 stream.tell(self.position, WatchResponse(watch_id=-1))
 
     async def tell_silent(self) -> None:
-        """Tell progress to each watch that wants to hear of it and had no news since the last time."""
+        """Send a progress notification to each watch that asked for them and has had no event since the
+        last."""
         pace = _Pace()
         for stream in tuple(self.streams):
             for watcher in tuple(stream.watchers.values()):
@@ -325,7 +326,7 @@ class WatchHub:
                     if watcher.is_open:
                         self._behind.add(watcher)
                     await pace.spend(WATCH_COST)
-                # No pause from here on until history is read: a compaction would come between.
+                # No yielding from here on until history is read: a compaction would come between.
                 begin = self._store.events_begin
                 compacted = [watcher for watcher in self._behind.all if watcher.needed < begin]
                 if compacted:

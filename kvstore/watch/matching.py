@@ -1,4 +1,4 @@
-"""Finds the watches that a changed key concerns, without asking them all.
+"""An index that finds the watches which a changed key concerns, without a scan of all watches.
 
 Nearly all watches name a key or a prefix. Those are found by a few lookups, however many there are. Other
 ranges are compared one by one: each range once, however many watches have it.

@@ -1,16 +1,17 @@
-"""How long a member waits for a leader before it asks for an election.
+"""The election timer: how long a member waits for a leader before it starts an election.
 
     a leader is heard, or a vote is given --put_off--> it waits an election timeout from now on (paper 5.2)
-    no process listens where the leader should --doubt--> it asks within a few ticks, and again if refused
+    the leader's port refuses connections --doubt--> it campaigns within a few ticks, and again if refused
     in doubt --put_off, it leads, an election timeout has passed--> as before
 
-A refused connection proves nothing about a leader: a middlebox may refuse on its behalf. So the only
-consequence is that this member asks earlier. It does so by a pre-vote, and the members that hear the leader
-go on refusing. The leader's next message ends the doubt, and so does a vote for another candidate: a member
-that went on doubting would stand against the one that it has just voted for. A doubt lasts an election
-timeout at most, and no longer than a heartbeat if the leader lives.
+To *doubt* a leader is to suspect that it has failed. A refused connection proves nothing: a middlebox may
+refuse on the leader's behalf. So the only consequence is that this member campaigns earlier. It starts with a
+pre-vote, which the members that still hear the leader reject. The leader's next message ends the suspicion,
+and so does a vote for another candidate: otherwise the member would run against the candidate that it has
+just voted for. A suspicion lasts an election timeout at most, and no longer than a heartbeat interval if the
+leader is alive.
 
-Terms and votes are as in every election, so safety does not depend on this. After a crash a member doubts
+Terms and votes work as in any election, so safety does not depend on this. After a restart a member suspects
 nobody.
 """
 

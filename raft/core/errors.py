@@ -1,7 +1,7 @@
-"""Errors by their consequence: whose fault it is, whether to retry, and whether the write was applied.
+"""Errors, classified by consequence: whose fault it is, whether to retry, and whether the write was applied.
 
 Every error that can reach a caller has `retryable` and `applied`. "unknown" never becomes "no": a caller that
-repeats an unknown write may apply it twice (trap 46, Jepsen on jetcd).
+retries a write with an unknown outcome may apply it twice (trap 46, Jepsen on jetcd).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class ChangeRefusal(IntEnum):
     TOO_MANY_MEMBERS = 9
     LEARNER_BEHIND = 10
     QUORUM_AT_RISK = 11
-    """Too few of the future voters are heard from."""
+    """Too few of the future voters are reachable."""
     TRANSFERRING = 12
     NOTHING_TO_DO = 13
     MALFORMED = 14
@@ -71,7 +71,7 @@ class RaftError(Exception):
 
 
 class ConfigError(RaftError):
-    """The configuration is wrong. The error lists all faults."""
+    """The configuration is invalid. `faults` lists everything that is wrong with it."""
 
     def __init__(self, faults: list[str]) -> None:
         super().__init__("; ".join(faults))
@@ -94,7 +94,7 @@ class NotLeader(ProposalDropped):
 
 
 class Overloaded(ProposalDropped):
-    """A limit of bytes or of requests is reached. Retry after a pause."""
+    """A limit on pending bytes or requests is reached. Retry with backoff."""
 
 
 class ProposalTooLarge(ProposalDropped):
@@ -104,7 +104,7 @@ class ProposalTooLarge(ProposalDropped):
 
 
 class Transferring(ProposalDropped):
-    """The leader is handing over, and takes no proposals until that is done."""
+    """The leader is transferring leadership, and accepts no proposals until that is done."""
 
 
 class AcksMissing(ProposalDropped):
@@ -123,30 +123,30 @@ class ChangeRefused(ProposalDropped):
 
     @property
     def retryable(self) -> bool:  # type: ignore[override] # one class, for the reason is a value
-        return self.refusal in _PASSING_REFUSALS
+        return self.refusal in _TRANSIENT_REFUSALS
 
 
 _REFUSALS = {
-    ChangeRefusal.NOT_LEADER: "this member does not lead",
+    ChangeRefusal.NOT_LEADER: "this member is not the leader",
     ChangeRefusal.NOT_READY: "the leader was elected a moment ago; try again",
-    ChangeRefusal.PENDING: "another change is under way; try again when it is done",
+    ChangeRefusal.PENDING: "another change is in progress; try again when it is done",
     ChangeRefusal.NOT_JOINT: "the configuration is not joint, there is nothing to leave",
     ChangeRefusal.UNKNOWN_MEMBER: "there is no such member",
     ChangeRefusal.ALREADY_MEMBER: "it is a member already",
-    ChangeRefusal.ID_USED: "its id was that of a member that was removed, and is never used again",
+    ChangeRefusal.ID_USED: "its id belonged to a removed member, and cannot be reused",
     ChangeRefusal.NO_VOTERS: "no voter would be left",
-    ChangeRefusal.TOO_MANY_LEARNERS: "there are as many learners as are allowed",
-    ChangeRefusal.TOO_MANY_MEMBERS: "there are as many members as are allowed",
-    ChangeRefusal.LEARNER_BEHIND: "the learner lacks too much of the log; try again when it has caught up",
-    ChangeRefusal.QUORUM_AT_RISK: "too few of those that would vote are heard from; see to them first",
-    ChangeRefusal.TRANSFERRING: "leadership is being handed over; try again",
-    ChangeRefusal.NOTHING_TO_DO: "it is like that already",
+    ChangeRefusal.TOO_MANY_LEARNERS: "the maximum number of learners is reached",
+    ChangeRefusal.TOO_MANY_MEMBERS: "the maximum number of members is reached",
+    ChangeRefusal.LEARNER_BEHIND: "the learner is too far behind the leader; try again when it has caught up",
+    ChangeRefusal.QUORUM_AT_RISK: "too few of the resulting voters are reachable; restore them first",
+    ChangeRefusal.TRANSFERRING: "a leadership transfer is in progress; try again",
+    ChangeRefusal.NOTHING_TO_DO: "the requested state is already in effect",
     ChangeRefusal.MALFORMED: "the change contradicts itself, or is too large",
     ChangeRefusal.ACKS_IMPOSSIBLE: "the ack policy asks for more members, or other labels, than there are",
-    ChangeRefusal.ACKS_CHANGED: "somebody else has changed the ack policy; look at it, and try again",
+    ChangeRefusal.ACKS_CHANGED: "somebody else has changed the ack policy; check it, and try again",
 }
 
-_PASSING_REFUSALS = frozenset(
+_TRANSIENT_REFUSALS = frozenset(
     {
         ChangeRefusal.NOT_LEADER,
         ChangeRefusal.NOT_READY,
@@ -160,7 +160,7 @@ _PASSING_REFUSALS = frozenset(
 
 
 class TransferFailed(RaftError):
-    """Leadership was not handed over; the text says why. This member may still lead."""
+    """The leadership transfer failed; the message says why. This member may still be the leader."""
 
     retryable = True
 
@@ -203,7 +203,8 @@ class NoQuorum(RaftError):
 
 
 class OutcomeUnknown(RaftError):
-    """The proposal may have been applied, or may be applied later. Check before you repeat it."""
+    """The proposal may have been applied, or may be applied later. Unless the command is idempotent, check
+    before you retry it."""
 
     applied = "unknown"
 

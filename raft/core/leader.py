@@ -183,7 +183,7 @@ class Leadership:
         self._tickets: dict[tuple[NodeId, int], SeenTickets] = {}
         self._ticks = 0
         self.transfer: Transfer | None = None
-        """Leadership is being handed over: nothing may be appended until that is done or given up."""
+        """A leadership transfer is in progress: nothing may be appended until it is done or aborted."""
         self.has_changed = True
         """Something changed since the last `replicate`."""
         self.gathers = False
@@ -307,7 +307,7 @@ class Leadership:
             return transfer.target
         target = target or self.best_successor()
         if transfer is not None and transfer.target != target:
-            raise TransferFailed(f"leadership is being handed over to {transfer.target:x} already")
+            raise TransferFailed(f"leadership is already being transferred to {transfer.target:x}")
         if target == self._config.node_id or target not in self._membership.voters:
             raise TransferFailed(f"{target:x} is not another voter" if target else "there is no other voter")
         if self.is_recovering(target):
@@ -343,7 +343,7 @@ class Leadership:
         )
 
     def _maybe_time_out(self, member: NodeId) -> None:
-        """Tell `member` to campaign if it is the transfer's target and lacks nothing. This is repeated at
+        """Tell `member` to campaign if it is the transfer's target and lacks nothing. This is sent again at
         each of its answers: the message may be lost, and a late one is of an older term."""
         transfer = self.transfer
         if (
@@ -387,11 +387,11 @@ class Leadership:
         self.control_indexes = [older for older in self.control_indexes if older > self._log.commit_index]
         self.control_indexes.append(entry.index)
 
-    def is_repeated(self, propose: Propose | ChangeRequest) -> bool:
+    def is_duplicate(self, propose: Propose | ChangeRequest) -> bool:
         """Note a forwarded batch; return whether it has come before in this term.
 
-        A gRPC stream repeats nothing, but another network may, or somebody who recorded it (fault matrix M6).
-        If the commands were appended twice, they would be applied twice.
+        A gRPC stream duplicates nothing, but another network may, or somebody may replay it (fault matrix
+        M6). If the commands were appended twice, they would be applied twice.
         """
         run = (propose.sender, propose.run_id)
         seen = self._tickets.get(run)

@@ -8,9 +8,9 @@
 Numbers are little-endian, and the ids of a set are in rising order: each Membership has exactly one form. All
 faults are ValueError.
 
-The lowest version that can represent the configuration is written, so that an older release can read the log
-if possible. It refuses other versions: otherwise it would commit or acknowledge what the policy forbids, or
-skip commands.
+The lowest version that can represent the configuration is written, so that release c576c7b, which knows
+versions 1 and 2, can read the log if possible. It refuses other versions: otherwise it would commit or
+acknowledge what the policy forbids, or skip commands.
 """
 
 from __future__ import annotations
@@ -140,15 +140,15 @@ def decode_membership(data: bytes | memoryview) -> Membership:
             offset += _COUNT.size + count
             kinds = data[offset - count : offset]
             if not kinds or any(low >= high for low, high in pairwise(kinds)):
-                raise ValueError("kinds of commands are invalid, out of order, or doubled")
+                raise ValueError("kinds of commands are invalid, out of order, or duplicated")
     except struct.error:
-        raise ValueError("a membership that is cut off") from None
+        raise ValueError("a truncated membership") from None
     if offset != len(data):
         raise ValueError(f"{len(data) - offset} bytes after a membership")
     voters, learners, outgoing, learners_next, removed = groups
     for ids in (*groups[:4], [node_id for node_id, _ in details], [node_id for node_id, _ in labels]):
         if any(low >= high for low, high in pairwise(ids)):
-            raise ValueError("ids of a membership are out of order, or doubled")
+            raise ValueError("ids of a membership are out of order, or duplicated")
     membership = Membership(
         voters=frozenset(voters),
         learners=frozenset(learners),

@@ -129,7 +129,7 @@ class RecoveryGoal(_Message):
     earlier acknowledgements.
 
     With run id 0 it goes to a member that has acknowledged everything through `index`, but has less and does
-    not know it: its disk was set back. Members of older versions ignore it.
+    not know it: its disk was set back. Members that run release c576c7b ignore it.
     """
 
     run_id: int

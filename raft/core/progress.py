@@ -5,7 +5,8 @@
                its stream breaks.
     REPLICATE  The position is known: appends go out without waiting, as far as the window allows.
     SNAPSHOT   The log no longer has the entries that it needs: the driver sends a snapshot. Nothing else goes
-               out until that has ended, well or not, or the member turns out to have caught up without it.
+               out until that has ended, successfully or not, or the member turns out to have caught up
+               without it.
 
         PROBE --accepted--> REPLICATE --refused, unreachable--> PROBE
         any --compacted--> SNAPSHOT --finished, failed, caught up--> PROBE

@@ -8,7 +8,7 @@
     a read is confirmed              read_index, _finish_reads
     commands are proposed            propose
     the membership changes           propose_change, _continue_change
-    leadership is handed over        transfer_leadership
+    leadership is transferred        transfer_leadership
     a member recovers lost data      set_back, become_recovered; the rules are in recovery.py
     time passes                      tick
     work is handed out               ready
@@ -36,7 +36,7 @@ What is durable before what (paper Figure 2, dissertation 10.2.1)
     log that is lost, would elect us without a committed entry (found by the simulator).
 
 After a crash only the log and HardState are left, and nothing else is needed: the next leader's first entry
-finds `commit_index` again, and clients repeat their reads and proposals.
+finds `commit_index` again, and clients retry their reads and proposals.
 
 Who counts
 ----------
@@ -851,7 +851,7 @@ class Raft:
             # A candidate: its votes were asked of the voters of another configuration. Counted in this one,
             # they could elect a second leader of the term.
             self.become_follower(self.term, NO_NODE)
-        # A snapshot of an older release names no members: then those count that were committed before it.
+        # A snapshot from a build before release c576c7b names no members: use the last committed ones.
         membership = meta.membership if meta.membership.voters else self.membership.committed
         self.log.restore(meta.index, meta.term)
         self.configurations.restore(meta.index, membership)
@@ -981,15 +981,15 @@ class Raft:
         """Append commands at the leader, all or none; return the index of the first. Raises as `propose`."""
         self._check_size(payloads)
         if leadership.transfer is not None:
-            raise Transferring("leadership is being handed over")
+            raise Transferring("a leadership transfer is in progress")
         if leadership.refuses_commands:
             raise AcksMissing(
-                "too few members acknowledge, and the ack policy takes nothing new until they do"
+                "too few members acknowledge, and the ack policy rejects new commands until they do"
             )
         return leadership.append_commands(payloads)
 
     def _step_propose(self, message: Propose, leadership: Leadership) -> None:
-        if not message.payloads or leadership.is_repeated(message):
+        if not message.payloads or leadership.is_duplicate(message):
             return
         try:
             self._append_commands(leadership, message.payloads)
@@ -1080,7 +1080,7 @@ class Raft:
         return self._append_control(self._leading(), _MEMBERSHIP, data)
 
     def _step_change_request(self, message: ChangeRequest, leadership: Leadership) -> None:
-        if leadership.is_repeated(message):
+        if leadership.is_duplicate(message):
             return
         index: LogIndex = 0
         refusal, refused_id = None, NO_NODE
@@ -1160,7 +1160,7 @@ class Raft:
             return
         leadership.transfer = None
         if self._has_retired() or self._is_log_stalled:
-            # Nobody took over. A member must not lead for ever a cluster that it has left, or one that its
+            # Nobody took over. A member must not lead forever a cluster that it has left, or one that its
             # disk holds up.
             self.become_follower(self.term, NO_NODE)
         else:

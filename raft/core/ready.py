@@ -15,9 +15,9 @@ nothing else in it is about Raft:
        done. These entries are already durable on this node.
     6. Serve ready.reads once the state machine has applied their index.
     7. Send a snapshot of the state machine to each member in ready.snapshots_wanted. When that has ended,
-       well or not, call core.snapshot_finished(member, index). `index` is that of the snapshot if the member
-       says that it has that much now, else 0. After a failure, pause before the call: the member is probed at
-       once and will be wanted again.
+       successfully or not, call core.snapshot_finished(member, index). `index` is that of the snapshot if the
+       member says that it has that much now, else 0. After a failure, back off before the call: the member is
+       probed at once and will be wanted again.
     8. Offer a snapshot that has come in whole: core.offer_snapshot(meta). If that returns True, a later
        `ready.append` names it. Then, in this order: the state machine finishes what it was given and installs
        the snapshot; the log writer writes the append; the driver publishes, calls

@@ -9,8 +9,8 @@ stays a voter, so the others need a majority without it. Term and vote are not l
 exact for those), so it cannot vote twice. (A member that was set back may have forgotten its vote: see
 `Raft._take_append`.)
 
-The danger is this story. X acknowledged entries 91 to 100 to leader L of this very term, lost them, and says
-nothing. L commits 100 by X's word and dies. Z, which has 80, is elected by X: what was acknowledged to a
+The danger is this scenario. X acknowledged entries 91 to 100 to leader L of this very term, lost them, and
+says nothing. L commits 100 by X's word and dies. Z, which has 80, is elected by X: what was acknowledged to a
 client is gone. An entry of the leader's own term that is committed and durable at X is no proof of recovery
 either, since 90 may be one. So the leader has to take part:
 

@@ -129,8 +129,8 @@ class Membership:
     ack: AckSettings = NO_ACKS
     command_kinds: tuple[int, ...] = ()
     """Kinds of commands that the log may contain although the application's first release did not know them,
-    in rising order. The application chooses the numbers, and none is ever taken back. The first release
-    cannot read such a configuration, so it cannot skip a command."""
+    in rising order. The application chooses the numbers, and none is ever taken back. Release c576c7b cannot
+    read such a configuration, so it cannot skip a command."""
 
     def __post_init__(self) -> None:
         if self.learners & (self.voters | self.voters_outgoing):

@@ -5,7 +5,7 @@ A slice is one call of StateMachine.apply: large enough that many commands share
 enough that a few slices fit into the time budget of a turn. Then the event loop goes on: heartbeats go out
 while a long log is replayed.
 
-An error raised *by* apply ends the node. Other nodes have applied the same command, or will, and a state
+An error raised *by* apply stops the node. Other nodes have applied the same command, or will, and a state
 without it would differ from theirs.
 """
 
@@ -93,7 +93,7 @@ class Applier:
         self.is_busy = False
         """Whether entries wait to be applied, or are being applied."""
         self._group: _Group | None = None
-        """The slice under way, if the machine paused in the middle of it."""
+        """The slice under way, if the machine yielded in the middle of it."""
         self._apply_sliced = getattr(machine, "apply_sliced", None)
         self._queued_index: LogIndex = queued_index
         self._begun_index: LogIndex = queued_index
@@ -280,7 +280,7 @@ class Applier:
 
 
 def _whole(machine: StateMachine, commands: Sequence[Command], applied_index: LogIndex) -> _Work:
-    """Wrap `apply` of a machine that never pauses as a generator, like `apply_sliced`."""
+    """Wrap `apply` of a machine that never yields as a generator, like `apply_sliced`."""
     yield from ()
     return machine.apply(commands, applied_index)
 

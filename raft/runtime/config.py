@@ -1,4 +1,4 @@
-"""Settings of a node: who it is, where it listens, and every limit of the runtime."""
+"""The settings of a node: its identity, its addresses, and every limit of the runtime."""
 
 from __future__ import annotations
 
@@ -28,110 +28,105 @@ first."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """Settings of one node. Construction raises ConfigError, which lists all faults at once."""
+    """The settings of one node. Construction raises ConfigError, which lists everything that is invalid.
+
+    Identity and addresses:
+        data_dir: The directory for the log and the node's identity, created if it does not exist. It
+            remembers the next three settings, so they are needed only at the first start.
+        node_id: This node's id, a key of `members`. Fixed for the life of the data directory.
+        cluster_id: The same at every member, and different from that of any other cluster on the network:
+            members refuse peers with another one. By default it is derived from the ids and URLs of
+            `members`.
+        members: The cluster's initial members by id, with names and URLs (http://host:port); see
+            `members_at`. Stored when the data directory is created; later the ids must be the same. This
+            member is among them, unless it joined later. New URLs are tried besides the stored ones, so that
+            machines can move.
+        founds_by_majority: Whether a majority of `members` can bootstrap the cluster, without waiting for
+            all. Unsafe: members with wiped disks could then bootstrap it again, and acknowledged writes would
+            be lost (raft.runtime.membership.first_vote).
+        name: This member's display name. By default the one in `members`.
+        peer_urls: Where the other members reach this one. By default the URLs in `members`, or else those
+            that the cluster has stored.
+        listen_peer_urls: Where to listen for peers. By default at this member's peer URLs.
+        learners_max: The most learners that the group may have at a time.
+        transport: Settings of the gRPC transport, including TLS.
+
+    Timing:
+        tick_interval_s: The length of a tick, Raft's unit of time. Deadlines are checked once per tick.
+        heartbeat_ticks: The leader's heartbeat interval; 100 ms by default.
+        election_timeout_ticks: The shortest election timeout. Each timeout is drawn between this and twice
+            this; 1 to 2 s by default.
+        turn_budget_s: How long the node processes messages, or applies entries, before it yields to the event
+            loop.
+        stop_drain_s: How long `stop` waits for proposals in flight.
+
+    Limits on requests:
+        command_bytes_max: The size limit of one command. A larger one raises ProposalTooLarge.
+        proposals_waiting_max, proposals_waiting_bytes_max: The most pending proposals, and their total size.
+            Beyond either, `propose` raises Overloaded.
+        proposal_batch_max, proposal_batch_bytes_max: The most proposals that are appended, or forwarded to
+            the leader, as one batch, and their total size. A larger proposal goes alone.
+        reads_waiting_max: The most pending calls of `read_barrier`. Beyond it, they raise Overloaded.
+
+    Writes that only the leader acknowledges (raft.runtime.acks.leader_acks):
+        allows_leader_ack: Whether `propose_leader_acked` is allowed. It acknowledges writes before a majority
+            has them, so they can be lost with their leader.
+        unreplicated_entries_max, unreplicated_bytes_max, unreplicated_ms_max: Limits on such writes that a
+            majority does not have yet: their number, their total size, and the age of the oldest. Beyond any
+            of them, more are refused. This bounds what one leader change can lose.
+
+    The log:
+        log_bytes_max: How much of the log is kept for members that lag. A member that is further behind gets
+            a snapshot. Only whole segments are dropped, so there may be one more. Up to twice as much is kept
+            while a snapshot is being sent.
+        log_segment_bytes: The size of each log file, which is preallocated.
+        high_water_interval_s: How often the log's length is recorded in a separate file, so that the loss of
+            its tail is detected.
+        log_stall_exit_s: The node stops if a write of the log hangs for this long, but not before three
+            election timeouts, so that another member can take over. Counted in ticks: see
+            raft.runtime.log_stalls.
+
+    Snapshots:
+        snapshot_bytes_per_s_max: The rate limit for sending to one member. The sender also idles as long as
+            it works, to leave time for other requests.
+        snapshot_stall_s: An attempt fails after this long without receiving a chunk, or without room to send
+            one.
+        snapshot_keep_s: How long both sides keep an interrupted transfer, so that it can resume.
+        snapshot_retry_s: The initial backoff after a failed attempt.
+    """
 
     data_dir: str
-    """Directory of the log and the identity. Created if it does not exist. Once it does, it knows the next
-    three settings."""
-
     node_id: NodeId = NO_NODE
-    """This node's id, a key of `members`. Fixed for the life of the data directory."""
-
     cluster_id: int = 0
-    """The same at every member, and different from that of any other cluster on the network: members refuse
-    peers with another one. If left out, it is made of the ids and URLs of `members`."""
-
     members: Mapping[NodeId, InitialMember] = field(default_factory=dict)
-    """The members that the cluster began with, by id: name and URLs (http://host:port). Stored when the data
-    directory is created; later the ids must be the same. This member is among them, unless it joined. URLs
-    that were not given at first are tried besides the known ones, after machines have moved."""
-
     founds_by_majority: bool = False
-    """Whether a new cluster may begin before all of `members` have met. Then members with emptied disks can
-    begin it anew, and acknowledged writes are lost (raft.runtime.membership.first_vote)."""
-
     name: str = ""
-    """This member's name, for people. If left out, the one in `members`."""
-
     peer_urls: tuple[str, ...] = ()
-    """Where the other members reach this one. If left out, those in `members`, or else those that the cluster
-    knows."""
-
     listen_peer_urls: tuple[str, ...] = ()
-    """Where to listen for peers. If left out, at this member's peer URLs."""
-
     learners_max: int = 1
-    """Learners that the group may have at a time."""
-
     tick_interval_s: float = 0.05
-    """Length of the core's unit of time. Deadlines are checked once a tick."""
-
     heartbeat_ticks: int = 2
     election_timeout_ticks: int = 20
-    """See raft.core.config.Config: 100 ms, and 1 to 2 s."""
-
     command_bytes_max: int = 2 * MIB
-    """One command. A larger one is refused with ProposalTooLarge."""
-
     proposals_waiting_max: int = 65_536
-    """Proposals that callers wait for. With more, `propose` raises Overloaded."""
-
     proposals_waiting_bytes_max: int = 64 * MIB
-
     proposal_batch_max: int = 4096
-    """Proposals that the core takes, or forwards to the leader, as one batch."""
-
     proposal_batch_bytes_max: int = 1 * MIB
-    """The same in bytes. A larger proposal goes alone."""
-
     reads_waiting_max: int = 65_536
-
     allows_leader_ack: bool = False
-    """Whether `propose_leader_acked` is allowed: it acknowledges writes before a majority has them, which are
-    lost with their leader. See raft.runtime.acks.leader_acks."""
-
     unreplicated_entries_max: int = 1000
-    """Writes of that kind that a majority does not have yet; more are refused. This and the next two settings
-    bound what one change of leader can lose."""
-
     unreplicated_bytes_max: int = MIB
-
     unreplicated_ms_max: int = 1000
-    """How long the oldest of them may not have been replicated."""
-
     turn_budget_s: float = 0.005
-    """After this time with messages, or with applying, the event loop gets its turn."""
-
     high_water_interval_s: float = 0.1
-    """How often the length of the log is recorded in a file of its own, so that a lost end is noticed."""
-
     log_stall_exit_s: float = 20.0
-    """The node ends when a write of the log has not returned for this time, but not before three election
-    timeouts, so that others can take over. Counted in ticks: see raft.runtime.log_stalls."""
-
     log_bytes_max: int = 512 * MIB
-    """How much of the log is kept for members that are behind. A member further back gets a snapshot. Only
-    whole segments are dropped, so there may be one more. Up to twice as much is kept while a snapshot is
-    sent."""
-
     log_segment_bytes: int = 64 * MIB
-    """Size of each file of the log, which is allocated in advance."""
-
     snapshot_bytes_per_s_max: int = 64 * MIB
-    """To one member. The sender also rests as long as it works, to leave time for other requests."""
-
     snapshot_stall_s: float = 10.0
-    """An attempt ends after this time without a piece, or without room to send one."""
-
     snapshot_keep_s: float = 60.0
-    """How long both sides keep what they have after a break, to go on from there."""
-
     snapshot_retry_s: float = 1.0
-    """Pause after an attempt that failed."""
-
     stop_drain_s: float = 1.0
-    """How long `stop` waits for proposals that are on their way."""
-
     transport: TransportOptions = field(default_factory=TransportOptions)
 
     def __post_init__(self) -> None:

@@ -1,14 +1,14 @@
-"""When the time of a waiting proposal or read is over.
+"""Deadlines of pending proposals and reads, kept in time slots like a timer wheel.
 
     submit -> add -> with each tick the driver calls its owner -> pop_due -> the caller gets an error
 
 Proposals, Reads, AckWaits and LeaderAcks have one of these each, and enforce their deadlines in `expire`
 (AckWaits: in `tick`).
 
-A timer of the event loop for each proposal would cost more than the proposal, and nearly all of them would be
-cancelled. Here a deadline costs one append to a list, and nothing when it is no longer needed: the owner
-looks whether the item still waits. What is done stays in its slot until the time of that slot has come:
-30,000 proposals a second with a timeout of 7 s are 8 MB of integers.
+An event loop timer for each proposal would cost more than the proposal, and nearly all of them would be
+cancelled. Here a deadline costs one append to a list, and nothing to cancel: the owner checks whether the
+item is still pending. A finished item stays in its slot until that slot is due: 30,000 proposals a second
+with a timeout of 7 s are 8 MB of integers.
 """
 
 from __future__ import annotations

@@ -420,7 +420,7 @@ class Driver:
         self._turn()
         if not self._stopped:
             self.group.tick(now_s)
-            if self._core.has_ready() or self.tracker.has_news:
+            if self._core.has_ready() or self.tracker.has_work:
                 self.wake()
         if self._stopped:
             return
@@ -474,7 +474,7 @@ class Driver:
                 self.proposals.feed()
             if self.reads.fresh:
                 self.reads.asked(core.read_index())
-            if core.has_ready() or self.tracker.has_news:
+            if core.has_ready() or self.tracker.has_work:
                 self._take(core.ready(), outgoing)
             if outgoing:
                 self._transport.send(outgoing)
@@ -482,7 +482,7 @@ class Driver:
                 self._follow_write()
             if self.applier.is_busy and (applied_index := self.applier.run()):
                 self._applied(applied_index)
-            if self.acks.has_news:
+            if self.acks.needs_judging:
                 self.acks.judge()
             if self.leader_acks is not None:
                 self.leader_acks.update()
@@ -493,7 +493,7 @@ class Driver:
             return
         self.stats.turns += 1
         has_work = self._messages or (self.applier.is_busy and self.applier.has_work)
-        if has_work or core.has_ready() or self.tracker.has_news:
+        if has_work or core.has_ready() or self.tracker.has_work:
             self.wake()
 
     def _share_round(self, *, has_own: bool) -> None:

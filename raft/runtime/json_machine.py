@@ -1,10 +1,10 @@
 """JsonMachine: a state machine made of one function and a small state of plain data.
 
-The state is in memory. Its image, which is JSON, serves as the file on disk, as the snapshot for other
-members, and as what to return to when a command fails half-way.
+The state is in memory. Its JSON image serves as the file on disk, as the snapshot for other members, and as
+the point to roll back to when a command fails halfway.
 
-A member that has restarted must go on exactly like one that has not. So the state may only hold what JSON
-gives back as it was: a tuple would be a list after a restart, and a defaultdict a dict.
+A member that has restarted must behave exactly like one that has not. So the state may hold only what
+survives a round trip through JSON: after a restart, a tuple would be a list, and a defaultdict a dict.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ _TOO_DEEP: Final = f"the command is nested deeper than {COMMAND_DEPTH_MAX} level
 _STRING_OR_BRACKET: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|[][{}]', re.DOTALL)
 
 COMMAND_OVERHEAD_BYTES: Final = 256
-"""What a command costs besides its bytes: memory, and time to apply it again."""
+"""What a command costs besides its bytes: memory, and time to replay it."""
 
 KEPT_BYTES_MAX: Final = 1024 * 1024
-"""Commands since the last image, at least 4,000 small ones. A start applies them again, and so does a command
-that fails. If the state is larger, they may have twice its size, so that images remain the smaller part of
-the work."""
+"""The limit for commands kept since the last image: at least 4,000 small ones. They are replayed at startup,
+and after a command fails. If the state is larger, they may reach twice its size, so that images remain the
+smaller part of the work."""
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _STRINGS: Final = frozenset({str})
@@ -125,29 +125,30 @@ def _unpack(data: bytes, path: str) -> _Image:
 
 
 class JsonMachine(Generic[S]):
-    """A raft.SnapshotMachine that calls `apply(state, command)` for each command, and does the rest itself.
+    """A ready-made raft.SnapshotMachine: it calls `apply(state, command)` for each command, and handles
+    persistence and snapshots itself.
 
-    `apply` changes the state in place, and returns what the caller of `propose` gets. If it raises an
-    exception, the caller gets that, and the state is as before the command. This takes as long as reading the
-    whole state. An exception that `apply` returns is also raised to the caller, and takes no time. `apply`
-    must depend on nothing but its two arguments.
+    `apply` must be deterministic: it may depend only on its two arguments. It changes the state in place, and
+    its return value is the result of `propose`. If it raises an exception, the caller of `propose` gets that,
+    and the state is rolled back, which takes as long as reading the whole state. An exception that `apply`
+    returns is also raised to the caller, without that cost.
 
-    `state` is the first state of a new cluster: a dict or a list, which holds only dicts with strings as
-    keys, lists, str, int, float, bool and None, each dict and list in one place only. If `apply` puts
-    anything else into it, the node stops.
+    `state` is the initial state of a new cluster: a dict or a list that contains only dicts with string keys,
+    lists, str, int, float, bool and None, with no dict or list referenced twice. If `apply` puts anything
+    else into it, the node stops.
     """
 
     def __init__(self, apply: Callable[[S, Any], object], state: S) -> None:
         if type(state) not in (dict, list):
             raise TypeError("the state must be a dict or a list, so that apply can change it")
         if inspect.iscoroutinefunction(apply):
-            raise TypeError("apply must not be async: a command takes effect without a pause")
+            raise TypeError("apply must not be async: a command must take effect atomically")
         self._function = apply
         self._path = ""
         self._lock = Lock()
         """Held while the state is changed, or written as JSON by the thread of `flush`."""
         self._is_interrupted = False
-        """Whether `apply` has ended half-way, as by a MemoryError. The state is of no index then, and a
+        """Whether `apply` has ended halfway, as by a MemoryError. The state is of no index then, and a
         `flush` that has waited for the lock must not write it."""
         self._first_image = _Image(0, _encode_state(state))
         self._flush_after_bytes = 1
@@ -155,8 +156,8 @@ class JsonMachine(Generic[S]):
 
     @property
     def state(self) -> S:
-        """The state as of `applied_index`. Only read it, and before the next await: later it may be another
-        object."""
+        """The state as of `applied_index`. Treat it as read-only, and do not keep it across an await: it may
+        be replaced by another object."""
         return self._state
 
     @property
@@ -168,7 +169,7 @@ class JsonMachine(Generic[S]):
         return hashlib.sha256(_encode_state(self._state)).hexdigest()
 
     def use_directory(self, path: str) -> None:
-        """Continue with what an earlier process left in this directory."""
+        """Load the state that an earlier process saved in this directory."""
         self._path = f"{path}/{FILE_NAME}"
         image = self._first_image
         try:

@@ -2,11 +2,11 @@
 
     well --one job takes `stall_ticks`--> stalled --it returns--> well
                                              |
-                                             '--the same job takes `exit_ticks`--> the node ends
+                                             '--the same job takes `exit_ticks`--> the node stops
 
 A leader whose disk hung for half a minute kept sending heartbeats, so nobody replaced it (etcd #15247, trap
 31). Here the core is told after an election timeout, and hands leadership over. After a longer limit the
-process ends: everyone notices a process that is gone, and hardly anyone one that is slow (CockroachDB: after
+process exits: everyone notices a process that is gone, and hardly anyone one that is slow (CockroachDB: after
 20 s).
 
 The time of the current job is counted in ticks, not in seconds. After a pause of the whole process (SIGSTOP,
@@ -87,7 +87,7 @@ class StallDetector:
             self._stats.log_stalls += 1
             logger.warning(
                 "a write of the log in %s has not returned for %.3g s: the disk hangs. If this member leads, "
-                "it hands over; after %.3g s it ends",
+                "it hands over; after %.3g s it stops",
                 self._path,
                 stalled_s,
                 self._exit_ticks * self._tick_s,

@@ -52,7 +52,7 @@ class LogWriter:
     ) -> None:
         """`written` is called with appends that are durable, and `compacted` after compactions, both in the
         order of the log. `failed` gets the first error, after which nothing more is written: a failed sync is
-        never repeated."""
+        never retried."""
         self._log = log
         self._worker = worker
         self._stats = stats

@@ -1,18 +1,18 @@
-"""A member of a Raft group in this process: what `import raft` is for.
+"""A member of a Raft group in this process: the library's main entry point.
 
     node = await Node.start(NodeConfig(...), machine)
     result = await node.propose(b"command", timeout_s=5.0)
     await node.read_barrier(timeout_s=5.0)      # and then read the state machine
     await node.stop()
 
-This file has every method that a user calls, and the end of a node. parts.py opens what it consists of, and
-driver.py runs it.
+This file has every method that a user calls, and the shutdown. parts.py opens the node's components, and
+driver.py runs them.
 
-A fatal error (the log cannot be written, an invariant is broken, the state machine raised) ends the node: it
-sends and applies nothing more, fails every waiting call, and says whether it was applied. `wait_stopped`
-raises the error. The process should then end. It can be started again at any time; what was acknowledged is
-on disk. After LogStalled the process must end, because the node leaves its threads, files and lock as they
-are.
+A fatal error (the log cannot be written, an invariant is broken, the state machine raised) stops the node: it
+sends and applies nothing more, and fails every pending call with an error that says whether it was applied.
+`wait_stopped` raises the error, and the process should then exit. It can be restarted at any time; what was
+acknowledged is on disk. After LogStalled the process must exit, because the node does not release its
+threads, files and lock.
 """
 
 from __future__ import annotations
@@ -67,17 +67,17 @@ logger = logging.getLogger(__name__)
 DEFAULT_FACTORIES = NodeFactories()
 
 TIMEOUT_S: Final = 5.0
-"""How long calls wait unless they say otherwise: longer than an election takes."""
+"""The default timeout of calls: longer than an election takes."""
 
 TIMEOUT_S_MAX: Final = 86_400.0
-"""The longest time that a proposal, a read or a change may wait: a day. What waits for ever is a leak."""
+"""The largest timeout of a proposal, a read or a membership change: a day. What waits forever is a leak."""
 
 _NO_WISH: Final = AckRequest()
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """A copy of what the node knows, for people and tests."""
+    """A point-in-time copy of a node's state, for monitoring and tests."""
 
     node_id: NodeId
     cluster_id: int
@@ -88,33 +88,35 @@ class NodeStatus:
     commit_index: LogIndex
     applied_index: LogIndex
     flushed_index: LogIndex
-    """Through which index the state machine is certainly durable."""
+    """The index up to which the state machine is certainly durable."""
     first_index: LogIndex
     last_index: LogIndex
     connected: frozenset[NodeId]
     """Members to which there is a stream."""
     is_log_stalled: bool = False
-    """A write of the log takes longer than an election timeout: the disk hangs."""
+    """Whether a write of the log has been pending for longer than an election timeout: the disk hangs."""
     is_recovering: bool = False
-    """It lost durable data, and has no vote until it has got it back."""
+    """Whether this member lost durable data. It cannot vote until it has caught up with a leader."""
     missing: tuple[str, ...] = ()
-    """Names of initial members that this one has not met. A new cluster begins when all have met."""
+    """Names of the initial members that this one has not been in contact with. A new cluster bootstraps only
+    when all its members have been in contact."""
     log_sync_s: float = 0.0
-    """The shortest that a sync of the log took lately."""
+    """The lowest recent latency of a sync of the log."""
     member_delays_s: Mapping[NodeId, float] = field(default_factory=dict)
-    """At the leader: the shortest that each other member took lately to have a write on its disk."""
+    """At the leader: for each other member, the lowest recent latency until it had a write on its disk."""
     unreached: Mapping[NodeId, str] = field(default_factory=dict)
-    """Members that get no messages from this one now, each with the reason."""
+    """Members that this one cannot send to now, each with the reason."""
 
 
 class Node:
-    """Made by `start`. All methods are called on the event loop's thread."""
+    """One member of a Raft group. Create it with `Node.start`, and call all methods on the event loop's
+    thread."""
 
     node_id: NodeId
     cluster_id: int
 
     def __init__(self, config: NodeConfig, parts: Parts) -> None:
-        """For `start` alone."""
+        """Not for direct use: call `Node.start`."""
         self.config = config
         self.node_id = parts.directory.identity.node_id
         self.cluster_id = parts.directory.identity.cluster_id
@@ -151,18 +153,21 @@ class Node:
         application_note: bytes = b"",
         factories: NodeFactories = DEFAULT_FACTORIES,
     ) -> Self:
-        """Open the data directory, listen, and begin to take part.
+        """Open the data directory, listen for peers, and join the protocol. Does not wait for a leader.
 
-        `directory`: one that the caller has opened, and closes after `stop`, so that its lock also guards the
-        state machine's files. If left out, the node opens `config.data_dir`. `transport`: a network other
-        than gRPC. `wrap_transport`: returns what to use in its place, such as a FaultyTransport around it.
-        `application_note`: given to new members together with the description of the cluster.
-        `make_worker`, `factories`: for tests and the simulator. The node owns the state machine from here on,
-        and closes it even if this raises.
+        The node owns the state machine from here on, and closes it even if this raises.
+
+        * `directory`: a data directory that the caller has opened, and closes after `stop`, so that its lock
+          also guards the state machine's files. By default the node opens `config.data_dir`.
+        * `transport`: a network other than gRPC.
+        * `wrap_transport`: gets the transport and returns the one to use, such as a FaultyTransport around
+          it.
+        * `application_note`: passed to new members with the description of the cluster.
+        * `make_worker`, `factories`: for tests and the simulator.
 
         Raises TypeError if `state_machine` lacks a method, ConfigError, StorageError (see
         raft.storage.errors: each names the file and what to do), ListenError, and MemberRemoved if this
-        member was removed from the cluster. Does not wait for a leader.
+        member was removed from the cluster.
         """
         check_machine(state_machine)
         closing = Closing()
@@ -184,7 +189,7 @@ class Node:
             try:
                 await closing.close()
             except Exception as error:
-                logger.warning("what a failed start had opened could not be closed: %s", error)
+                logger.warning("cleanup after a failed start also failed: %s", error)
             raise
         node._driver.start()
         return node
@@ -197,16 +202,18 @@ class Node:
     async def propose(
         self, command: CommandData, *, timeout_s: float = TIMEOUT_S, patience_s: float = 0.0
     ) -> object:
-        """Replicate `command` and return what this node's state machine made of it. A list or a dict goes
-        into the log as JSON.
+        """Replicate `command`, wait until this node has applied it, and return the state machine's result.
 
-        `patience_s`, up to 0.05: the leader may hold the command back for this long, so that it shares one
-        sync with commands of other members. That pays if each member proposes batch after batch.
+        A list or a dict is encoded as JSON.
 
-        Raises ProposalTooLarge, Overloaded, NotLeader (no leader was found in time), AcksMissing, Stopping:
-        the command was certainly not applied. Raises OutcomeUnknown if it may have been, or may yet be, and
-        PolicyUnmet if it was, but the cluster's ack policy was not met in time.
-        An Exception that the state machine returned as the result is raised as it is.
+        `patience_s`, at most 0.05, is a batching delay: the leader may hold the command back for this long,
+        so that it shares one sync with commands of other members. That pays off if each member proposes batch
+        after batch.
+
+        Raises ProposalTooLarge, Overloaded, NotLeader (no leader was found in time), AcksMissing or Stopping
+        if the command was certainly not applied. Raises OutcomeUnknown if it may have been, or may yet be,
+        and PolicyUnmet if it was applied but the cluster's ack policy was not met in time. If the state
+        machine returns an Exception as the result, that is raised.
         """
         return await self.propose_nowait(command, timeout_s=timeout_s, patience_s=patience_s)
 
@@ -226,8 +233,8 @@ class Node:
     async def propose_acked(
         self, command: CommandData, *, timeout_s: float = TIMEOUT_S, ack: AckRequest | None = None
     ) -> AckedResult:
-        """Do as `propose`, and also tell which members have the write. `ack`: what this one write needs
-        beyond the cluster's ack policy."""
+        """Like `propose`, but also report how many members acknowledged the write (semi-sync). `ack` is what
+        this write requires beyond the cluster's ack policy."""
         return await self.propose_acked_nowait(command, timeout_s=timeout_s, ack=ack)
 
     def propose_acked_nowait(
@@ -243,15 +250,15 @@ class Node:
         return driver.proposals.submit(data, due_s, self._loop, _NO_WISH if ack is None else ack)
 
     async def propose_leader_acked(self, command: CommandData, *, timeout_s: float = TIMEOUT_S) -> LeaderAck:
-        """Return when this member, which must lead, has `command` on its own disk, before a majority has it.
+        """Return as soon as this member, which must be the leader, has `command` on its own disk.
 
-        Such a write is NOT replicated. It is lost if the leader crashes for good, is partitioned, or is
-        deposed before a majority has it. The `unreplicated_` limits of NodeConfig bound how much one change
-        of leader can lose. Never use it for locks, leases or anything that depends on an earlier read. The
-        write is applied when it is committed; `confirm_write` tells what became of it.
+        Such a write is NOT replicated yet. It is lost if the leader fails permanently, is partitioned, or is
+        deposed before a majority has it. The `unreplicated_` limits of NodeConfig bound how much one leader
+        change can lose. Never use it for locks, leases or anything that depends on an earlier read. The write
+        is applied when it is committed; `confirm_write` tells whether it was.
 
-        Raises LeaderAckRefused, and whatever `propose` raises when nothing was applied; OutcomeUnknown if
-        this disk did not have it in time.
+        Raises LeaderAckRefused, and whatever `propose` raises when nothing was applied; OutcomeUnknown if the
+        write was not on this disk in time.
         """
         acks = self._running().leader_acks
         if acks is None:
@@ -262,8 +269,11 @@ class Node:
         return await acks.submit(data, self._loop.time() + timeout_s, self._loop)
 
     async def confirm_write(self, term: Term, index: LogIndex, *, timeout_s: float = TIMEOUT_S) -> WriteFate:
-        """Return what became of the entry that a leader of `term` appended at `index`, by what the cluster
-        has committed now. Any member can answer. Raises as `read_barrier` does; ValueError."""
+        """Return whether the entry that the leader of `term` appended at `index` was committed or lost.
+
+        The answer is linearizable, and any member can give it. Raises ValueError, and what `read_barrier`
+        raises.
+        """
         if term < 1 or index < 1:
             raise ValueError(f"no entry has term {term} and index {index}")
         await self.read_barrier(timeout_s=timeout_s)
@@ -289,13 +299,14 @@ class Node:
         await driver.reads.submit(self._loop.time() + timeout_s, self._loop)
 
     async def wait_replayed(self) -> None:
-        """Return once the state machine has applied all that this node's own disk says is committed.
+        """Return once the state machine has applied everything that this node's own disk records as
+        committed.
 
-        Takes as long as the replay of the log, and needs no other member, unless the state is lost and must
-        come from one. Until then the state is that of the last flush, or empty if it was rebuilt, so a read
-        without a barrier could see older data than this very node has shown before. (Of the last write before
-        a crash the disk may hold the entry, but not yet that it was committed: only a leader knows that.)
-        Raises Stopping.
+        This takes as long as replaying the log, and needs no other member unless the state is lost and must
+        come from a snapshot. Until then the state is that of the last flush, or empty if it is being rebuilt,
+        so a read without a barrier could return older data than this node has returned before. (For the last
+        write before a crash, the disk may hold the entry but not yet the commit index; only a leader knows
+        that it was committed.) Raises Stopping.
         """
         begin_s, begin_index = self._loop.time(), self._core.applied_index
         await self._running().wait_applied(self._committed_at_start)
@@ -309,22 +320,23 @@ class Node:
 
     @property
     def term(self) -> Term:
-        """The current term here. Cheap enough to ask at every request, as `leader` is."""
+        """This node's current term. Cheap enough to read for every request, as `leader` is."""
         return self._core.term
 
     @property
     def leader(self) -> NodeId:
-        """The leader known here; NO_NODE if none is."""
+        """The leader as far as this node knows; NO_NODE if it knows none."""
         return self._core.leader
 
     @property
     def quiet_s(self) -> float:
-        """At the leader: a time that ended with its election. No write that was proposed in it had been
-        answered by then, if a read barrier since the election has ended in the same term."""
+        """At the leader: the length of a quiet period that ended with its election. No write proposed during
+        that period had been acknowledged by its end. Valid only once a read barrier has completed in the same
+        term."""
         return self._parts.quiet_time.before_election_s
 
     def status(self) -> NodeStatus:
-        """Return the current state, or the last one after the end."""
+        """Return the node's current status, or its final one after it has stopped."""
         status, transport = self._core.status(), self._parts.transport
         return NodeStatus(
             node_id=status.node_id,
@@ -363,7 +375,7 @@ class Node:
 
     @property
     def log_syncs(self) -> Durations:
-        """How long the disk took to make batches of the log durable."""
+        """A histogram of how long the syncs of the log took."""
         return self._parts.log.syncs
 
     @property
@@ -386,20 +398,20 @@ class Node:
     #
     # All raise ChangeRefused with the reason, and NotLeader if no leader was found in time: then nothing was
     # changed. They raise Stopping, and OutcomeUnknown if the deadline came first: look at `members` then, and
-    # repeat only what did not happen.
+    # retry only what did not happen.
     #
     # `is_strict`: refuse a change after which the voters that are heard from would be no majority.
 
     @property
     def members(self) -> Mapping[NodeId, MemberInfo]:
-        """The members by id, by the last committed configuration that is known here. Not linearizable: see
+        """The members by id, in the last committed configuration that this node knows. Not linearizable: see
         `read_barrier`."""
         return self._driver.group.members.committed
 
     @property
     def removed_members(self) -> tuple[NodeId, ...]:
-        """Ids of removed members by that configuration, the latest last; very old ones are forgotten. None of
-        these, nor of the present ids, can be used again."""
+        """Ids of removed members, oldest first; very old ones are forgotten. Neither these nor the current
+        ids can be reused."""
         return self._driver.group.members.view.committed.removed
 
     @property
@@ -409,14 +421,17 @@ class Node:
 
     @property
     def command_kinds(self) -> tuple[int, ...]:
-        """Kinds of commands that the log may hold besides those of the application's first release, by the
-        committed configuration."""
+        """The kinds of commands that the committed configuration allows in the log, besides those of the
+        application's first release. See `allow_command_kind`."""
         return self._driver.group.members.view.committed.command_kinds
 
     async def allow_command_kind(self, kind: int, *, timeout_s: float = TIMEOUT_S) -> None:
-        """Let the log hold commands of this kind (0 to 255) from now on, for good. The caller must make sure
-        that all members know the kind, since those of the first release are shut out by it. If one of them
-        leads now, this returns and nothing has changed: look at `command_kinds`."""
+        """Permanently allow commands of this kind (0 to 255) in the log: a feature gate for rolling upgrades.
+
+        The caller must make sure that all members understand the kind, since this shuts out members that run
+        release c576c7b of this library. If such a member is the leader, this returns without effect: check
+        `command_kinds`.
+        """
         await self._change_unless_so(MembershipChange(command_kinds=(kind,)), timeout_s)
 
     async def add_member(
@@ -458,7 +473,8 @@ class Node:
     async def remove_member(
         self, node_id: NodeId, *, is_strict: bool = True, timeout_s: float = TIMEOUT_S
     ) -> None:
-        """Remove a member, for good. This may be the leader: it hands over once the change is committed."""
+        """Remove a member permanently. If it is the leader, it transfers leadership once the change is
+        committed."""
         change = MembershipChange(removes=frozenset({node_id}), is_strict=is_strict)
         await self._change(change, timeout_s, removed=node_id)
 
@@ -498,7 +514,7 @@ class Node:
     async def update_member(
         self, node_id: NodeId, peer_urls: Iterable[str], *, timeout_s: float = TIMEOUT_S
     ) -> None:
-        """Let the others reach a member under other URLs. Raises ValueError for bad ones."""
+        """Change the peer URLs at which the others reach a member. Raises ValueError for invalid ones."""
         info = self._known(node_id)
         urls = check_peer_urls(peer_urls)
         details = ((node_id, encode_details(urls, info.incarnation)),)
@@ -507,8 +523,8 @@ class Node:
     async def set_labels(
         self, node_id: NodeId, labels: Mapping[str, str], *, timeout_s: float = TIMEOUT_S
     ) -> None:
-        """Replace a member's labels, which rules of the ack policy refer to. Refused as ACKS_IMPOSSIBLE if
-        the policy needs one that goes. Raises ValueError for bad ones."""
+        """Replace a member's labels, which the rules of the ack policy refer to. Refused with ACKS_IMPOSSIBLE
+        if the policy needs a label that would be removed. Raises ValueError for invalid labels."""
         if len(labels) > LABELS_MAX:
             raise ValueError(f"{len(labels)} labels; a member has at most {LABELS_MAX}")
         for name, value in labels.items():
@@ -518,10 +534,10 @@ class Node:
         await self._change_unless_so(MembershipChange(labels=((node_id, wanted),)), timeout_s)
 
     async def transfer_leadership(self, target: NodeId = NO_NODE, *, timeout_s: float = TIMEOUT_S) -> None:
-        """Hand leadership over to `target`, or to the most up-to-date voter, and return when it leads.
+        """Transfer leadership to `target`, or to the most up-to-date voter, and return when it is the leader.
 
-        Only the leader can do it. Raises NotLeader elsewhere, TransferFailed, Stopping. Proposals wait
-        meanwhile. Does nothing if `target` leads already.
+        Only the leader can do this; other members raise NotLeader. Also raises TransferFailed and Stopping.
+        Proposals wait during the transfer. Does nothing if `target` is already the leader.
         """
         _check_timeout(timeout_s)
         driver = self._running()
@@ -531,7 +547,7 @@ class Node:
             async with asyncio.timeout(timeout_s):
                 await driver.transfer(target)
         except TimeoutError:
-            raise TransferFailed("the deadline came first; the target may yet take over") from None
+            raise TransferFailed("the leadership transfer timed out; the target may yet take over") from None
 
     async def _change(self, change: MembershipChange, timeout_s: float, removed: NodeId = NO_NODE) -> None:
         driver = self._running()
@@ -565,26 +581,29 @@ class Node:
     async def set_ack_policy(
         self, policy: AckPolicy, *, before: AckPolicy | None = None, timeout_s: float
     ) -> None:
-        """Set what the cluster asks of every write beyond a majority. Any member can be asked. Raises as
-        changes of the members do; refused as ACKS_IMPOSSIBLE if the members could not meet it, and as
-        ACKS_CHANGED if `before` is given and is no longer the policy."""
+        """Set the ack policy (semi-sync): the acknowledgements that every write needs beyond a majority.
+
+        It can be called on any member, and raises what membership changes raise. It is refused with
+        ACKS_IMPOSSIBLE if the members could not meet the policy, and with ACKS_CHANGED if `before` is given
+        and is no longer the current policy.
+        """
         await self._change(MembershipChange(ack=policy, ack_before=before), timeout_s)
 
     @property
     def is_ack_policy_on(self) -> bool:
-        """Whether the cluster asks for anything beyond a majority, by what is known here to be committed.
-        Cheap enough to ask at every request."""
+        """Whether the committed ack policy, as far as this node knows it, requires more than a majority.
+        Cheap enough to read for every request."""
         return self._driver.acks.is_on
 
     @property
     def acks(self) -> AckView:
-        """What is known here of each member's progress: at the leader at first hand, elsewhere by its last
-        word, which a leader gives only while somebody asks."""
+        """Each member's replication progress, as this node knows it. A follower has it from the leader's last
+        report, and the leader reports only while somebody asks."""
         return self._driver.tracker.view
 
     @property
     def ack_stats(self) -> AckStats:
-        """A copy."""
+        """Return a copy of the ack policy's counters, and each member's lag."""
         return self._driver.ack_stats()
 
     # The end
@@ -596,20 +615,22 @@ class Node:
             raise self._fatal
 
     def keep_log(self, bytes_max: int) -> None:
-        """From now on keep this much of the log for members that are behind, in place of `log_bytes_max`:
-        when the disk is nearly full, say. Quick if nothing changes."""
+        """Change `log_bytes_max` at run time, for example when the disk is nearly full. Cheap if the value is
+        unchanged."""
         self._driver.keep_log(bytes_max)
 
     async def drain(self) -> None:
-        """Do the first half of `stop`: refuse new requests, wait up to `stop_drain_s` for those under way,
-        hand leadership over, and fail the calls that still wait, saying whether each was applied. The state
-        machine can be read until `stop`, so that a server can finish its answers. May be called again;
-        returns also after a fatal error."""
+        """Do the first half of `stop`: refuse new requests, wait up to `stop_drain_s` for those in flight,
+        transfer leadership, and fail the calls that are still pending, saying whether each was applied.
+
+        The state machine can be read until `stop`, so that a server can finish its responses. Idempotent;
+        also returns after a fatal error.
+        """
         await asyncio.wait([self._begin_drain()])
 
     async def stop(self) -> None:
-        """Stop in order: `drain`, flush the state machine, close all files. May be called again. Never raises
-        the fatal error."""
+        """Shut down gracefully: `drain`, flush the state machine, and close all files. Idempotent. Never
+        raises the node's fatal error."""
         self._begin_end()
         await self._ended.wait()
 

@@ -1,8 +1,8 @@
-"""Reads and replays the log of a member that does not run.
+"""Reads and replays the log of a stopped member, for disaster recovery.
 
-A member applies only what it knows to be committed. After a majority is lost for good one wants more: the
-rest of the log may have been committed, and acknowledged, without this member having heard of it. So
-`replay_log` applies everything. The result no longer fits the old cluster; a new one may begin with it.
+A member applies only what it knows to be committed. That is not enough once a majority is permanently lost:
+the rest of the log may have been committed, and acknowledged, without this member learning of it. So
+`replay_log` applies everything. The result no longer fits the old cluster, but can seed a new one.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[Logge
 
 
 class ReplayedLog(NamedTuple):
-    """What a state is made of."""
+    """The result of `replay_log`: which entries the state now contains."""
 
     last_index: LogIndex
     """The index of the last entry in the state."""

@@ -1,7 +1,7 @@
-"""Opens what a node consists of: first the data directory with its lock and identity, then the log, the core,
-and last the network, since a member that answers its peers must know what it has promised.
+"""Opens the components of a node: first the data directory with its lock and identity, then the log, the
+core, and last the network, since a member must know what it has promised before it answers its peers.
 
-What is open is closed in the reverse order, at the end of the node or when its start fails half-way.
+They are closed in reverse order, at shutdown or when the start fails halfway.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A proposal is in one of two states:
 
-    waiting     No leader was known, or one refused it: it is in no log anywhere. Tried again at each tick and
+    waiting     No leader was known, or one refused it: it is in no log anywhere. Retried at each tick and
                 each change of leader.
     handed      The core took it in some term, so it is in our log or on its way to the leader. It ends when
                 this node applies it.
@@ -13,7 +13,7 @@ A proposal is in one of two states:
 
 Provably lost: only the leader of exactly the term in which a proposal was handed over may append it, and
 terms never fall along the log. So once an entry of a higher term is applied here, a proposal of an older term
-that has not been applied never will be, and proposing it again cannot apply it twice. Nothing else proves a
+that has not been applied never will be, and a retry cannot apply it twice. Nothing else proves a
 loss: not silence, not a change of leader, not a broken stream.
 
 When its deadline comes, a waiting proposal was certainly not applied (NotLeader). Whether one that was handed
@@ -248,13 +248,13 @@ class Proposals:
         if batch is None:
             return
         if reason is DropReason.OVERLOADED:
-            self._refuse_batch(batch, lambda: Overloaded("the leader holds too much that is uncommitted"))
+            self._refuse_batch(batch, lambda: Overloaded("the leader has too much uncommitted data"))
         elif reason is DropReason.TOO_LARGE:
             self._refuse_largest(batch)
         elif reason is DropReason.ACKS_MISSING:
             self._refuse_batch(batch, lambda: AcksMissing("too few members acknowledge"))
         else:
-            self._repeat(batch)
+            self._retry(batch)
 
     def applied(self, sequence: int, result: object, command: Command) -> None:
         """Give the caller the result of its command, which was applied here."""
@@ -278,7 +278,7 @@ class Proposals:
             return
         self._applied_term = term
         for batch in [batch for batch in self._batches if batch.term < term]:
-            self._repeat(batch)
+            self._retry(batch)
         # `term` has a leader, so there is no need to wait for the next tick.
         self.retry_backlog()
 
@@ -291,7 +291,7 @@ class Proposals:
                 self._fail(
                     sequence,
                     OutcomeUnknown(
-                        "this node continued from a snapshot, which does not say if the command was applied"
+                        "this node installed a snapshot, which does not say if the command was applied"
                     ),
                 )
         self._applied_term = max(self._applied_term, term)
@@ -317,7 +317,7 @@ class Proposals:
         else:
             self._fail(
                 sequence,
-                OutcomeUnknown("the deadline came before the result; the command may yet be applied"),
+                OutcomeUnknown("timed out waiting for the result; the command may yet be applied"),
             )
 
     def fail_waiting(self, fault: BaseException | None = None) -> None:
@@ -372,12 +372,12 @@ class Proposals:
             [sequence for sequence, size in sizes.items() if size == largest],
             lambda: ProposalTooLarge("the leader has a lower limit"),
         )
-        self._repeat(batch)
+        self._retry(batch)
 
     def _present(self, batch: _Batch) -> list[int]:
         return [sequence for sequence in batch.sequences if sequence in self._waiters]
 
-    def _repeat(self, batch: _Batch) -> None:
+    def _retry(self, batch: _Batch) -> None:
         self._release(batch)
         for sequence in self._present(batch):
             self._waiters[sequence].batch = None

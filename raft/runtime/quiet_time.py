@@ -1,17 +1,18 @@
-"""How long before its election a new leader can rule out answered writes.
+"""The quiet period: how long before its election a new leader can be sure that no write was acknowledged.
 
-A new leader has every committed entry in its log (paper 5.4.3). So no answered write is younger than the last
-entry that this log got from another leader, or the last commit that is known here. What this member appended
-as a leader, and did not commit, was answered to nobody: another leader would have sent more to commit it.
+A new leader has every committed entry in its log (paper 5.4.3). So no acknowledged write is newer than the
+last entry that this log received from another leader, or the last commit that is known here. What this member
+appended as a leader and did not commit was acknowledged to nobody: another leader would have sent more to
+commit it.
 
-The measure begins with the process before this one, if that ran since the machine's boot
-(raft/storage/append_limit.py), else with this one. It is never too long, also after a pause: the clock is
-read after entries and commits have come, and at an election before anything of the new term leaves this
-process. A leader's own commits are noted with the next tick, which is early enough: the measure matters only
-when another election has come.
+The measurement begins with the previous process, if that ran since the machine booted
+(raft/storage/append_limit.py), and otherwise with this one. It never overestimates, even after a process
+pause: the clock is read after entries and commits have arrived, and at an election before anything of the new
+term leaves this process. A leader's own commits are noted at the next tick, which is early enough: the result
+matters only after another election.
 
-But a candidate that was paused may win a term that others have left, and know nothing of what they committed
-since. So the measure counts only once a read barrier has ended in the same term.
+But a candidate that was paused may win a term that the others have left, and know nothing of what they
+committed since. So the result is valid only once a read barrier has completed in the same term.
 """
 
 from __future__ import annotations

@@ -1,17 +1,18 @@
-"""Lets commands of several members share one round through the log, if their callers can wait.
+"""Group commit across members: lets their commands share one replication round, if the callers can wait.
 
 A round costs every member a sync and several messages, however much is in it. Members that each propose a
 batch, wait for it, and then propose the next one would take turns: three members, three rounds. So the leader
-holds a batch back until the members of the last round have proposed again, but no longer than its
-*patience*. They then get their results together, and come back together.
+holds a batch back until the members of the last round have proposed again, but no longer than the batch's
+maximum delay (`patience_s` of Node.propose). They then get their results together, and propose again
+together.
 
-    no batch --one arrives--> gathering --all have come, or a patience ends--> the core gets all, in order
+    no batch --one arrives--> gathering --all have come, or a delay expires--> the core gets all, in order
 
-Most batches have no patience. Such a batch waits for nothing, and takes those along that are held. After a
-wait in vain the next round waits for nobody. Otherwise two members could wait for each other for ever, and
-miss each other by the same time.
+Most batches allow no delay. Such a batch waits for nothing, and takes the held ones along. After a wait that
+timed out, the next round waits for nobody. Otherwise two members could wait for each other forever, and
+always miss each other by the same margin.
 
-For Raft this is only a slow network: what is held is in no log, and is lost with this process.
+To Raft this is only a slow network: a held batch is in no log, and is lost if this process crashes.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class SharedRounds:
     """The batches that wait for the next round. The driver of a leader owns it."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        """`wake` is called when a patience has ended."""
+        """`wake` is called when a batch's maximum delay has expired."""
         self._loop = asyncio.get_running_loop()
         self._wake = wake
         self.present: set[NodeId] = set()
@@ -45,7 +46,7 @@ class SharedRounds:
         self._last_round_s = -inf
         self._held: list[Propose] = []
         self._ends_s = inf
-        """When the first patience ends."""
+        """When the first maximum delay expires."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = False
 
@@ -62,7 +63,7 @@ class SharedRounds:
         ends_s = self._loop.time() + min(patience_s, PATIENCE_S_MAX)
         if ends_s < self._ends_s and self.is_waiting:
             self.cancel_timer()
-            self._timer, self._ends_s = self._loop.call_at(ends_s, self._end_patience), ends_s
+            self._timer, self._ends_s = self._loop.call_at(ends_s, self._end_delay), ends_s
 
     @property
     def is_waiting(self) -> bool:
@@ -84,6 +85,6 @@ class SharedRounds:
             self._timer.cancel()
         self._timer, self._ends_s = None, inf
 
-    def _end_patience(self) -> None:
+    def _end_delay(self) -> None:
         self._is_due = True
         self._wake()

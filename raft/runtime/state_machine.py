@@ -26,12 +26,13 @@ class Command(_CommandFields):
     __slots__ = ()
 
     is_awaited: ClassVar[bool] = True
-    """Whether a caller at this node waits for the result. If not, None will do in its place: results are kept
-    until the whole group is applied. What the command does may not depend on it."""
+    """Whether a caller at this node waits for the result. If not, `apply` may return None for it, which saves
+    memory: results are kept until the whole group is applied. The command's effect must not depend on this.
+    """
 
 
 class UnawaitedCommand(Command):
-    """One that another node proposed, or this one before its last start."""
+    """A command that another node proposed, or this node before its last restart."""
 
     __slots__ = ()
 
@@ -39,9 +40,8 @@ class UnawaitedCommand(Command):
 
 
 class StateMachine(Protocol):
-    """A deterministic machine, driven by the log. All methods are called on the event loop's thread, except
-    `flush`, which runs in a thread of its own, one call at a time.
-    """
+    """A deterministic state machine, driven by the log. All methods are called on the event loop's thread,
+    except `flush`, which runs in a separate thread, one call at a time."""
 
     @property
     def applied_index(self) -> LogIndex:
@@ -56,7 +56,7 @@ class StateMachine(Protocol):
         `commands` may be empty. Returns one result for each command. `propose` returns it on the node that
         proposed the command; if it is an Exception instance, `propose` raises it. The effect must depend on
         nothing but the state and the commands: each member groups them differently. An exception raised *by*
-        apply ends the node, because its state would no longer equal the others'.
+        apply stops the node, because its state would no longer equal the others'.
         """
         ...
 
@@ -69,11 +69,12 @@ class StateMachine(Protocol):
     # Optional, for machines with commands that take long:
     #
     # def apply_sliced(self, commands, applied_index) -> Generator[float | None, None, Sequence[object]]
-    #     Called in place of `apply`: a generator that yields wherever it may pause, and returns the results.
+    #     Called in place of `apply`: a generator that yields wherever the event loop may run, and returns the
+    # results.
     #     It yields None, or for how many seconds it wants to rest: while its disk is behind, so that the next
     #     write does not hold up the loop. The loop goes on between two steps, and may call any other method
     #     but the next `apply_sliced`. No part of a command may be visible before all of it is. If the node
-    #     ends during a pause, the generator is closed, and its commands are applied at the next start.
+    #     stops at a yield, the generator is closed, and its commands are applied at the next start.
     #
     # Optional, for machines that gather changes in memory, where `flush` cannot reach them:
     #
@@ -85,9 +86,12 @@ class StateMachine(Protocol):
         ...
 
     def flush(self) -> LogIndex:
-        """Make the state durable; return an applied index that is certainly durable: the log before it may be
-        deleted. Blocking, while `apply` continues. Called when wanted, before the log is cut, and at the
-        stop."""
+        """Make the state durable, and return an applied index that is certainly durable: the log before it
+        may be compacted.
+
+        This may block, and runs concurrently with `apply`. It is called when `flush_wanted` says so, before
+        the log is compacted, and at shutdown.
+        """
         ...
 
     def close(self) -> None:
@@ -96,18 +100,19 @@ class StateMachine(Protocol):
 
 
 class SnapshotChunk(NamedTuple):
-    """A piece of a state that is being sent."""
+    """One chunk of a snapshot."""
 
     data: bytes
-    """What the receiver's sink gets, at most SNAPSHOT_CHUNK_BYTES_MAX. Empty: only a place to pause."""
+    """What the receiver's sink gets, at most SNAPSHOT_CHUNK_BYTES_MAX. An empty chunk only yields to the
+    event loop."""
     position: bytes
-    """`SnapshotSource.chunks` goes on after this chunk if it is given this. Opaque to the library. At most
+    """Passing this to `SnapshotSource.chunks` resumes after this chunk. Opaque to the library. At most
     SNAPSHOT_POSITION_BYTES_MAX."""
 
 
 class SnapshotSource(Protocol):
-    """The state at one applied index, held while the machine goes on. On the event loop's thread. If a method
-    raises, the state is sent again after a pause."""
+    """A snapshot: the state at one applied index, unaffected by later commands. Its methods are called on the
+    event loop's thread. If one raises, the transfer is retried after a backoff."""
 
     @property
     def index(self) -> LogIndex:
@@ -115,25 +120,25 @@ class SnapshotSource(Protocol):
         ...
 
     def chunks(self, after: bytes | None) -> Iterator[SnapshotChunk]:
-        """Yield the state from its beginning, or from the position `after` on. Each step takes a few
-        milliseconds at most. The chunks are always the same, however often and wherever one begins."""
+        """Yield the state from its beginning, or resume after the position `after`. Each step should take a
+        few milliseconds at most. The chunks must be deterministic: the same in every call, wherever it
+        starts."""
         ...
 
     def close(self) -> None:
-        """Release the state, even in the middle of `chunks`. May be called twice."""
+        """Release the snapshot, even in the middle of `chunks`. Must be idempotent."""
         ...
 
 
 class SnapshotSink(Protocol):
-    """An incoming state, which is built beside the present one. Its methods block, and are called one after
-    the other in a thread of their own. If any of them but `discard` raises, this snapshot is given up.
+    """An incoming snapshot, which is built beside the current state. Its methods may block, and are called
+    one at a time in a separate thread. If any of them except `discard` raises, the snapshot is abandoned.
 
-    Optional attribute `index`: after `finish`, the applied index of the incoming state. If it is not the
-    index that was announced, the state is thrown away; without the attribute `restore` would find out too
-    late.
+    Optional attribute `index`: after `finish`, the applied index of the incoming state. If it differs from
+    the announced index, the state is discarded; without the attribute, `restore` would find out too late.
 
-    Optional method `give_up()`: this state is no longer wanted. Called on the event loop's thread, perhaps
-    while another method runs. A long `finish` should then raise soon, or a stop has to wait for it.
+    Optional method `give_up()`: the snapshot is no longer needed. Called on the event loop's thread, possibly
+    while another method runs. A long `finish` should then raise soon, or shutdown has to wait for it.
     """
 
     def write(self, data: bytes) -> None:
@@ -159,15 +164,16 @@ class SnapshotSink(Protocol):
 
 
 class SnapshotMachine(StateMachine, Protocol):
-    """A state machine whose state can be sent to another member. The log is only ever cut if there is one.
+    """A state machine that supports snapshots. Only with such a machine is the log ever compacted.
 
-    Optional attribute `is_lost: bool`: True at the start if the state is not that of `applied_index`, because
-    it was found corrupt, say. Nothing is applied then before a snapshot of another member is restored. The
-    same holds if `applied_index` is older than the beginning of the log.
+    Optional attribute `is_lost: bool`: True at startup if the state does not match `applied_index`, for
+    example because it was found corrupt. Then nothing is applied until a snapshot from another member is
+    restored. The same holds if `applied_index` is older than the beginning of the log.
     """
 
     def open_snapshot(self) -> SnapshotSource:
-        """Hold the state as it is now, at `applied_index`. Quick. Several may be open at once."""
+        """Return a snapshot of the current state, at `applied_index`. Must be fast. Several may be open at
+        once."""
         ...
 
     def begin_restore(self) -> SnapshotSink:
@@ -183,7 +189,8 @@ class SnapshotMachine(StateMachine, Protocol):
 
 
 def check_machine(machine: StateMachine) -> None:
-    """Raise TypeError if a method is missing, which only the first command or the end would find out."""
+    """Raise TypeError if a method is missing, which would otherwise show only at the first command or at
+    shutdown."""
     apply = "apply_sliced" if hasattr(machine, "apply_sliced") else "apply"
     missing = [name for name in (apply, "flush_wanted", "flush", "close") if not hasattr(machine, name)]
     if missing:

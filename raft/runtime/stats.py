@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class NodeStats:
-    """Counted since the start of the node. They only rise."""
+    """Counters since the node started. They never decrease."""
 
     turns: int = 0
     """Rounds of the driver's loop."""
@@ -19,7 +19,7 @@ class NodeStats:
     proposals: int = 0
     proposal_batches: int = 0
     proposals_repeated: int = 0
-    """Proposals that were certainly lost, and proposed again."""
+    """Proposals that were provably lost, and retried."""
     proposals_expired: int = 0
     reads: int = 0
     read_batches: int = 0
@@ -42,7 +42,7 @@ class NodeStats:
     """Times that segments were dropped from the log's beginning."""
     snapshots_sent: int = 0
     snapshots_resumed: int = 0
-    """Attempts that went on where an earlier one had broken off."""
+    """Transfers that resumed where an earlier attempt had broken off."""
     snapshots_failed: int = 0
     """Attempts to send one that failed."""
     snapshot_bytes_sent: int = 0

@@ -14,7 +14,7 @@ from raft.core.types import LogIndex, NodeId, Term
 from raft.runtime.acks.policy import AckView
 from raft.storage.durations import Durations
 
-PAUSE_S: Final = 0.5
+SAMPLE_INTERVAL_S: Final = 0.5
 """The time between the starts of two writes that are followed."""
 FOLLOWED_S_MAX: Final = 5.0
 """A member that is heard from, but does not have the write by then, counts as having taken this long."""
@@ -47,7 +47,7 @@ class WriteTimes:
             self._term, self.members = view.term, {}
         self._index, self._began_s, self._committed_s = index, self._now_s(), None
         self._is_applied, self._missing = False, set(view.members)
-        self.due_s = self._began_s + PAUSE_S
+        self.due_s = self._began_s + SAMPLE_INTERVAL_S
         self.is_following = True
 
     def update(self, view: AckView, commit_index: LogIndex, applied_index: LogIndex) -> None:

@@ -1,12 +1,14 @@
-"""Until when a process may append to its log. The next one on this machine wants to know it.
+"""The append limit: a promise on disk that this process appends nothing to its log after a certain time. The
+next process on the machine reads it to tell how long the log has been quiet (raft/runtime/quiet_time.py).
 
     append-limit    the machine's boot, the start of this member, and a time by the machine's clock
 
 No entry reaches the log after that time, unless a later time is written first (LogStore.write). So the next
-process knows by when everything in its log had come.
+process knows by when everything in its log had arrived.
 
-It is synced like the log: else a disk that vanishes and comes back could have the whole log, but an earlier
-time. After another boot, or a start of a release that does not know this file, the time means nothing.
+It is synced like the log: otherwise a disk that vanishes and comes back could have the whole log, but an
+earlier time. The time is meaningless after a reboot, or after a start of release c576c7b or c5f6273, which
+ignore this file.
 """
 
 from __future__ import annotations

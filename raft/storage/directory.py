@@ -63,7 +63,7 @@ PEERS_MAX = 1024
 handshakes."""
 
 NOT_KNOWN = Membership()
-"""Stands for the missing configuration in a file of an older program."""
+"""Stands for the missing configuration in a file that a build before release c576c7b wrote."""
 
 _ID_MAX = (1 << 64) - 1
 
@@ -99,7 +99,7 @@ def random_incarnation() -> int:
 
 
 class DataDirectory:
-    """An open data directory. `open` makes it. Keep it while the node runs, then `close` it."""
+    """An open, locked data directory. Create it with `open`, keep it while the node runs, then `close` it."""
 
     def __init__(
         self,

@@ -2,7 +2,7 @@
 another.
 
 Every method may raise OSError. The caller must treat any OSError from a write or a sync as fatal: it is
-unknown what reached the disk, and a retried fsync lies (Rebello et al., ATC 2020).
+unknown what reached the disk, and a retried fsync may falsely report success (Rebello et al., ATC 2020).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A histogram of durations, to which adding is very cheap."""
+"""A histogram of durations that is very cheap to add to."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ _LATEST: Final = 4
 
 
 class Durations:
-    """Only one thread may add. Others may read meanwhile, and may miss the newest."""
+    """A histogram of durations. Only one thread may add to it. Others may read concurrently, and may miss the
+    newest value."""
 
     __slots__ = ("_latest_s", "counts", "total_s")
 

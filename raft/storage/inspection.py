@@ -1,4 +1,4 @@
-"""Shows people what is in a data directory, and changes nothing.
+"""Read-only inspection of a data directory.
 
 The verdict comes from recovery.py: `scan_log` and `check_complete` say here what they would say at a start.
 In addition, each segment is read by itself, record by record as far as the records follow one another. So a

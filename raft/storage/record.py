@@ -6,8 +6,8 @@
 All numbers are little-endian, and `length` is that of the payload. What each field is for:
 
 * `crc` covers everything after it. Zeros are never a record, since neither magic nor type may be zero.
-* `previous` is the crc of the record before it, also across segments. So a record that was swapped, repeated,
-  dropped or written to the wrong place breaks the chain, though its own crc is right.
+* `previous` is the crc of the record before it, also across segments. So a record that was swapped,
+  duplicated, dropped or written to the wrong place breaks the chain, though its own crc is right.
 * `batch` numbers the writes: all records of one write and one sync have the same number, and there are no
   gaps. The last record of a batch has the flag BATCH_END. A batch counts as a whole or not at all. This tells
   torn from corrupt: batch n+1 is written only after batch n is synced, so bad bytes in n that are followed by

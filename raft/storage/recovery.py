@@ -25,7 +25,7 @@ if only its last record is bad: nobody was told anything about it.
 
 Where the log begins
 
-A log does not begin with segment 1 for ever. Compaction and snapshots drop the oldest segments, with a record
+A log does not begin with segment 1 forever. Compaction and snapshots drop the oldest segments, with a record
 (TRUNCATED_PREFIX, SNAPSHOT_MARK) that is synced before the first file is removed. A power cut may bring back
 any of those files, in any order. So:
 

@@ -29,7 +29,7 @@ _TEMPORARY_SUFFIX = ".new"
 _PIECE_BYTES = 1024 * 1024
 _ZEROS_BYTES = 64 * 1024
 """Of zeros, written by one call. Linux may keep them as one folio, and goes through all blocks of a folio at
-each later write and sync there. With 2 MiB, an append of 400 bytes took 134 us of processor time, not 77."""
+each later write and sync there. With 2 MiB, an append of 400 bytes took 134 us of CPU time, not 77."""
 SPARE_FREE_SEGMENTS = 4
 """With less free space than this many segments, none is prepared."""
 TORN_COPIES_MAX = 16

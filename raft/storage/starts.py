@@ -1,18 +1,18 @@
-"""Detects that a data directory was set back to an older copy, by ids of starts that other members remember.
+"""Detects that a data directory was *set back*: rolled back to an older copy, for example from a backup.
 
-A member whose directory was set back has forgotten votes and acknowledgements, and cannot know that by
-itself. So each start has an id, which is in starts.json before anybody hears it. The other members store the
-last id that they have met, and repeat it in every handshake. A member that does not find this id in its own
-file was set back. It must not vote before it has caught up.
+Such a member has forgotten votes and acknowledgements, and cannot know that by itself. So each start has an
+id, which is written to starts.json before any peer sees it. The other members store the last id that they
+have seen, and send it back in every handshake. A member that does not find this id in its own file was set
+back. It must not vote before it has caught up.
 
     normal --another member remembers a start that is not here--> set back --caught up--> normal
 
-An id consists of a number, one higher than that of the start before, and 32 random bits. A member that was
-set back uses numbers again, so only whole ids are compared. After it has caught up, all numbers that may have
-been lost are settled: another member that was away may remember one of them for years, and that is no news
-then.
+An id consists of a number, one higher than that of the previous start, and 32 random bits. A member that was
+set back reuses numbers, so only whole ids are compared. After it has caught up, all numbers that may have
+been lost are settled: another member that was away may remember one of them for years, and that is then no
+sign of another rollback.
 
-What each crash leaves: an id that nobody has heard; or a member that is set back, and remains so.
+What each crash leaves: an id that no peer has seen; or a member that is set back, and remains so.
 """
 
 from __future__ import annotations

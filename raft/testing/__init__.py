@@ -1,18 +1,19 @@
-"""Tests of Raft clusters on a virtual clock, network and disk: one seed is one run, the same each time.
+"""Deterministic simulation testing: Raft clusters on a virtual clock, network and disk. A seed determines the
+whole run.
 
 `check` runs your own state machine on every node of such a cluster (docs/library.md). `python -m raft.testing
 --help` is the simulator's command line, and simulator.py is where to begin reading. The folders:
 
     world           clock, event loop, network and disk, all virtual.
-    faults          what a seed plans to go wrong, and what carries it out.
+    faults          the faults that a seed plans, and their injection.
     nodes           the simulated nodes, which run the real code.
     actors          clients and operators.
-    checkers        invariants after each step, and what clients may be answered.
+    checkers        invariants after each step, and which responses clients may get.
     planted_bugs    bugs that the simulator must find.
-    runs            many seeds, their summary, and a failing run made smaller.
+    runs            many seeds, their summary, and the shrinking of a failing run.
 
 VirtualClock, VirtualNetwork and PowerCutDisk know nothing of the simulator. Cluster and AnswerChecker can
-check any other run that tells them what happens.
+check any other run that reports its events to them.
 """
 
 from raft.testing.check import CheckFailed, check

@@ -1,10 +1,11 @@
 """`check`: tests a user's own state machine in the simulator.
 
-Every node of a simulated cluster runs the machine, while links break, nodes crash and pause, logs are cut and
-snapshots are sent. A reference, one more machine of the same class, gets the committed log one entry at a
-time. Whatever a node's machine returns, and whatever state it is in, must be what the reference had at that
-index: after an apply, at a start, after a restore and at the end. At last another process applies the same
-log again (second_process.py), because much that differs between real members is the same within one process.
+Every node of a simulated cluster runs the machine, while links break, nodes crash and pause, logs are
+compacted and snapshots are sent. A reference, one more machine of the same class, gets the committed log one
+entry at a time. Whatever a node's machine returns, and whatever state it is in, must be what the reference
+had at that index: after an apply, at a start, after a restore and at the end. Finally another process replays
+the same log (second_process.py), because much that differs between real members is the same within one
+process.
 
 What `check` cannot find: it calls the machine's methods one at a time, so `flush` and the sinks' methods,
 which a Node calls in threads, never run beside another method. A crash falls between two calls, never into
@@ -62,7 +63,8 @@ M = TypeVar("M", bound=StateMachine)
 
 
 class CheckFailed(AssertionError):
-    """The machine breaks its contract. The message says which part of it, and how to see it again."""
+    """The state machine breaks its contract. The message says which rule, and how to reproduce the
+    failure."""
 
 
 def check(
@@ -75,21 +77,21 @@ def check(
     trace: TextIO | None = None,
     in_second_process: bool = True,
 ) -> Counter[str]:
-    """Run your own state machine on every node of a simulated cluster, once for each of `seeds`.
+    """Test that your state machine is deterministic and crash-safe, in a simulated cluster for each seed.
 
     `machine_factory` is called whenever a node starts, with that node's own directory: empty at first, and
     after a crash with what the machine had written there. `draw_command` returns the next command to propose.
-    All its randomness must come from its argument, so that a seed is the same run each time. `digest` returns
-    a value that is equal for two machines in the same state. It may be the state itself, since it is copied.
-    Without it only the results of commands are compared, and the states of a JsonMachine. `trace` receives
-    the events of the runs as text.
+    All its randomness must come from its argument, so that a seed always reproduces the same run. `digest`
+    returns a value that is equal for two machines in the same state. It may be the state itself, since it is
+    copied. Without it only the results of commands are compared, and the states of a JsonMachine. `trace`
+    receives the events of the runs as text.
 
-    After the runs, a second process applies their logs again. It imports the modules of `machine_factory` and
+    After the runs, a second process replays their logs. It imports the modules of `machine_factory` and
     `digest`; if it cannot find them there, a warning says so. `in_second_process=False` leaves this out, for
     a test that has patched what the machine uses, say.
 
-    Returns counts of what the runs met ("snapshots_installed", "restarts", ...), so that a test can check
-    that it covered them. Raises CheckFailed at the first seed that finds a fault:
+    Returns counts of the events in the runs ("snapshots_installed", "restarts", ...), so that a test can
+    check that it covered them. Raises CheckFailed at the first seed that finds a fault:
 
         results_follow_the_log          a result depends on more than the log
         state_follows_the_log           the same of the state: after an apply, a start or a restore
@@ -102,9 +104,10 @@ def check(
         chunks_are_small                a chunk is larger than others may receive
         no_exception.X                  a method raised X, whose traceback shows where
 
-    It finds what depends on the order of a set, `hash()`, `id()`, random numbers, the time, the time zone,
-    the locale, the process, and how commands are grouped. It does not find what depends on files, environment
-    variables and names of the machine, or on `datetime.now(UTC)` if only the day or the hour matters.
+    It finds nondeterminism from the order of a set, `hash()`, `id()`, random numbers, the time, the time
+    zone, the locale, the process, and how commands are grouped. It does not find dependence on files,
+    environment variables and names of the machine, or on `datetime.now(UTC)` if only the day or the hour
+    matters.
     """
     if second_process.is_second:
         raise EnoughImported

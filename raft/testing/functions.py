@@ -27,7 +27,7 @@ _COLLECTIONS: Final = {kind.__name__: kind for kind in (list, tuple, set, frozen
 
 
 class CannotBeNamed(Exception):
-    """The text says what another process could not find."""
+    """Another process could not find the object. The message says which one."""
 
 
 class EnoughImported(BaseException):

@@ -61,12 +61,12 @@ two elections in five may split the vote; twenty in a row do not."""
 
 CATCH_UP_ELECTIONS_MAX = 8 * LIVENESS_ELECTIONS_MAX
 """The same where a member with a slow disk or slow links has to get hundreds of entries one by one. It gets
-more time as long as it advances, but not for ever. (At three ticks an entry, 40 timeouts are a hundred
+more time as long as it advances, but not forever. (At three ticks an entry, 40 timeouts are a hundred
 entries.)"""
 
 LIVENESS_STEPS_MAX = 50_000
 """Limit of clock actions in the liveness phase, which usually needs one or two thousand. Nodes that send each
-other the same messages for ever are not healthy, and should not hold up the next seed."""
+other the same messages forever are not healthy, and should not hold up the next seed."""
 
 
 @dataclass(slots=True)

@@ -439,7 +439,7 @@ def _decode_append_entries(e: pb.PeerMessage, body: pb.AppendEntries) -> m.Appen
                 f"entries of terms {first.term} to {last.term} after one of {body.prev_term}, "
                 f"in a message of term {e.term}"
             )
-        # The core trusts such an entry, and in the log it would stay for ever.
+        # The core trusts such an entry, and in the log it would stay forever.
         if _MEMBERSHIP in map(_kind_of, entries):
             for entry in entries:
                 if entry.kind == _MEMBERSHIP:
@@ -536,7 +536,7 @@ def _decode_acks(e: pb.PeerMessage, body: pb.Acks) -> m.Acks:
     ]
     # One answer per member (fault matrix A10): a member that is named twice must not count twice.
     if any(low[0] >= high[0] for low, high in pairwise(members)) or (members and not members[0].node_id):
-        raise CodecError("ids of acknowledging members are out of order, or doubled")
+        raise CodecError("ids of acknowledging members are out of order, or duplicated")
     return m.Acks(e.sender, e.to, e.term, members, body.wants_applied)
 
 

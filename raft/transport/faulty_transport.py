@@ -11,7 +11,7 @@ All rules are in memory: a process that was restarted has no faults, whatever it
 
 The wrapper stands on both sides of the real transport: between the runtime and its `send`, and between it
 and the runtime's handler. So the rules hold for everything that passes between members: messages, forwarded
-proposals and reads, pipes (also open ones), and the news that a port is closed.
+proposals and reads, pipes (also open ones), and the notice that a port is closed.
 
     runtime -> FaultyTransport.send -> the transport -> network -> the transport -> _Inward -> runtime
 
@@ -120,7 +120,8 @@ class LinkFaultStats:
 class DelayLine:
     """The delayed items of one link, in order and with one timer.
 
-    An item is a message, or None for the news that the peer's port is closed, which follows its last message.
+    An item is a message, or None for the notice that the peer's port is closed, which follows its last
+    message.
     """
 
     def __init__(self, deliver: Callable[[list[Message | None]], None]) -> None:
@@ -186,7 +187,8 @@ def _size_bytes(item: Message | None) -> int:
 
 
 class FaultyTransport:
-    """See Transport. Without rules everything passes unchanged."""
+    """A Transport that wraps another one and injects faults: cut links, delays and message loss. Without
+    rules, everything passes unchanged."""
 
     def __init__(self, inner: Transport, source: random.Random) -> None:
         """`source` decides which messages are lost."""
@@ -214,10 +216,10 @@ class FaultyTransport:
         return 0 if line is None else len(line)
 
     def set_rules(self, rules: Mapping[Link, LinkRule]) -> None:
-        """Replace all rules. No rules heal everything.
+        """Replace all rules. An empty set of rules heals every link.
 
-        Messages that wait on a link that is now cut are dropped. If a link no longer delays, they are
-        delivered at once.
+        Delayed messages on a link that is now cut are dropped. If a link no longer has a delay, they are
+        delivered immediately.
         """
         old, self._rules = self._rules, {link: rule for link, rule in rules.items() if not rule.is_none}
         if old != self._rules:

@@ -99,7 +99,7 @@ class GrpcPipe:
             self.inbox.break_(reason_of(error))
             raise PipeBroken(self.inbox.cause) from error
         except asyncio.CancelledError:
-            self.inbox.break_("a send was given up half-way")
+            self.inbox.break_("a send was cancelled halfway")
             if _cancels() > cancels:
                 raise
             raise PipeBroken(self.inbox.cause) from None
@@ -267,7 +267,7 @@ class PipeServer:
         for other in served:
             if other.run_id != hello.run_id:
                 # The end of that process was not noticed yet.
-                other.end("it is of an earlier life of that member")
+                other.end("it belongs to an earlier run of that member")
         if sum(other.run_id == hello.run_id for other in served) >= PIPES_PER_MEMBER_MAX:
             text = f"{PIPES_PER_MEMBER_MAX} pipes are open already, and more are not allowed"
             await context.abort(ngrpc.StatusCode.RESOURCE_EXHAUSTED, text)

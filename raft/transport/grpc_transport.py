@@ -76,7 +76,7 @@ class _Inbound:
         self.cause: str | None = None
         self.is_reading = False
         """Whether the handshake was answered. The task must not be cancelled before: gRPC cannot cancel a
-        write, and would then send no status, so that the other side would wait for ever."""
+        write, and would then send no status, so that the other side would wait forever."""
 
     def end(self, cause: str) -> None:
         """End the stream with a status that says `cause`."""
@@ -191,7 +191,7 @@ class GrpcTransport:
                 try:
                     data = codec.encode_message(message, blocks)
                 except codec.CodecError as error:
-                    # The change exceeds a limit. It is not handed back, because repeating it would not help.
+                    # The change exceeds a limit. It is not handed back, because a retry would not help.
                     self._stats.dropped_overflow += 1
                     logger.error("a message to %s cannot be sent: %s", sender.peer, error)
                     continue
@@ -404,7 +404,7 @@ class GrpcTransport:
 
     def _log_once(self, sender: NodeId, text: str) -> None:
         """Log the first warning of each kind, which is the text before the colon. The rest may differ each
-        time, and remembering it for a member that dials for ever would fill the memory."""
+        time, and remembering it for a member that dials forever would fill the memory."""
         kind = (sender, text.partition(":")[0])
         if kind not in self._logged:
             self._logged.add(kind)

@@ -9,7 +9,7 @@ for the whole stream. These are the refusals, in the order in which they are che
     wrong receiver      The address belongs to another member of this cluster. Likewise.
     removed             The sender was a member, and its removal is committed. Fatal to the sender.
     unknown sender      Not in the receiver's configuration, and not acceptable as an unlisted peer
-                        (unlisted_peers.py): it gives no address, or there are too many. It dials for ever.
+                        (unlisted_peers.py): it gives no address, or there are too many. It dials forever.
     superseded          Each process has a random run id. A run id that was replaced by another one and
                         then dials again belongs to a process that runs beside its successor: two copies
                         of one data directory. Fatal to the older process.
@@ -231,7 +231,7 @@ class Admission:
                 del replaced[next(iter(replaced))]
 
     def forget(self, sender: NodeId) -> None:
-        """Forget a sender that is no longer a peer, listed or not. Otherwise this would grow for ever."""
+        """Forget a sender that is no longer a peer, listed or not. Otherwise this would grow forever."""
         self._run_ids.pop(sender, None)
         self._replaced.pop(sender, None)
 

@@ -1,8 +1,8 @@
 """What the runtime needs from a network, and what a network tells the runtime.
 
-A transport may lose and delay messages; Raft tolerates both. It must not deliver a message twice: a repeated
-Propose would become two entries. So nothing is ever sent again, and what was in flight when a stream broke is
-lost.
+A transport may lose and delay messages; Raft tolerates both. It must not deliver a message twice: a
+duplicated Propose would become two entries. So nothing is ever sent again, and what was in flight when a
+stream broke is lost.
 
 All methods are called, and call back, on the event loop's thread.
 """
@@ -39,7 +39,7 @@ APPLICATION_BYTES_MAX: Final = 64 * 1024
 
 
 class Transport(Protocol):
-    """The network's side."""
+    """The network between members, as the runtime uses it. Implement this to replace gRPC."""
 
     @property
     def stats(self) -> TransportStats: ...
@@ -79,7 +79,8 @@ class Transport(Protocol):
 
 
 class TransportHandler(Protocol):
-    """The runtime's side. Programs that wrap a transport may implement it, too, so the names must stay."""
+    """The runtime's callbacks, as a transport calls them. Programs that wrap a transport may implement this
+    too, so the names must stay."""
 
     def on_messages(self, messages: Sequence[Message]) -> None:
         """Take messages for this member. Those of one sender are in the order in which it sent them."""
@@ -87,7 +88,7 @@ class TransportHandler(Protocol):
 
     def on_unsent(self, messages: Sequence[Message]) -> None:
         """These messages certainly never left this process. Only Propose and ChangeRequest are reported, so
-        that they can be repeated at once. Otherwise that would not be safe before a higher term."""
+        that they can be retried immediately. Otherwise a retry would not be safe before a higher term."""
         ...
 
     def on_unreachable(self, node_id: NodeId) -> None:
@@ -256,7 +257,7 @@ class IdentityRefused(RaftError):
 
 
 class ListenError(RaftError):
-    """It is impossible to listen on an address. The text says which one and why."""
+    """The node cannot listen on an address. The message says which one and why."""
 
 
 class PipeBroken(RaftError):

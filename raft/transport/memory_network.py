@@ -42,7 +42,8 @@ FaultHook = Callable[[Message], float]
 
 
 class MemoryNetwork:
-    """Connects any number of MemoryTransports."""
+    """An in-process network for tests, which connects any number of MemoryTransports and can inject
+    faults."""
 
     def __init__(self) -> None:
         self.fault: FaultHook | None = None
@@ -67,7 +68,8 @@ class MemoryNetwork:
         return description
 
     def cut(self, sender: NodeId, to: NodeId) -> None:
-        """Lose everything from `sender` to `to`, but not back, until `heal`. Pipes between them break."""
+        """Drop everything from `sender` to `to`, but not in the other direction, until `heal`. Pipes between
+        them break."""
         self._cut.add((sender, to))
         for link in self._links_of(sender):
             if to in link.ends:
@@ -164,7 +166,7 @@ class MemoryNetwork:
 
 
 class MemoryTransport:
-    """The transport of one member. MemoryNetwork.transport makes it."""
+    """One member's transport on a MemoryNetwork. Create it with `MemoryNetwork.transport`."""
 
     def __init__(self, network: MemoryNetwork, node_id: NodeId, incarnation: int = 0) -> None:
         self.node_id = node_id
@@ -307,7 +309,7 @@ class MemoryPipe:
             try:
                 await self.other.inbox.wait_room()
             except asyncio.CancelledError:
-                self._link.break_("a send was given up half-way")
+                self._link.break_("a send was cancelled halfway")
                 raise
             self.other.inbox.put(frame)
 

@@ -70,7 +70,7 @@ class PeerTls:
 
 @dataclass(frozen=True, slots=True)
 class TransportOptions:
-    """Times in seconds, sizes in bytes."""
+    """Settings of the gRPC transport between members. Times are in seconds, sizes in bytes."""
 
     queue_messages_max: int = 4096
     """Messages waiting for one member. This limits the memory for a stalled stream."""
@@ -95,9 +95,9 @@ class TransportOptions:
     keepalive_timeout_s: float = 2.0
 
     probe_pauses_s: tuple[float, ...] = (0.0, 0.01, 0.03, 0.1, 0.3)
-    """The pause before each probe of a peer's port after a stream has ended (peer_sender.py). There are
-    several probes because an ending process closes its connections one by one, and the port may be the
-    last."""
+    """The delay before each probe of a peer's port after a stream has ended (peer_sender.py). There are
+    several probes because an exiting process closes its connections one by one, and the port may be the last.
+    """
 
     probe_timeout_s: float = 0.5
     """For one probe: longer than a round trip around the world. Silence proves nothing."""
@@ -118,7 +118,7 @@ class TransportOptions:
     def client_arguments(self) -> list[tuple[str, int]]:
         return [
             *self._common(),
-            # Each attempt is a new channel with its own connection. So the pause between attempts is only
+            # Each attempt is a new channel with its own connection. So the backoff between attempts is only
             # ours, without the hidden one of a channel.
             ("grpc.use_local_subchannel_pool", 1),
             ("grpc.enable_retries", 0),

@@ -1,6 +1,6 @@
-"""Tries the certificate of this member on itself, to learn whether the others accept it.
+"""Tests this member's certificate in a TLS handshake with itself, to learn whether the others will accept it.
 
-A peer that refuses a certificate only closes the connection. But it has the same authorities and the same
+A peer that rejects a certificate only closes the connection. But it has the same authorities and the same
 rules, so this member can ask OpenSSL for the reason.
 """
 

@@ -1,9 +1,9 @@
-"""Sends messages to one peer: dials, shakes hands, drains a bounded queue, and starts again after a failure.
+"""Sends messages to one peer: connects, does the handshake, drains a bounded queue, and reconnects.
 
 Batches form by themselves: while one frame is being written, messages gather, and all of them become the next
 frame. There is no timer, so a single message leaves at once.
 
-What waits when a stream breaks is dropped, and so is what is sent while there is no stream: Raft repeats what
+What waits when a stream breaks is dropped, and so is what is sent while there is no stream: Raft resends what
 matters, and old messages would only delay new ones.
 
 When a stream has ended, either the process is gone or only the connection. So the sender probes the peer's
@@ -11,8 +11,8 @@ port at once, and a few more times within moments (`probe`):
 
     all connections refused     the process is gone, if its own stream to this member has ended too: the
                                   handler is told
-    one connection accepted     it was only the connection: the sender dials without a pause
-    anything else               unknown: the sender dials again after the usual pause
+    one connection accepted     it was only the connection: the sender dials without backoff
+    anything else               unknown: the sender dials again after the usual backoff
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from raft.transport.options import STREAM_PATH, TransportOptions, channel_to
 logger = logging.getLogger(__name__)
 
 UNREACHABLE_QUIET_MAX = 5
-"""Unanswered attempts in a row before one is logged: half a second with the default pauses."""
+"""Unanswered attempts in a row before one is logged: half a second with the default backoff."""
 
 
 HANDED_BACK = (Propose, ChangeRequest)
@@ -103,8 +103,8 @@ class PeerSender:
         """Whether the last attempt led to a stream."""
         self._live_since_s = 0.0
         self._inbound_addresses = inbound_addresses
-        self._probe_pauses: deque[float] = deque()
-        """The pauses before the remaining probes."""
+        self._probe_delays: deque[float] = deque()
+        """The delays before the remaining probes."""
         self._inbound_ended = asyncio.Event()
         self._overflowed = False
         self._last_failure = ""
@@ -203,19 +203,19 @@ class PeerSender:
                 await asyncio.sleep(self._backoff.next_s())
 
     def _plan_probes(self) -> None:
-        self._probe_pauses = deque(self._options.probe_pauses_s)
+        self._probe_delays = deque(self._options.probe_pauses_s)
         if asyncio.get_running_loop().time() < self._live_since_s + self._options.reconnect_max_s:
-            # Streams that end at once must not be dialled without a pause for ever.
-            self._probe_pauses.appendleft(self._backoff.next_s())
+            # Streams that end at once must not be dialled forever without backoff.
+            self._probe_delays.appendleft(self._backoff.next_s())
 
     async def _is_listening(self) -> bool:
         """Probe the peer's port after a stream has ended, until the reason is clear. Return True if it
         listens."""
         peer, is_refused = self.peer, False
-        while self._probe_pauses:
+        while self._probe_delays:
             # If the port refuses but the peer's own stream still exists, the end of that stream may come
             # soon.
-            await self._pause(self._probe_pauses.popleft(), until_inbound_ends=is_refused)
+            await self._sleep(self._probe_delays.popleft(), until_inbound_ends=is_refused)
             self._inbound_ended.clear()
             verdict = await probe(self._addresses, self._options.probe_timeout_s)
             if verdict is Verdict.CONNECTED:
@@ -223,20 +223,20 @@ class PeerSender:
                 return True
             is_refused = verdict is Verdict.REFUSED
             if not is_refused:
-                self._probe_pauses.clear()
+                self._probe_delays.clear()
             elif self._inbound_addresses(peer.node_id) is None:
-                self._probe_pauses.clear()
+                self._probe_delays.clear()
                 self._stats.refused_after_stream += 1
                 logger.info("nobody listens at %s any more", peer)
                 self._handler.on_refused(peer.node_id)
         return False
 
-    async def _pause(self, pause_s: float, *, until_inbound_ends: bool) -> None:
+    async def _sleep(self, delay_s: float, *, until_inbound_ends: bool) -> None:
         if not until_inbound_ends:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(pause_s):
+            async with asyncio.timeout(delay_s):
                 await self._inbound_ended.wait()
 
     async def _one_stream(self) -> None:
@@ -363,7 +363,7 @@ class PeerSender:
 
 
 class Backoff:
-    """Pauses between attempts to dial. They double up to a limit, each drawn from the upper half of its
+    """Exponential backoff with jitter. The delays double up to a limit, each drawn from the upper half of its
     range.
 
     Without randomness, members that lost a peer at the same time would always dial it at the same time. The
@@ -383,10 +383,10 @@ class Backoff:
         self._range_s = self._first_s
 
     def next_s(self) -> float:
-        """Return the pause before the next attempt, in seconds."""
-        pause_s = self._range_s * self._source.uniform(0.5, 1.0)
+        """Return the delay before the next attempt, in seconds."""
+        delay_s = self._range_s * self._source.uniform(0.5, 1.0)
         self._range_s = min(self._max_s, self._range_s * 2)
-        return pause_s
+        return delay_s
 
 
 Place = tuple[socket.AddressFamily, Any]

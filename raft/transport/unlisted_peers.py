@@ -7,7 +7,7 @@ this member, and for a while after that.
 
     unknown --handshake--> unlisted --set_peers names it--> peer
                              |--its last stream ends, and no new one comes in time--> forgotten
-                             '--it has no stream, and another one needs its place--> forgotten
+                             '--it has no stream, and another one needs its slot--> forgotten
 
 The handshake is no secret. Use a network that only members can reach. Somebody who reaches the peer port and
 knows the cluster's id can
@@ -16,8 +16,8 @@ knows the cluster's id can
   acknowledgements of members, and an unlisted peer is neither.
 * have this member dial any host:port and send its handshake there. This works for UNLISTED_PEERS_MAX
   addresses at a time, each once in `reconnect_max_s`.
-* take all UNLISTED_PEERS_MAX places. Members that are not listed here yet then get no answers until places
-  are free. Listed members are not affected.
+* take all UNLISTED_PEERS_MAX slots. Members that are not listed here yet then get no answers until slots are
+  free. Listed members are not affected.
 * say that this member was set back (raft/runtime/membership/first_vote.py). It then has no vote until it has
   caught up with a leader.
 

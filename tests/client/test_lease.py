@@ -228,7 +228,7 @@ def test_the_next_process_waits_if_the_work_may_go_on(endpoint: str, key: str, t
     file.write_text("my notes")
     with (
         SyncClient(endpoint) as client,
-        pytest.raises(ValueError, match="something else than a lease"),
+        pytest.raises(ValueError, match="does not contain a lease"),
         client.lock(key, lease_file=file),
     ):
         pass
@@ -262,7 +262,7 @@ async def test_waiting_for_a_lock_has_a_time_limit(endpoint: str, key: str) -> N
 async def test_a_lock_does_not_wait_for_ever_for_a_key_of_somebody_else(endpoint: str, key: str) -> None:
     async with Client(endpoint) as client:
         await client.put(key + "/progress", "half")
-        with pytest.raises(RequestRefused, match=r"would wait for ever for the key .*/progress"):
+        with pytest.raises(RequestRefused, match=r"would wait forever for the key .*/progress"):
             async with client.lock(key):
                 raise AssertionError("etcd's clients would not respect this lock")
         assert len(await client.get_prefix(key)) == 1
@@ -294,7 +294,7 @@ async def test_the_holder_of_a_lock_may_put_a_key_below_it(
             if not is_left_behind:
                 await client.delete(key + "/progress")
         if is_left_behind:
-            with pytest.raises(RequestRefused, match="would wait for ever"):
+            with pytest.raises(RequestRefused, match="would wait forever"):
                 await taking
         else:
             await (await taking).__aexit__(None, None, None)
@@ -366,7 +366,7 @@ def test_a_lock_can_be_taken_again_but_not_twice_at_a_time(endpoint: str, key: s
     for _ in range(2):
         with lock:
             tokens.append(lock.token)
-            with pytest.raises(RuntimeError, match="used already"), lock:
+            with pytest.raises(RuntimeError, match="already used"), lock:
                 raise AssertionError("others could not tell the two apart")
             lock.check()
     assert tokens[0] < tokens[1]

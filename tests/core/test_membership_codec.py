@@ -136,7 +136,7 @@ def test_wrong_counts_take_no_memory() -> None:
     data = HEAD.pack(1, 0, *[65535] * 6) + bytes(1000)
     tracemalloc.start()
     try:
-        with pytest.raises(ValueError, match="cut off"):
+        with pytest.raises(ValueError, match="truncated"):
             decode_membership(data)
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
@@ -197,7 +197,7 @@ def test_another_version_is_refused_by_its_number() -> None:
     data = encode_membership(Membership(ids(1)))
     with pytest.raises(ValueError, match="version 4"):
         decode_membership(b"\4" + data[1:])
-    with pytest.raises(ValueError, match="cut off"):
+    with pytest.raises(ValueError, match="truncated"):
         decode_membership(b"\2" + data[1:])
     with pytest.raises(ValueError, match="flags 0x2"):
         decode_membership(data[:1] + b"\2" + data[2:])

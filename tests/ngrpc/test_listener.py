@@ -80,7 +80,7 @@ async def test_idle_connections_make_room_for_new_ones(serve: Serve, monkeypatch
 async def test_a_port_is_served_again_when_there_are_descriptors(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "_PAUSE_S", 0.01)
+    monkeypatch.setattr(listener, "_BACKOFF_S", 0.01)
     port = await serve(HANDLERS)
     failures = []
     monkeypatch.setattr(listener.logger, "warning", lambda *told: failures.append(told))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raft import AckView, MemberAcks
 from raft.core.types import Membership
-from raft.runtime.write_times import FOLLOWED_S_MAX, PAUSE_S, WriteTimes
+from raft.runtime.write_times import FOLLOWED_S_MAX, SAMPLE_INTERVAL_S, WriteTimes
 
 from .cluster import Cluster, until
 
@@ -46,7 +46,7 @@ def test_each_stage_is_timed() -> None:
     assert not times.is_following and times.due_s > clock.now_s
     assert taken_s(times) == {1: 0.01, 2: 0.03, 3: 0.15}
     assert (round(times.committed.total_s, 6), round(times.applied.total_s, 6)) == (0.03, 0.04)
-    clock.now_s += PAUSE_S
+    clock.now_s += SAMPLE_INTERVAL_S
     assert times.due_s <= clock.now_s
 
 

@@ -128,7 +128,7 @@ async def test_a_peer_that_is_still_heard_is_not_gone(
         cable.close()
         cable.tear()
         await until(lambda: len(looks) >= len(a.grpc._options.probe_pauses_s), "all looks")
-        await until(lambda: not a.grpc._senders[2]._probe_pauses, "no more looks")
+        await until(lambda: not a.grpc._senders[2]._probe_delays, "no more looks")
         assert set(looks) == {Verdict.REFUSED} and a.handler.gone == []
         assert b.transport.connected() == {1}
 
@@ -143,7 +143,7 @@ async def test_the_end_of_the_other_stream_is_waited_for(
         await joined(a, b)
         cable.close()
         cable.tear()
-        await until(lambda: looks and not a.grpc._senders[2]._probe_pauses, "the pause before the last look")
+        await until(lambda: looks and not a.grpc._senders[2]._probe_delays, "the pause before the last look")
         assert a.handler.gone == []
         await b.transport.stop()
         await until(lambda: a.handler.gone == [2], "it is unheard")
@@ -174,7 +174,7 @@ async def test_what_follows_from_each_result_of_a_probe(
     monkeypatch.setattr(peer_sender, "probe", say)
     await b.transport.stop()
     sender = a.grpc._senders[2]
-    await until(lambda: len(left) < len(found) and not sender._probe_pauses, "it has looked")
+    await until(lambda: len(left) < len(found) and not sender._probe_delays, "it has looked")
     again = await start(2)
     await joined(a, again)
     assert a.handler.gone == ([2] if told else [])

@@ -445,9 +445,9 @@ async def test_cancelling_a_send_breaks_the_pipe(ends: Ends) -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.3):
                 await send_until_broken(pipe, bytes(MIB))
-        with pytest.raises(PipeBroken, match="a send was given up half-way"):
+        with pytest.raises(PipeBroken, match="a send was cancelled halfway"):
             await pipe.send(b"x")
-        with pytest.raises(PipeBroken, match="a send was given up half-way"):
+        with pytest.raises(PipeBroken, match="a send was cancelled halfway"):
             await pipe.receive()
     assert await b.handler.ended() == "cancelled"
 

@@ -156,8 +156,11 @@ def test_the_helpers_of_this_file_make_good_frames() -> None:
         (header(index=2**64 - 1), "a snapshot at index 18446744073709551615"),
         (header(term=0), "a snapshot of term 0"),
         (header(term=TERM_MAX + 1), f"a snapshot of term {TERM_MAX + 1}"),
-        (pb.SnapshotFrame(header=pb.SnapshotHeader(index=1, term=1)).SerializeToString(), "is cut off"),
-        (header(membership=CONFIGURATION[:-1]), "is cut off"),
+        (
+            pb.SnapshotFrame(header=pb.SnapshotHeader(index=1, term=1)).SerializeToString(),
+            "a truncated membership",
+        ),
+        (header(membership=CONFIGURATION[:-1]), "a truncated membership"),
         (header(membership=CONFIGURATION + b"x"), "1 bytes after a membership"),
         (header(membership=b"\x04" + CONFIGURATION[1:]), "a membership of version 4"),
         (header(membership=configuration([0, 0, 0, 0, 0])), "without voters"),
@@ -167,7 +170,7 @@ def test_the_helpers_of_this_file_make_good_frames() -> None:
         (header(membership=configuration([1, 0, 0, 1, 0], 1, 2)), "learners_next must be outgoing voters"),
         (header(membership=configuration([1, 0, 0, 0, 0], 1, flags=1)), "auto_leave without a joint"),
         (header(membership=configuration([2, 0, 0, 0, 0], 0, 1)), "0 is not a node id"),
-        (header(membership=configuration([2, 0, 0, 0, 0], 2, 1)), "out of order, or doubled"),
+        (header(membership=configuration([2, 0, 0, 0, 0], 2, 1)), "out of order, or duplicated"),
         (header(membership=configuration([1, 0, 0, 0, 1], 2, 2)), "a member that is removed"),
         (
             header(membership=configuration([MEMBERS_MAX + 1, 0, 0, 0, 0], *range(1, MEMBERS_MAX + 2))),

@@ -6,7 +6,7 @@
     settings:  state u8, policy
 
 Numbers are little-endian, texts ASCII. Each value has exactly one form. All faults are ValueError: the bytes
-came from a disk or another member, and stay in the log for ever.
+came from a disk or another member, and stay in the log forever.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def check_labels(labels: Labels) -> None:
     for name, value in labels:
         check_label(name, value)
     if any(low >= high for (low, _), (high, _) in pairwise(labels)):
-        raise ValueError("labels of a member are out of order, or doubled")
+        raise ValueError("labels of a member are out of order, or duplicated")
 
 
 def check_settings(ack: AckSettings) -> None:

@@ -1,7 +1,7 @@
-"""The settings of an ack policy: values, checked when they are made.
+"""The settings of an ack policy (semi-sync), as values that are validated on construction.
 
-ADR 0015 gives the reasons. MySQL's semi-synchronous replication has most of these settings under other
-names. It also falls back without telling anybody, which this does not.
+ADR 0015 gives the reasons. MySQL's semi-synchronous replication has most of these settings under other names.
+Unlike MySQL, a policy never falls back silently.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class AckRequirement:
 
 @dataclass(frozen=True, slots=True)
 class AckPolicy:
-    """The settings of a cluster. By default a majority is enough."""
+    """A cluster's semi-sync settings: the acknowledgements that a write needs beyond a majority, and what
+    happens if they do not arrive in time. By default a majority is enough."""
 
     requirement: AckRequirement = AckRequirement()
     wait_point: WaitPoint = WaitPoint.AFTER_APPLY

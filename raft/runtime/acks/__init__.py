@@ -1,6 +1,7 @@
-"""Acknowledgements beyond a majority (the ack policy), and short of one (by the leader alone).
+"""Semi-sync acknowledgements beyond a majority (the ack policy), and asynchronous ones by the leader alone.
 
-policy.py decides whether a policy is met. tracker.py finds out who has what, and may hold a commit back.
-waits.py has the applied writes that wait until enough members have them, and verdict.py decides when they do.
-requests.py has what one write may ask for, leader_acks.py the weaker level, stats.py the counters.
+policy.py decides whether a policy is met. tracker.py tracks each member's progress, and may hold a commit
+back. waits.py holds applied writes until enough members have acknowledged them, and verdict.py decides when
+they have. requests.py has what one write may ask for, leader_acks.py the leader-only level, and stats.py the
+counters.
 """

@@ -2,7 +2,7 @@
 
     fresh -> appended at (term, index) -> on the leader's own disk: acknowledged -> replicated, or lost
 
-Such a write is NOT replicated when it is acknowledged. It is lost if the leader crashes for good, is
+Such a write is NOT replicated when it is acknowledged. It is lost if the leader fails permanently, is
 partitioned, or is deposed before a majority has it. Like any other write it is applied only after it is
 committed, so nobody ever reads data that may yet be lost. MySQL's default, asynchronous replication, promises
 as much, but does not say what was lost. Here the limits bound the loss, and each lost write is counted.
@@ -50,7 +50,7 @@ NOBODY: Final = 0
 
 
 class LeaderAck(NamedTuple):
-    """Where a write stands in the leader's log. It has no result, since it is not applied yet."""
+    """The position of a write in the leader's log. It has no result, since it is not applied yet."""
 
     term: Term
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
@@ -290,11 +290,11 @@ class LeaderAcks:
                 continue
             if any(write.future is future for write in self._fresh):
                 # The log has not been given it, and never will be.
-                text = "not acknowledged by the leader alone: the deadline came before it reached the log"
+                text = "not acknowledged by the leader alone: timed out before it reached the log"
                 future.set_exception(LeaderAckRefused(text))
             else:
                 future.set_exception(
-                    OutcomeUnknown("the deadline came before this disk had the write; it may yet be applied")
+                    OutcomeUnknown("timed out before this disk had the write; it may yet be applied")
                 )
 
     def fail_all(self, fault: BaseException | None = None) -> None:

@@ -31,7 +31,7 @@ class AckView(NamedTuple):
     """Decides who counts, with which labels, and the policy. For the gate this is the configuration at the
     entry; for waiting writes it is the committed one."""
     members: Mapping[NodeId, MemberAcks]
-    """Empty until the leader has said something."""
+    """Empty until the leader has reported."""
 
     @property
     def settings(self) -> AckSettings:
@@ -39,7 +39,7 @@ class AckView(NamedTuple):
 
 
 class Judgement(NamedTuple):
-    """The verdict on one entry."""
+    """Whether one entry meets an ack requirement."""
 
     is_met: bool
     acked: int

@@ -12,18 +12,19 @@ from raft.core.types import LogIndex, Term
 
 @dataclass(frozen=True, slots=True)
 class AckRequest:
-    """Strengthens what the cluster asks for, and can never weaken it. Raises ValueError.
+    """The semi-sync acknowledgements that one write requires. It can strengthen the cluster's ack policy, but
+    never weaken it. Raises ValueError for invalid values.
 
-    It holds in every state of the cluster: a caller who asks for two members gets two, or an error. (MongoDB
-    once settled for less than a caller had asked for, and did not say so.)
+    It holds even while the policy is degraded: a caller who asks for two members gets two, or an error.
+    (MongoDB once settled for less than a caller had asked for, and did not say so.)
     """
 
     replicas: int = 0
     """Members other than the leader that must have the write."""
     stage: AckStage | None = None
-    """None: as the cluster has it."""
+    """Whether they must have persisted it, or also applied it. None uses the ack policy's stage."""
     timeout_ms: int | None = None
-    """Counted from when the write is applied here. None: as the cluster has it."""
+    """Counted from when this node applies the write. None uses the ack policy's timeout."""
     asks: bool = field(init=False, compare=False, repr=False)
     """Whether it asks for anything of its own. A stage alone only applies to the members that the policy asks
     for: to none, if it is off."""
@@ -44,7 +45,7 @@ class AckedResult(NamedTuple):
     """The outcome of a write that was applied."""
 
     result: object
-    """The state machine's."""
+    """The state machine's result."""
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     term: Term
     is_met: bool = True
@@ -58,10 +59,10 @@ class AckedResult(NamedTuple):
 
 
 class PolicyUnmet(RaftError):
-    """The write is committed and applied, but the ack policy was not met in time. Do not repeat it.
+    """The write is committed and applied, but the ack policy was not met in time. Do not retry it.
 
-    `is_known` False: nobody knows whether it was met, because the leader changed, or this node stopped, while
-    the write waited.
+    If `is_known` is False, it is unknown whether the policy was met, because the leader changed or this node
+    stopped while the write waited.
     """
 
     applied = "yes"
@@ -93,6 +94,6 @@ class PolicyUnmet(RaftError):
         self.acked = acked
         self.needed = needed
         self.shortfall = shortfall
-        """How much of what was asked for is there, in words."""
+        """A description of how many of the required acknowledgements arrived."""
         self.state = state
         self.is_known = is_known

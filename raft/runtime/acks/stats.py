@@ -1,6 +1,5 @@
-"""Counters of the ack policy, under the suffixes that MySQL's operators know, with
-what those hide: how often a wait ended by time, and how often the state changed.
-"""
+"""Counters of the ack policy. They are named after MySQL's semi-sync status variables, and add what those
+lack: how often a wait timed out, and how often the state changed."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
     from raft.runtime.acks.waits import AckWaits
 
 WAIT_BUCKETS_MS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000)
-"""Upper bounds of `wait_histogram`, whose last count is of what took longer."""
+"""Upper bounds of the buckets of `wait_histogram`. Its last bucket counts everything above them."""
 
 
 def _no_waits() -> list[int]:
@@ -31,8 +30,7 @@ def _no_waits() -> list[int]:
 
 @dataclass(slots=True)
 class AckCounters:
-    """Counted since the start of the node, for writes that callers at this node waited for. They only
-    rise."""
+    """Semi-sync counters since the node started, for writes proposed at this node. They never decrease."""
 
     yes_tx: int = 0
     """Writes for which the policy, or what their caller asked for, was met."""
@@ -82,7 +80,7 @@ class MemberLag:
 
 @dataclass(frozen=True, slots=True)
 class AckStats:
-    """A copy of one node's counters and of what it knows."""
+    """A copy of one node's semi-sync counters, the policy's state, and each member's lag."""
 
     counters: AckCounters
     status: AckState | None

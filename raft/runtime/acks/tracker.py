@@ -28,7 +28,7 @@ a majority does not append that it gave up (fault matrix A3). If it loses the ma
 appends that, and cannot commit it. A flapping member causes one pair of entries per hold time at most (A4).
 
 A crash loses nothing: policy, state and labels are in the log, and members are asked again for what they
-have. The next leader keeps the state and starts the times anew.
+have. The next leader keeps the state and restarts the timers.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class AckTracker:
     tells. It is as pure as the core, so the simulator and tests drive it too.
 
     The driver passes ticks and messages to the core through it; only Propose may go there directly. It calls
-    `append_done` and `apply_done` after the core's, takes a Ready also if `has_news`, and shows each Ready to
+    `append_done` and `apply_done` after the core's, takes a Ready also if `has_work`, and shows each Ready to
     `take`. While `is_needed` is false, only ticks, ACK_MESSAGES and a Ready with `soft_state` or `membership`
     must come here.
     """
@@ -93,7 +93,7 @@ class AckTracker:
         self.counts = AckCounts()
         self.is_needed = False
         """A policy is on, somebody asks what members have, or commits are held back."""
-        self.has_news = False
+        self.has_work = False
         """`take` may have a view to return, or messages to send."""
         self.watch: AckWatch | None = None
         """Set at a leader with a policy, or one that was asked."""
@@ -153,7 +153,7 @@ class AckTracker:
         self._activate()
         if core.leadership is not None:
             self._watching(core.leadership).want(core.node_id, applied=applied)
-            self.has_news = True
+            self.has_work = True
         elif leader != NO_NODE and self._asked not in ((term, applied), (term, True)):
             self._asked = (term, applied)
             self._ask_again_ticks = self._config.heartbeat_ticks
@@ -204,7 +204,7 @@ class AckTracker:
                 self._watching(core.leadership)
         if self.watch is not None:
             self.watch.configured(membership)
-        self.has_news = self._is_active
+        self.has_work = self._is_active
 
     def append_done(self) -> None:
         """The core was told that an append is durable. The policy may have waited for this disk."""
@@ -215,7 +215,7 @@ class AckTracker:
     def apply_done(self) -> None:
         """The core was told that more is applied. Others may want to know."""
         self._follow()
-        self.has_news |= self._is_active and (self._telling_left_ticks > 0 or self.watch is not None)
+        self.has_work |= self._is_active and (self._telling_left_ticks > 0 or self.watch is not None)
 
     def tick(self) -> None:
         """Let one tick pass, in the core and here. The leader may change the policy's state."""
@@ -242,7 +242,7 @@ class AckTracker:
             or self._telling_left_ticks > 0
             or (watch is not None and watch.is_wanted)
         )
-        self.has_news = self._is_active and (self.has_news or watch is not None)
+        self.has_work = self._is_active and (self.has_work or watch is not None)
 
     # Messages
 
@@ -268,11 +268,11 @@ class AckTracker:
                 self.watch.commit()
             case Applied():
                 leadership.applied(message.sender, message.index)
-                self.has_news = self._is_active
+                self.has_work = self._is_active
             case AckInterest() if message.sender in leadership.progress:
                 self._watching(leadership).want(message.sender, applied=message.wants_applied)
                 self._activate()
-                self.has_news = True
+                self.has_work = True
 
     def _step_acks(self, message: Acks) -> None:
         """The leader says what each member has."""
@@ -281,9 +281,9 @@ class AckTracker:
             self._telling_left_ticks = 2 * self._config.election_timeout_ticks
             self._activate()
             said = self._heard.get(self._core.node_id)
-            # Our last message may be lost. If it is only late, repeating it costs one message.
+            # Our last message may be lost. If it is only late, resending it costs one message.
             self._told_applied = min(self._told_applied, said.applied_index if said else 0)
-        self.has_news = self._is_active
+        self.has_work = self._is_active
 
     # Ready
 
@@ -308,7 +308,7 @@ class AckTracker:
         elif self._telling_left_ticks and core.leader != NO_NODE and core.applied_index > self._told_applied:
             self._told_applied = index = core.applied_index
             ready.messages.append(Applied(sender=core.node_id, to=core.leader, term=core.term, index=index))
-        self.has_news = False
+        self.has_work = False
         view = self.view
         if view == self._last_view:
             return None
@@ -317,7 +317,7 @@ class AckTracker:
 
     def _check(self, leadership: Leadership) -> None:
         """Raise InvariantViolation unless a leader follows the newest configuration. Without the limit it
-        would commit too early, and an outdated refusal would reject commands for ever."""
+        would commit too early, and an outdated refusal would reject commands forever."""
         ack = self._core.configurations.newest.membership.ack
         if ack.state is not AckState.SYNC and not ack.policy.is_on:
             raise InvariantViolation(f"the ack policy is off, and {ack.state.value}")

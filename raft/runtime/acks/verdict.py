@@ -5,8 +5,8 @@
     UNMET     they do not, and the time is up, or it cannot happen any more
     UNKNOWN   the leader that appended the write no longer leads, so nobody knows for certain who has it
 
-A caller's own request is never lifted. The word of a leader of another term never makes anything MET: its log
-may lack the entry, or have it from elsewhere.
+A caller's own request is never lifted. A report from a leader of another term never makes anything MET: its
+log may lack the entry, or have it from elsewhere.
 """
 
 from __future__ import annotations

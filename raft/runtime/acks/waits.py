@@ -5,16 +5,16 @@ request.
 
 They are judged once a turn, after its entries were applied, and only if something changed: a member's
 progress, the policy or its state, the term, or what this member has applied. The leader reports each member's
-progress before it reports that an entry is committed, so a write is never judged by older news.
+progress before it reports that an entry is committed, so a write is never judged by older information.
 
 A write waits from its application until the timeout of the policy, or of its caller. It never waits beyond
 the deadline of the proposal, when the caller is gone. Under `degrade`, a write without a request of its own
 waits for the leader's entry that declares the cluster degraded. A leader that has lost its majority cannot
 commit that entry, so it never tells a caller that a majority was enough.
 
-Waiting writes are grouped by what was asked for, in the order of their entries, so that news costs one look
-at each group and at the writes that end. They count against the limits of proposals. Each has one future and
-no task. A crash ends the waiting; the writes themselves are committed.
+Waiting writes are grouped by what was asked for, in the order of their entries, so that a report costs one
+look at each group and at the writes that end. They count against the limits of proposals. Each has one future
+and no task. A crash ends the waiting; the writes themselves are committed.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class AckWaits:
         want: Callable[[bool], None],
         want_ticks: int,
     ) -> None:
-        """`deadlines`: of the waits. `want(applied)`: ask the leader for news, also of what members have
+        """`deadlines`: of the waits. `want(applied)`: ask the leader for reports, also of what members have
         applied; repeated every `want_ticks`."""
         self._own_id = own_id
         self._clock = clock
@@ -136,7 +136,7 @@ class AckWaits:
         self.view: AckView | None = None
         self.seen_s: dict[NodeId, float] = {}
         """When each member last made progress, as seen here."""
-        self.has_news = False
+        self.needs_judging = False
         """Whether `judge` has something to do."""
         self._waiters: dict[int, _Waiter] = {}
         self._groups: dict[_Kind, dict[int, _Waiter]] = {}
@@ -145,7 +145,7 @@ class AckWaits:
         """Writes whose time is over, but which wait for the entry that declares the cluster degraded."""
         self._fresh: list[_Waiter] = []
         self._rulings: dict[_Kind, Ruling] = {}
-        """Made since the last news."""
+        """Made since the last report."""
         self.count = 0
         """Writes that wait."""
         self.bytes = 0
@@ -170,7 +170,7 @@ class AckWaits:
         self._note(request, -1)
 
     def ask_for_news(self) -> None:
-        """Ask the leader for news again if anybody waits: it forgets after an election timeout."""
+        """Ask the leader for reports again if anybody waits: it forgets after an election timeout."""
         if self._asking:
             self._want(self._asking_applied > 0)
 
@@ -201,7 +201,7 @@ class AckWaits:
         self.bytes += size
         if request is not None:
             self._note(request, 1)
-        self.has_news = True
+        self.needs_judging = True
 
     def _reply_without_policy(self, command: Command, result: object, request: AckRequest | None) -> object:
         if request is None:
@@ -209,14 +209,14 @@ class AckWaits:
         acked = 0
         view = self.view
         if view is not None and view.term == command.term:
-            # By the last news, which may be old: at least this many.
+            # By the last report, which may be stale: at least this many.
             acked = sum(
                 member.persisted_index >= command.index and node_id != view.leader
                 for node_id, member in view.members.items()
             )
         return AckedResult(result, command.index, command.term, True, acked, 0, None)
 
-    # News
+    # Reports from the leader
 
     def progress_reported(self, view: AckView) -> None:
         """Take over what the leader says of each member's progress."""
@@ -268,9 +268,9 @@ class AckWaits:
             self._is_news()
 
     def judge(self) -> None:
-        """Answer the callers of all writes that need not wait any longer. To be called after each turn with
-        news."""
-        self.has_news = False
+        """Answer the callers of all writes that need not wait any longer. To be called after each turn in
+        which `needs_judging` is set."""
+        self.needs_judging = False
         for kind, waiters in list(self._groups.items()):
             ruling = self._rule(kind)
             ended = _ended(ruling, waiters.values())
@@ -301,7 +301,7 @@ class AckWaits:
     # Time
 
     def tick(self, now_s: float) -> None:
-        """Let a tick pass. After its turn, so that news which came before a deadline count."""
+        """Let a tick pass. After its turn, so that reports which came before a deadline count."""
         if now_s < self._last_tick_s:
             self.counters.timefunc_failures += 1
         self._last_tick_s = now_s
@@ -354,7 +354,7 @@ class AckWaits:
 
     def _is_news(self) -> None:
         self._rulings.clear()
-        self.has_news = bool(self._waiters)
+        self.needs_judging = bool(self._waiters)
 
     def _rule(self, kind: _Kind) -> Ruling:
         ruling = self._rulings.get(kind)

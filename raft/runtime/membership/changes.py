@@ -1,11 +1,10 @@
-"""Changes of the members that callers at this node wait for.
+"""Pending membership changes that were requested at this node.
 
-    waiting    No leader is known, or another change, an election or a transfer is in the way. Tried again
-               with each tick.
-    asked      The leader was asked. It answers where the change stands in the log, or why it refuses.
+    waiting    No leader is known, or another change, an election or a transfer is in the way. Retried at each
+    tick. asked      The leader was asked. It answers where the change stands in the log, or why it refuses.
     appended   The change has an index and a term. What is committed at that index decides. If it is the same
                entry, the change is done, or half done if it led into a joint configuration. If it is another
-               entry, the change never happens, and is tried again.
+               entry, the change never happens, and is retried.
     leaving    The joint configuration is committed, and has yet to be left.
 
 What the caller learns at the deadline: a waiting change was certainly not made. The outcome of one that was
@@ -144,7 +143,7 @@ class MembershipChanges:
             if 0 < waiter.index <= index and not waiter.is_committed:
                 self._fail(
                     waiter,
-                    OutcomeUnknown("this node continued from a snapshot; see the list of members"),
+                    OutcomeUnknown("this node installed a snapshot; see the list of members"),
                 )
 
     def fail_all(self, fault: BaseException | None = None) -> None:
@@ -176,9 +175,7 @@ class MembershipChanges:
 
     def _at_deadline(self, waiter: _Waiter) -> RaftError:
         if waiter.ticket or waiter.index:
-            return OutcomeUnknown(
-                "the deadline came before the change of the membership was done; see the list of members"
-            )
+            return OutcomeUnknown("timed out waiting for the membership change; see the list of members")
         return waiter.refused or NotLeader()
 
     def _fail(self, waiter: _Waiter, error: RaftError) -> None:

@@ -8,9 +8,10 @@ Asking: in every handshake, members tell each other which start of the other the
 single voter has nobody to ask, and votes at once, unless its data directory was copied since the last start:
 the copy may be from a time when the cluster had one member. Then it waits once, for others that may know it.
 
-Founding: an emptied disk looks like a new one. If a majority could begin a cluster, a member with an emptied
-disk and one that comes late could begin it anew, while the third has acknowledged writes. A member refuses a
-peer that it knows with another data directory, and the refused one ends (raft/transport/handshake.py).
+Founding (bootstrapping a new cluster): an emptied disk looks like a new one. If a majority could bootstrap a
+cluster, a member with an emptied disk and one that comes late could bootstrap it again, while the third has
+acknowledged writes. A member refuses a peer that it knows with another data directory, and the refused one
+ends (raft/transport/handshake.py).
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from raft.transport.interface import ClusterDescription, Transport
 logger = logging.getLogger(__name__)
 
 REMOVED_TEXT: Final = (
-    "this member was removed from the cluster, for good: its id is never used again. What to do: to have it "
+    "this member was removed from the cluster permanently: its id cannot be reused. What to do: to have it "
     "back, remove its data directory and add it as a new member"
 )
 

@@ -33,7 +33,7 @@ _ID_MAX: Final = (1 << 64) - 1
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
-    """A member by the last committed configuration."""
+    """One member, as the last committed configuration describes it."""
 
     node_id: NodeId
     peer_urls: tuple[str, ...]
@@ -46,8 +46,8 @@ class MemberInfo:
 
 
 def check_peer_urls(peer_urls: Iterable[str]) -> tuple[str, ...]:
-    """Return `peer_urls`, which a user gave. Raises ValueError unless a member can have them: at least one,
-    not too many, each http://host:port."""
+    """Validate and return `peer_urls`. Raises ValueError unless there is at least one, there are not too
+    many, and each is http://host:port."""
     if isinstance(peer_urls, str):
         raise ValueError(f"peer_urls must be a tuple: ({peer_urls!r},)")
     urls = tuple(peer_urls)
@@ -128,7 +128,7 @@ def logged_membership(found: Inspection) -> Membership:
 
 
 def logged_members(found: Inspection) -> dict[NodeId, MemberInfo]:
-    """Return the members by that configuration."""
+    """Return the members of the newest configuration in a data directory, committed or not."""
     return infos_of(logged_membership(found))
 
 

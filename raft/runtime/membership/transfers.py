@@ -1,4 +1,4 @@
-"""Callers who wait for this node to hand leadership over."""
+"""Pending leadership transfers, and the callers that wait for them."""
 
 from __future__ import annotations
 

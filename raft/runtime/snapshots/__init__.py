@@ -1,5 +1,5 @@
-"""Whole states that travel between members, for those that the log does not reach any more.
+"""Snapshot transfer, for members that need entries which the log no longer has.
 
-Read snapshots.py first. sender.py sends a state, receiver.py takes one in, and installer.py puts it in the
-place of the present one.
+Read snapshots.py first. sender.py sends a snapshot, receiver.py receives one, and installer.py replaces the
+current state with it.
 """

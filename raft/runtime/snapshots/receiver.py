@@ -158,7 +158,7 @@ class SnapshotReceiver:
             raise
 
     async def _begin(self, header: SnapshotHeader) -> _Part:
-        """Go on with the received part of this very snapshot, or begin anew."""
+        """Resume after the received part of this same snapshot, or start over."""
         # The sink may still be busy with the last piece of an attempt that broke off.
         await self._call(lambda: None)
         part = self._part
@@ -207,7 +207,7 @@ class SnapshotReceiver:
             self._stats.snapshot_bytes_received += len(piece.data)
 
         if not piece.data:
-            # A sign of life from a sender that is skipping over data it need not send.
+            # A heartbeat from a sender that is skipping over data it need not send.
             written(None)
             return
         await self._call(lambda: part.sink.write(piece.data), written)
@@ -293,7 +293,7 @@ class SnapshotReceiver:
 
 def _refusal(error: BaseException) -> _Refused:
     if isinstance(error, ValueError):
-        return _Refused(Outcome.DAMAGED, f"it cannot be a state: {error}")
+        return _Refused(Outcome.DAMAGED, f"its content is invalid: {error}")
     # A full disk, say. The state in use is not affected.
     return _Refused(Outcome.FAILED, f"{type(error).__name__}: {error}")
 

@@ -1,9 +1,9 @@
-"""Sends the state to members that the log no longer reaches.
+"""Sends a snapshot to each member that needs entries which the log no longer has.
 
     wanted -> attempt -> ended: the core is told, and probes the member
               |    ^
-              v    |  after a pause, or when a member that was away comes back
-              broken: the state is held for a while, and the next attempt goes on after the last piece
+              v    |  after a backoff, or when a member that was away comes back
+              broken: the state is held for a while, and the next attempt resumes after the last piece
                       that the other side has
 
 There is one task for each member that is being sent a state, and none at other times. The state is that of
@@ -48,8 +48,8 @@ from raft.transport.snapshot_codec import (
 logger = logging.getLogger(__name__)
 
 RETRY_S_MAX = 30.0
-"""Pauses after failures in a row double up to this. An attempt that broke off on its way starts a new row,
-because the log is kept for it, and each attempt gets further."""
+"""The backoff doubles with each consecutive failure, up to this. An attempt that broke off on its way resets
+it, because the log is kept for it, and each attempt gets further."""
 
 LIFE_SIGNS_PER_STALL = 4
 """If a source has nothing to send for long, pieces without data show that this side is alive."""
@@ -96,7 +96,7 @@ class SnapshotSender:
         """`log`: as the core sees it, which knows of a snapshot that is replacing the log. The log on disk
         may still have an entry of another term at that index. `is_lost`: whether the state here cannot be
         used. `ended(member, index)` is called when an attempt is over: through which index the member says
-        that it has everything, or 0 after a failure, and then only after a pause."""
+        that it has everything, or 0 after a failure, and then only after a backoff."""
         self._machine = machine
         self._log = log
         self._membership_at = membership_at
@@ -161,19 +161,19 @@ class SnapshotSender:
                 if outcome is not None and outcome is not Outcome.BUSY:
                     self._let_go(node_id)
                 self._let_go_later(node_id)
-                await self._pause(node_id, self._note_failure(node_id, text), until_connected=held is None)
+                await self._back_off(node_id, self._note_failure(node_id, text), until_connected=held is None)
         finally:
             del self._tasks[node_id]
         self._ended(node_id, has_index)
 
-    async def _pause(self, node_id: NodeId, pause_s: float, *, until_connected: bool) -> None:
+    async def _back_off(self, node_id: NodeId, backoff_s: float, *, until_connected: bool) -> None:
         """Wait before the next attempt. `until_connected`: or until the member is back, if nothing was
         sent."""
         is_there = asyncio.Event()
         if until_connected:
             self._absent[node_id] = is_there
         try:
-            async with asyncio.timeout(pause_s):
+            async with asyncio.timeout(backoff_s):
                 await is_there.wait()
         except TimeoutError:
             pass
@@ -181,8 +181,8 @@ class SnapshotSender:
             self._absent.pop(node_id, None)
 
     def member_connected(self, node_id: NodeId) -> None:
-        """End the pause for a member to or from which a stream has come up. (Otherwise a member that was down
-        for minutes would get its state half a minute after its start.)"""
+        """End the backoff for a member to or from which a stream has come up. (Otherwise a member that was
+        down for minutes would get its state half a minute after its start.)"""
         is_there = self._absent.get(node_id)
         if is_there is not None:
             is_there.set()
@@ -266,7 +266,7 @@ class SnapshotSender:
     ) -> bool:
         """Send the pieces after `number`. Return False if an answer came before the end."""
         clock = asyncio.get_running_loop().time
-        has_data = held.sent[number][0] > 0  # what has come may be signs of life alone
+        has_data = held.sent[number][0] > 0  # what has come may be only heartbeats
         chunks = held.source.chunks(position if has_data else None)
         worked_s = 0.0
         life_s = clock()
@@ -326,7 +326,7 @@ class SnapshotSender:
             try:
                 held.source.close()
             except Exception as error:
-                # The attempt must end like others, or the core would wait for it for ever.
+                # The attempt must end like others, or the core would wait for it forever.
                 logger.warning("a state that was sent could not be released: %s", type(error).__name__)
 
     def _note_arrived(self, node_id: NodeId, index: LogIndex) -> None:
@@ -341,7 +341,7 @@ class SnapshotSender:
             arrived[1].cancel()
 
     def _note_failure(self, node_id: NodeId, text: str) -> float:
-        """Count a failure, log it if it differs from the last one, and return how long to pause."""
+        """Count a failure, log it if it differs from the last one, and return the backoff."""
         self._stats.snapshots_failed += 1
         if self._last_failure.get(node_id) != text:
             self._last_failure[node_id] = text

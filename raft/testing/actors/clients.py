@@ -53,13 +53,13 @@ class Client:
         operation, command, what = self._ask(number)
         self._open = operation
         world.note(node.node_id, "is asked by client {}: {} (call {})", self._number, what, number)
-        timeout = int(self._patience_ticks() * TICK)
+        timeout = int(self._timeout_ticks() * TICK)
         world.clock.call_later(timeout, self._give_up, operation, node.life)
         node.submit(operation, self, command)
 
-    def _patience_ticks(self) -> float:
+    def _timeout_ticks(self) -> float:
         # In the liveness phase a client waits as long as it takes. Otherwise a cluster with small windows
-        # could fail that phase only because its queue is longer than its clients' patience.
+        # could fail that phase only because its queue is longer than its clients' timeout.
         if self._world.faults_stopped:
             return LIVENESS_TIMEOUT_TICKS
         return self._world.profile.timeout_ticks * (0.5 + self._random.random())
@@ -164,7 +164,7 @@ class Probe(Client):
         if len(self._answered) < 2:
             self._world.clock.call_later(self._random.randrange(1, TICK), self._call)
 
-    def _patience_ticks(self) -> float:
+    def _timeout_ticks(self) -> float:
         return PROBE_ELECTIONS * self._world.profile.core.election_timeout_ticks
 
     def _move(self) -> None:

@@ -145,7 +145,7 @@ def leader_commits_own_term(record: NodeRecord, commit_index: LogIndex, term: Te
 
 
 def majority_keeps_committed(cluster: Cluster) -> None:
-    """A committed entry is durable on a majority from then on for ever (5.3, 5.4; trap 14).
+    """A committed entry is durable on a majority from then on forever (5.3, 5.4; trap 14).
 
     This is a majority of the newest committed configuration, since every later one overlaps with it. Nodes
     that are down count with what is on their disks.

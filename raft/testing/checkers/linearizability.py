@@ -10,7 +10,7 @@ history is linearizable in the order of the log if and only if
 
 A read does not tell its position. The checker takes the first one that fits, which demands least of later
 operations: if any choice is right, this one is. Each write puts a value of its own, so the value that was
-read names the position. An operation without an answer (unknown) stays open for ever: it may take effect at
+read names the position. An operation without an answer (unknown) stays open forever: it may take effect at
 any later time or never, but not twice. One that was reported as failed must never take effect.
 
 This is stricter than a check key by key, because positions are those of the one log, over all keys.

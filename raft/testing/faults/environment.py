@@ -27,19 +27,19 @@ LASTING = ("down", "paused", "cut_off", "deaf", "mute", "few_links", "slow", "st
 
 @dataclass(frozen=True, slots=True)
 class EnvironmentFaults:
-    """Rates are mean pauses in ticks; 0 switches a fault off."""
+    """Rates are mean intervals in ticks; 0 switches a fault off."""
 
     stall_ticks: float = 0.0
-    """Pause between hanging disks."""
+    """Mean interval between hanging disks."""
     stall_ticks_max: float = STALL_TICKS_MAX
     garble: float = 0.0
     """Probability that a piece of a write is garbled if the power fails in it."""
     slow_node_ticks: float = 0.0
-    """Pause between nodes that become slow in everything, or recover from it."""
+    """Mean interval between nodes that become slow in everything, or recover from it."""
     speeds: float = 1.0
     """Above 1: each node's clock runs at its own speed, from 1 / `speeds` to `speeds`."""
     shape_ticks: float = 0.0
-    """Pause between partitions of one of `shapes`."""
+    """Mean interval between partitions of one of `shapes`."""
     shapes: tuple[str, ...] = tuple(sorted((*SHAPES, *PLANS)))
     lasting: tuple[str, ...] = ()
     """What may stay broken in the liveness phase. If it is empty, nothing does."""

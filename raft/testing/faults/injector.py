@@ -21,7 +21,7 @@ INPUT_DELAY_TICKS = (0.3, 1.0, 3.0)
 
 
 def repeat(world: World, random: Random, mean_ticks: float, action: Callable[[], None]) -> None:
-    """Do `action` again and again, with exponential pauses, until the faults stop. Never if `mean_ticks` is
+    """Run `action` at exponentially distributed intervals, until the faults stop. Never if `mean_ticks` is
     0."""
     if not mean_ticks:
         return

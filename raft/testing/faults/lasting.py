@@ -4,7 +4,7 @@ Raft promises progress while a majority is up and linked, and no more. A livenes
 repaired would test less than that: a cluster that needs its last member would pass. So in some seeds faults
 stop for a quorum only, as in TigerBeetle's simulator. The other nodes stay like this:
 
-    down, paused        for ever, or as a process that hangs.
+    down, paused        forever, or as a process that hangs.
     cut_off             linked to nobody.
     mute                hears everyone, and nobody hears it.
     deaf                everyone hears it, and it hears nobody: it keeps asking for votes (trap 24, 25 c).
@@ -83,7 +83,7 @@ def draw_lasting_faults(world: World, random: Random) -> LastingFaults:
 def _links(
     node_id: NodeId, kind: str, broken: Collection[NodeId], ids: list[NodeId], random: Random
 ) -> list[Link]:
-    """Return the links that are cut for ever because `node_id` has a fault of this kind."""
+    """Return the links that are cut forever because `node_id` has a fault of this kind."""
     others = [other for other in ids if other != node_id]
     if kind == "cut_off":
         return both_ways(node_id, ids)

@@ -7,7 +7,7 @@ member. So the checkers go on to count the member for what it had promised, and 
 before it has recovered.
 
 Data is not lost where the members change: a cluster that shrinks to two, one of them recovering, would stand
-still for ever. Nor does a node lose what it would refuse to start without: a whole file, or the record that
+still forever. Nor does a node lose what it would refuse to start without: a whole file, or the record that
 says where the log begins.
 """
 

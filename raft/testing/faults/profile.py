@@ -4,7 +4,7 @@ Groce et al., "Swarm Testing" (ISSTA 2012): a run with every fault at a medium r
 undo each other. A cluster that is cut all the time never commits what a crash could then lose. So each seed
 draws a random subset of the faults, and how hard each one strikes.
 
-Rates are given as the mean pause between two faults, in ticks; 0 switches the fault off.
+Rates are given as the mean interval between two faults, in ticks; 0 switches the fault off.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ class SnapshotSettings:
     send_again: float = 0.0
     """Probability that a snapshot is sent once more, later, when nobody wants it."""
     unasked_ticks: float = 0.0
-    """Pause between snapshots that a random node sends to another, wanted or not: a core must judge any
-    snapshot from any sender."""
+    """Mean interval between snapshots that a random node sends to another, wanted or not: a core must judge
+    any snapshot from any sender."""
     looks_at_header: bool = True
     """Whether an unneeded snapshot is refused before it is sent. If not, only the core can refuse it."""
 
@@ -105,9 +105,9 @@ class MembershipSettings:
     spares: int = 0
     """Machines that may become members, besides the first voters. None returns after its removal."""
     change_ticks: float = 0.0
-    """Pause between requests to change the membership."""
+    """Mean interval between requests to change the membership."""
     transfer_ticks: float = 0.0
-    """Pause between requests to transfer the leadership."""
+    """Mean interval between requests to transfer the leadership."""
     learners_max: int = 1
     explicit: float = 0.0
     """Probability that a joint configuration must be left by an explicit request."""
@@ -130,9 +130,9 @@ class AckFaults:
     """What the operator of the ack policy does (actors/ack_operator.py)."""
 
     change_ticks: float = 0.0
-    """Pause between requests for another policy or other labels."""
+    """Mean interval between requests for another policy or other labels."""
     interest_ticks: float = 0.0
-    """Pause between queries for each member's progress."""
+    """Mean interval between queries for each member's progress."""
     for_good: bool = False
     """The first policy that is set stays, with before_apply."""
     replicas: int = 0
@@ -172,9 +172,9 @@ class Profile:
     pause_length_ticks: float
     slow_disk_ticks: float
     disk_error_ticks: float
-    """Pause between writes or syncs that fail, which ends the node's process."""
+    """Mean interval between writes or syncs that fail, which ends the node's process."""
     campaign_ticks: float
-    """Pause between campaigns that are started by request."""
+    """Mean interval between campaigns that are started by request."""
     clients: int
     keys: int
     think_ticks_max: float
@@ -279,7 +279,7 @@ def disks_lose_data(profile: Profile, random: Random) -> Profile:
     """Let disks lose synced data. This shows when other nodes are down too, or cut off, or come back."""
     lose_data, crash_ticks = random.choice((0.2, 0.5, 0.9)), random.choice((15.0, 40.0))
     # The end of a log may take the state with it. If every log were cut under each snapshot on its way, a
-    # member that also needs the log after the snapshot would need new ones for ever.
+    # member that also needs the log after the snapshot would need new ones forever.
     snapshots = replace(profile.snapshots, log_bytes_max=max(profile.snapshots.log_bytes_max, 2000))
     return replace(
         profile, lose_data=lose_data, crash_ticks=profile.crash_ticks or crash_ticks, snapshots=snapshots

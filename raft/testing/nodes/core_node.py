@@ -12,10 +12,10 @@ crash leaves depends on its moment:
 log_writer.py writes the log, requests.py has the clients' calls, and snapshots.py sends and installs
 snapshots.
 
-These four files repeat rules of the runtime, and are worth it. In a minute of processor time core nodes found
-the ten bugs that only they find (docs/internals/planted-bugs.md) 58 times. Real nodes found them 15 times,
-though their network also repeated and reordered messages for this comparison, and one of the ten never.
-`check` runs users' state machines on core nodes, too.
+These four files duplicate rules of the runtime, and are worth it. In a minute of CPU time core nodes
+found the ten bugs that only they find (docs/internals/planted-bugs.md) 58 times. Real nodes found them 15
+times, though their network also duplicated and reordered messages for this comparison, and one of the ten
+never. `check` runs users' state machines on core nodes, too.
 """
 
 from __future__ import annotations
@@ -272,7 +272,7 @@ class CoreNode(SimNode):
             self.requests.add_read(operation, caller, core.read_index())
         self._new_reads.clear()
         for _ in range(READY_TURNS_MAX):
-            if not (core.has_ready() or self.tracker.has_news):
+            if not (core.has_ready() or self.tracker.has_work):
                 break
             self._carry_out(core.ready())
         else:

@@ -62,7 +62,7 @@ class Calls(Protocol):
         ...
 
     def give_up(self, operation: Operation) -> bool:
-        """Forget a call whose client has lost patience. Returns whether it certainly had no effect."""
+        """Forget a call whose client has timed out. Returns whether it certainly had no effect."""
         ...
 
 

@@ -67,7 +67,7 @@ class ClientCalls:
         return [(call.caller, call.operation) for call in self._open.values()]
 
     def give_up(self, operation: Operation) -> bool:
-        """Forget a call whose client has lost patience. Returns whether it certainly had no effect."""
+        """Forget a call whose client has timed out. Returns whether it certainly had no effect."""
         call = self._open.pop(operation.number, None)
         if call is not None and call.future is not None:
             call.future.cancel()
@@ -78,7 +78,7 @@ class ClientCalls:
         if call.operation.number not in self._open:
             return
         node, profile = self._node, self._node.world.profile
-        # Half of the calls reach the node's deadline before the client loses patience.
+        # Half of the calls reach the node's deadline before the client times out.
         ticks = 10_000 if node.world.faults_stopped else profile.timeout_ticks * (0.25 + node.random.random())
         try:
             if call.operation.write is None:

@@ -38,11 +38,11 @@ if TYPE_CHECKING:
     from raft.testing.nodes.core_node import CoreNode
 
 STEP_DELAY_MAX: Time = TICK // 10
-"""Longest pause between two steps of an installation."""
+"""The longest delay between two steps of an installation."""
 
 STALL_TICKS = 20
 """A transfer that is silent for so long is given up, as in the real runtime (`snapshot_stall_s`). Otherwise a
-sender that is paused for ever would hold up its receiver, which asks nobody else meanwhile (seed 2789)."""
+sender that is paused forever would hold up its receiver, which asks nobody else meanwhile (seed 2789)."""
 
 NO_PIN: LogIndex = 1 << 62
 """No snapshot is on its way, so the log need not be kept for one."""
@@ -101,7 +101,7 @@ class Transfer:
         self._send_next()
 
     def _send_next(self) -> None:
-        # A chunk without data is only a place to pause, and is not sent.
+        # A chunk without data is only a yield point, and is not sent.
         chunk = next((chunk for chunk in self._chunks if chunk.data), None)
         if chunk is None:
             self._hop(self.sender, self.receiver.receiver.take_end, self)
@@ -142,11 +142,11 @@ class Transfer:
         world = self._world
         pause = 0 if world.faults_stopped else world.profile.snapshots.piece_delay_max
         delay = world.network.hop_delay() + (self._random.randrange(pause) if pause else 0)
-        patience = world.clock.now + delay + STALL_TICKS * TICK
-        world.clock.call_later(delay, self._arrive, source, action, arguments, patience)
+        deadline = world.clock.now + delay + STALL_TICKS * TICK
+        world.clock.call_later(delay, self._arrive, source, action, arguments, deadline)
 
     def _arrive(
-        self, source: CoreNode, action: Callable[..., None], arguments: tuple[object, ...], patience: Time
+        self, source: CoreNode, action: Callable[..., None], arguments: tuple[object, ...], deadline: Time
     ) -> None:
         clock = self._world.clock
         if self._is_over:
@@ -154,8 +154,8 @@ class Transfer:
         if not self._is_whole():
             self._break()
         elif self.sender.paused or self.receiver.paused:
-            if clock.now < patience:
-                clock.call_later(TICK, self._arrive, source, action, arguments, patience)
+            if clock.now < deadline:
+                clock.call_later(TICK, self._arrive, source, action, arguments, deadline)
             else:
                 self._break()
         else:

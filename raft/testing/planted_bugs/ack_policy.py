@@ -146,7 +146,7 @@ def policies_ask_for_few(profile: Profile, random: Random) -> Profile:
 
 
 def policies_and_lasting_faults(profile: Profile, random: Random) -> Profile:
-    """A member that the policy asks for is missing for ever, and leaders come and go."""
+    """A member that the policy asks for is missing forever, and leaders come and go."""
     return replace(
         policies_are_set(profile, random),
         acks=AckFaults(change_ticks=5.0, for_good=True),

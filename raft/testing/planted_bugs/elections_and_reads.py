@@ -246,7 +246,7 @@ def replies_are_late(profile: Profile, random: Random) -> Profile:
 
 
 def somebody_stays_deaf(profile: Profile, random: Random) -> Profile:
-    """No faults, except for members that everybody hears and that hear nobody, for ever (trap 25 c)."""
+    """No faults, except for members that everybody hears and that hear nobody, forever (trap 25 c)."""
     profile = left_out(profile, PARTS)
     core = replace(profile.core, pre_vote=True, check_quorum=True)
     return replace(profile, voters=5, core=core, environment=EnvironmentFaults(lasting=("deaf",)))

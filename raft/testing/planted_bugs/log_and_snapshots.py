@@ -133,7 +133,7 @@ class MarkBeforeState(CoreNode):
 
 
 class RepeatsWhatWasSkipped(CoreNode):
-    """Repeats a proposal because no entry told of it, although a snapshot replaced the entries."""
+    """Retries a proposal because no entry told of it, although a snapshot replaced the entries."""
 
     def _skip_proposals(self, term: Term) -> None:
         pass

@@ -62,7 +62,7 @@ class _NothingWasSkipped(Proposals):
 
 
 class RepeatsWhatWasSkipped(Node):
-    """Repeats a proposal because no entry told of it, although a snapshot replaced the entries."""
+    """Retries a proposal because no entry told of it, although a snapshot replaced the entries."""
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
@@ -70,20 +70,20 @@ class RepeatsWhatWasSkipped(Node):
         return driver
 
 
-class _RepeatsAtOnce(Proposals):
+class _RetriesAtOnce(Proposals):
     def retry_backlog(self) -> None:
         for batch in list(self._batches):
             if batch.ticket:
-                self._repeat(batch)
+                self._retry(batch)
         super().retry_backlog()
 
 
 class RepeatsTheUnanswered(Node):
-    """Repeats a proposal that another member has not answered yet (trap 36)."""
+    """Retries a proposal that another member has not answered yet (trap 36)."""
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
-        driver.proposals.__class__ = _RepeatsAtOnce
+        driver.proposals.__class__ = _RetriesAtOnce
         return driver
 
 
@@ -311,7 +311,7 @@ def many_are_skipped(profile: Profile, random: Random) -> Profile:
 
 
 def a_disk_hangs(profile: Profile, random: Random) -> Profile:
-    """No faults, except for disks that hang for ever."""
+    """No faults, except for disks that hang forever."""
     profile = left_out(profile, PARTS)
     core = replace(profile.core, pre_vote=True, check_quorum=True)
     return replace(profile, voters=3, core=core, environment=EnvironmentFaults(lasting=("stalled",)))

@@ -83,7 +83,7 @@ class Case:
 
     @property
     def arguments(self) -> str:
-        """Arguments with which the command line repeats this run."""
+        """Arguments with which the command line reproduces this run."""
         text = ("--runtime " if self.runtime else "") + f"--seed {self.seed}"
         if self.steps != STEPS:
             text += f" --steps {self.steps}"

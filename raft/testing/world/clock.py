@@ -16,7 +16,7 @@ TICK: Time = 1000
 class VirtualClock:
     """Runs actions in the order of their times, and equal times in the order in which they were scheduled.
 
-    The second rule makes a run repeatable: actions are never compared with each other.
+    The second rule makes a run deterministic: actions are never compared with each other.
     """
 
     __slots__ = ("_heap", "_sequence", "now")

@@ -1,4 +1,4 @@
-"""A network of one-way links between nodes. Each link may lose, delay, repeat and reorder messages."""
+"""A network of one-way links between nodes. Each link may lose, delay, duplicate and reorder messages."""
 
 from __future__ import annotations
 

@@ -293,7 +293,7 @@ class VirtualPipe:
             try:
                 await self._wait_room()
             except asyncio.CancelledError:
-                self._link.break_("a send was given up half-way", self.transport)
+                self._link.break_("a send was given up halfway", self.transport)
                 raise
             if self.inbox.check_may_send():
                 self._room -= 1

@@ -190,7 +190,7 @@ class Node:
 
     @property
     def has_ready(self) -> bool:
-        return self.core.has_ready() or self.tracker.has_news
+        return self.core.has_ready() or self.tracker.has_work
 
     def take_ready(self) -> Ready:
         """Take a Ready and queue its parts. The caller sends `messages`."""

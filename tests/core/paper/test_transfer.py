@@ -240,7 +240,7 @@ def test_3_10_one_transfer_at_a_time() -> None:
     node = leading()
     node.core.transfer_leadership(2)
     assert node.core.transfer_leadership(2) == 2
-    with pytest.raises(TransferFailed, match="handed over to 2 already"):
+    with pytest.raises(TransferFailed, match="already being transferred to 2"):
         node.core.transfer_leadership(3)
     assert len(of_kind(TimeoutNow, node.settle())) == 1
 

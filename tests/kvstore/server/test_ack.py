@@ -448,8 +448,8 @@ def test_labels_are_replaced(server: LocalServer, client: Client) -> None:
 def test_own_labels_are_published_until_they_are_there(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.publication.PUBLISH_PAUSE_S", 0.0)
-    monkeypatch.setattr("kvstore.tasks.publication.REFUSED_PAUSE_S", 0.0)
+    monkeypatch.setattr("kvstore.tasks.publication.PUBLISH_BACKOFF_S", 0.0)
+    monkeypatch.setattr("kvstore.tasks.publication.REFUSED_BACKOFF_S", 0.0)
     replica, labels = server.replica, (("zone", "a"),)
     replica.refusals = [raft.NotLeader(), ChangeRefused(ChangeRefusal.ACKS_IMPOSSIBLE), None]
     server.run(publish_labels(server.context, labels))

@@ -67,7 +67,7 @@ async def test_a_request_waits_for_members_of_a_new_cluster(
     context: ApiContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(command_kinds, "FIRST_PUBLICATION_S", 60.0)
-    monkeypatch.setattr(command_kinds, "FIRST_PUBLICATION_PAUSE_S", 0.0)
+    monkeypatch.setattr(command_kinds, "FIRST_PUBLICATION_POLL_S", 0.0)
     allowing = asyncio.create_task(context.allow(LATER, LocalCall()))
     await asyncio.sleep(0)
     publish(context, 0xB, "n2", later_kinds())

@@ -92,7 +92,7 @@ class Table:
         self.judge()
 
     def judge(self) -> None:
-        if self.waits.has_news:
+        if self.waits.needs_judging:
             self.waits.judge()
 
     def pass_ms(self, ms: float) -> None:

@@ -287,7 +287,7 @@ async def test_a_source_may_skip_much_data_between_two_pieces(tmp_path: Path, be
         cluster.network.heal()
         await cluster.same_everywhere()
         stats = cluster.nodes[leader].stats
-        assert stats.snapshots_failed == stats.snapshots_resumed == 1, "by the fault, among the signs of life"
+        assert stats.snapshots_failed == stats.snapshots_resumed == 1, "by the fault, among the heartbeats"
 
 
 class PatientSink(ShelfSink):
