@@ -46,11 +46,11 @@ def notes(settings: Settings, results: Sequence[Result]) -> Iterator[str]:
     """Yield the lines below the table, which say how to read it."""
     yield "A put is acknowledged when a majority of the nodes has synced it to disk. Gets are linearizable."
     if settings.nodes > 1:
-        yield f"A semi-sync put is acknowledged when all {settings.nodes} nodes have synced it."
+        yield "A semi-sync put is acknowledged when every node has synced it."
     yield "A saga has two steps, which call a service that does no work."
     yield "The nodes and the load generator share this machine's CPUs (100% is one core)."
     if any(result.is_driver_bound for result in results):
-        yield "* The load generator was the bottleneck: the cluster can serve more than this."
+        yield "* The load generator was saturated or busier than any node, and so probably the bottleneck."
 
 
 def warnings(conditions: dict[str, Any], results: Sequence[Result], why_grpcio: str | None) -> Iterator[str]:
