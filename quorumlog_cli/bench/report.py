@@ -9,7 +9,7 @@ from typing import Any, Final
 from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS
 from quorumlog_cli.bench.suite import Result, Settings
 
-SCHEMA: Final = "quorumlog-bench/1"
+SCHEMA: Final = "quorumlog-bench-suite/1"
 
 _ROW: Final = "{:<13}  {:>9}  {:>10}  {:>8}  {:>8}  {:>6}  {:>13}"
 HEADER: Final = _ROW.format(

@@ -117,7 +117,7 @@ class Suite:
         begun_s, before = time.monotonic(), self._cpu_times()
         counts = await (self._sagas(step) if step.workload == "saga" else _puts_or_gets(options))
         elapsed_s = time.monotonic() - begun_s
-        cores = [(now - then) / elapsed_s for now, then in zip(self._cpu_times(), before, strict=True)]
+        cores = [(end - start) / elapsed_s for end, start in zip(self._cpu_times(), before, strict=True)]
         return Result(step, *counts, driver_cores=cores[0], server_cores=cores[1:])
 
     def _options(self, step: Step, leader: str) -> Options:
