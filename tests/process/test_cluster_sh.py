@@ -114,8 +114,8 @@ def test_without_a_majority_one_node_still_restarts(script: Script) -> None:
     script.ok("ctl", "put", "a", "b")
     for node in "123":
         script.ok("kill", node)
-    assert "no majority" in script.ok("restart", "1")
-    assert "no majority" not in script.ok("restart", "2")
+    assert "1 of 3 nodes run, less than a majority" in script.ok("restart", "1")
+    assert "less than a majority" not in script.ok("restart", "2")
     assert script.ok("ctl", "get", "a") == "a\nb\n"
 
 
@@ -206,7 +206,7 @@ def test_a_learner_has_no_vote(script: Script) -> None:
     script.ok("add", "--learner")
     assert script.column("ROLE") == ["leader", "learner"]
     assert "was not added" in script.run("add").stderr
-    assert "no majority" not in script.ok("restart", "2")
+    assert "less than a majority" not in script.ok("restart", "2")
     script.ok("kill", "2")
     script.ok("ctl", "put", "a", "b")
-    assert "no majority" not in script.ok("restart", "1")
+    assert "less than a majority" not in script.ok("restart", "1")
