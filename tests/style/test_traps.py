@@ -76,7 +76,7 @@ def test_no_test_names_a_trap_that_is_none() -> None:
         (
             "* `core/scenarios/duplicate_votes.txt`\n",
             "",
-            "trap 28, A repeated vote counts once: neither",
+            "trap 28, A duplicated vote counts once: neither",
         ),
         (
             "::test_commit_index_never_falls",
