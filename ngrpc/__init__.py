@@ -3,12 +3,12 @@ clients need.
 
 grpcio does not have these:
 
-  * Answers without a task, which is half of the work for a small call. `handler._replace(direct=direct)`
-    calls `direct(request, call)` first. It returns False to leave the call to the ordinary function, or True
-    and sends `call.answer(response)` or `call.fail(code, details)`, at once or later. It gets no requests
-    with metadata, except what `server(ignored_metadata=[...])` names.
-  * Messages without a turn of the event loop: `take_each` receives them, and `call.write_nowait(bytes)` sends
-    one while `call.has_room`.
+  * Responses without an asyncio task, which is half of the work for a small call.
+    `handler._replace(direct=direct)` calls `direct(request, call)` first. It returns False to leave the call
+    to the ordinary function, or True and sends `call.answer(response)` or `call.fail(code, details)`, at once
+    or later. It gets no requests with metadata, except what `server(ignored_metadata=[...])` names.
+  * Messages without an extra event loop iteration: `take_each` receives them, and `call.write_nowait(bytes)`
+    sends one while `call.has_room`.
   * HTTP/1.1 on the same port: `server(http1=factory)`, for instance with an `aiohttp.web.Server(handler)`.
 
 Without the compiled extension, grpcio does the work under the same names, and `WHY_GRPCIO` gives the reason.
@@ -22,9 +22,9 @@ From top to bottom:
     link                        a connection on a socket, with keepalive and timeouts
     _http2.pyx                  HTTP/2 and gRPC's message framing, without sockets; compiled
     listener, http1             accepts connections; serves HTTP/1.1 on the same port
-    plain_request               a request of HTTP/2 that is not gRPC
+    plain_request               an HTTP/2 request that is not gRPC
     status, metadata, compression, addresses   conversions
-    grpcio                      the replacement
+    grpcio                      the fallback, without the compiled extension
 """
 
 from __future__ import annotations
@@ -115,13 +115,13 @@ if not TYPE_CHECKING:
         "tls",
     ]
     _OURS = [f"ngrpc.{module}" for module in _MODULES]
-    _HOMES = _OURS if WHY_GRPCIO is None else ["ngrpc.grpcio", "grpc.aio", "grpc"]
+    _PROVIDERS = _OURS if WHY_GRPCIO is None else ["ngrpc.grpcio", "grpc.aio", "grpc"]
 
     def __getattr__(name: str) -> object:
         """Import the names above when the first of them is used: `one_call` needs none of them."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        homes = map(import_module, _HOMES)
-        value = next(getattr(home, name) for home in homes if hasattr(home, name))
+        providers = map(import_module, _PROVIDERS)
+        value = next(getattr(provider, name) for provider in providers if hasattr(provider, name))
         globals()[name] = value
         return value

@@ -49,13 +49,13 @@ def parse_target(target: str) -> HostPort | str:
 
 def listening_sockets(target: str, *, reuses_port: bool) -> list[socket.socket]:
     """Return a bound socket for each address of `target`. Raises OSError, ValueError."""
-    place = parse_target(target)
-    if isinstance(place, str):
-        return [_unix_socket(place)]
-    found = socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    endpoint = parse_target(target)
+    if isinstance(endpoint, str):
+        return [_unix_socket(endpoint)]
+    found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     bound: list[socket.socket] = []
     refusal: OSError | None = None
-    port = place.port
+    port = endpoint.port
     for family, kind, protocol, _, address in found:
         listening = socket.socket(family, kind, protocol)
         try:
@@ -63,13 +63,13 @@ def listening_sockets(target: str, *, reuses_port: bool) -> list[socket.socket]:
             if reuses_port:
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             if family == socket.AF_INET6:
-                listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, place.host != "::")
+                listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, endpoint.host != "::")
             # If port 0 was requested, all addresses use the port that the first one got.
             listening.bind((address[0], port, *address[2:]))
             listening.listen(BACKLOG)
         except OSError as error:
             listening.close()
-            if place.port and error.errno == errno.EADDRINUSE:
+            if endpoint.port and error.errno == errno.EADDRINUSE:
                 # Otherwise some clients would reach this server, and some another one.
                 for other in bound:
                     other.close()
@@ -85,9 +85,9 @@ def listening_sockets(target: str, *, reuses_port: bool) -> list[socket.socket]:
 
 
 def _unix_socket(path: str) -> socket.socket:
-    # A socket that nobody listens on any more would block the path.
+    # A stale socket file would block the path.
     with contextlib.suppress(FileNotFoundError):
-        if stat.S_ISSOCK(os.stat(path).st_mode) and not _is_answered(path):
+        if stat.S_ISSOCK(os.stat(path).st_mode) and not _is_listening(path):
             os.unlink(path)
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -99,7 +99,7 @@ def _unix_socket(path: str) -> socket.socket:
     return listening
 
 
-def _is_answered(path: str) -> bool:
+def _is_listening(path: str) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as dialled:
         try:
             dialled.connect(path)
@@ -110,16 +110,17 @@ def _is_answered(path: str) -> bool:
         return True
 
 
-async def answering_place(place: HostPort | str) -> HostPort | str:
-    """Return `place` with a numeric address. Of several, it is the one that answers first. Raises OSError."""
-    if isinstance(place, str):
-        return place
+async def resolve_endpoint(endpoint: HostPort | str) -> HostPort | str:
+    """Return `endpoint` with a numeric address. If it resolves to several, choose the one that connects
+    first. Raises OSError."""
+    if isinstance(endpoint, str):
+        return endpoint
     try:
         # A numeric address needs no resolver, and so no other thread.
-        socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-        return place
+        socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        return endpoint
     except socket.gaierror:
-        found = await names.look_up(place.host, place.port)
+        found = await names.look_up(endpoint.host, endpoint.port)
     except UnicodeError as error:  # an invalid name, such as "a..b"
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from error
     address = found[0][4]
@@ -128,19 +129,22 @@ async def answering_place(place: HostPort | str) -> HostPort | str:
             found, happy_eyeballs_delay=NEXT_ADDRESS_DELAY_S
         ) as first:
             address = first.getpeername()
-    return HostPort(socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0], place.port)
+    return HostPort(
+        socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0], endpoint.port
+    )
 
 
-async def connect(place: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any) -> Protocol:
-    """Dial a place. Raises OSError.
+async def connect(endpoint: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any) -> Protocol:
+    """Connect to an endpoint. Raises OSError.
 
-    The event loop makes the socket. If it got one, and the other side closed the connection at once, uvloop
-    0.23 would close its descriptor, and later Python, too. By then it may be another file.
+    The event loop must create the socket. If it were given one, and the other side closed the connection
+    immediately, both uvloop 0.23 and, later, Python would close the descriptor, which by then may belong to
+    another file.
     """
     loop = asyncio.get_running_loop()
-    place = await answering_place(place)
-    if isinstance(place, str):
-        _, protocol = await loop.create_unix_connection(protocol_factory, place, **tls)
+    endpoint = await resolve_endpoint(endpoint)
+    if isinstance(endpoint, str):
+        _, protocol = await loop.create_unix_connection(protocol_factory, endpoint, **tls)
     else:
-        _, protocol = await loop.create_connection(protocol_factory, *place, **tls)
+        _, protocol = await loop.create_connection(protocol_factory, *endpoint, **tls)
     return protocol

@@ -51,7 +51,7 @@ class Call:
             if self._take is None:
                 reader.set_result(None)
             else:
-                self._hand_over_or_wake(self._take, reader)
+                self._deliver_or_wake(self._take, reader)
         if writer is not None and not writer.done():
             writer.set_result(None)
 
@@ -67,11 +67,12 @@ class Call:
                 return None
             await self._wait_for_change()
 
-    def _hand_over_or_wake(self, take: Callable[[bytes], None], reader: asyncio.Future[None]) -> None:
-        """Give `take` what has come. Wake `reader` if that was all, or with the error of `take`."""
+    def _deliver_or_wake(self, take: Callable[[bytes], None], reader: asyncio.Future[None]) -> None:
+        """Pass the received messages to `take`. Wake `reader` after the last message, or with the exception
+        that `take` raised."""
         error: Exception | None = None
         try:
-            is_over = self._hand_over(take)
+            is_over = self._deliver(take)
         except Exception as raised:
             is_over, error = True, raised
         if not is_over or reader.done():  # `take` may have cancelled the reader's task
@@ -81,8 +82,8 @@ class Call:
         else:
             reader.set_exception(error)
 
-    def _hand_over(self, take: Callable[[bytes], None]) -> bool:
-        """Give `take` the messages that have come. Return whether the last one was among them."""
+    def _deliver(self, take: Callable[[bytes], None]) -> bool:
+        """Pass the received messages to `take`. Return whether the last one was among them."""
         stream = self._stream
         assert stream is not None
         while (message := stream.take()) is not None:
@@ -92,7 +93,7 @@ class Call:
     async def _wait_for_change(self) -> None:
         """Wait until the stream changes."""
         if self._reader is not None:
-            raise UsageError("somebody reads already")
+            raise UsageError("another read is in progress")
         assert self._link is not None
         self._reader = self._link.loop.create_future()
         try:
@@ -112,13 +113,13 @@ class Call:
         stream, link = self._stream, self._link
         assert stream is not None and link is not None
         if self._writer is not None:
-            raise UsageError("somebody writes already")
+            raise UsageError("another write is in progress")
         stream.send(message)
         while stream.unsent_bytes > UNSENT_BYTES_MAX:
             await self._wait_for_room()
 
     async def _wait_for_room(self) -> None:
-        """Wait until little is unsent, or the stream changes otherwise."""
+        """Wait until the send buffer has drained, or the stream changes in another way."""
         stream, link = self._stream, self._link
         assert stream is not None and link is not None
         stream.wants_room = True
@@ -143,11 +144,11 @@ class Call:
 
 
 async def take_each(call: Call, take: Callable[[bytes], None]) -> None:
-    """Give `take` each message of `call`, undecoded, in the same turn of the event loop in which it arrives.
+    """Give `take` each message of `call`, undecoded, in the event loop iteration in which it arrives.
     Return after the last one. Raises what `take` raises."""
     call._take = take
     try:
-        if not call._hand_over(take):
+        if not call._deliver(take):
             await call._wait_for_change()
     finally:
         call._take = None

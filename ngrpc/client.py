@@ -26,8 +26,8 @@ from ngrpc.status import Metadata, UsageError
 USER_AGENT: Final = "ngrpc"
 
 _DEFAULTS: Final = (("grpc.keepalive_time_ms", math.inf), ("ngrpc.max_connection_bytes", NO_LIMIT))
-"""Differences from a server: a client sends pings only on request, and needs no limit for what it asked
-for."""
+"""Differences from a server: a client sends pings only if configured to, and needs no memory limit for
+responses that it requested."""
 
 
 def insecure_channel(
@@ -49,7 +49,7 @@ def secure_channel(
 
 
 _DIALS_MAX: Final = 3
-"""Connections that a server may close one after the other before it begins with HTTP/2."""
+"""The most connection attempts in a row, if the server closes each before the HTTP/2 handshake."""
 
 
 class Method:
@@ -134,17 +134,17 @@ class Channel:
         context: ssl.SSLContext | None = None,
     ) -> None:
         self._links: set[ClientLink] = set()
-        """The present connection, and earlier ones with calls under way."""
+        """The current connection, and earlier ones with calls in flight."""
         self.settings = Settings.of([*_DEFAULTS, *(options or ())])
         self.target = target
         self.compression = Compression(compression or 0)
         self.is_closed = False
-        self._place = parse_target(target)
+        self._endpoint = parse_target(target)
         self._context = context
         self._link: ClientLink | None = None
         self._dialling: asyncio.Task[ClientLink] | None = None
         agent = f"{self.settings.user_agent} {USER_AGENT}".strip().encode()
-        host = "localhost" if isinstance(self._place, str) else str(self._place)
+        host = "localhost" if isinstance(self._endpoint, str) else str(self._endpoint)
         self._first_headers = [
             (b":method", b"POST"),
             (b":scheme", b"http" if context is None else b"https"),
@@ -158,11 +158,12 @@ class Channel:
         ]
 
     def __del__(self) -> None:
-        """Close the connections of a forgotten channel. It has no calls, because they refer to it."""
+        """Close the connections of a channel that is garbage-collected. It has no calls, because they refer
+        to it."""
         for link in self._links:
             if not link.loop.is_closed():
                 # The garbage collector may run in another thread.
-                link.loop.call_soon_threadsafe(link.end, "the channel was forgotten")
+                link.loop.call_soon_threadsafe(link.end, "the channel was garbage-collected")
 
     async def __aenter__(self) -> Channel:
         return self
@@ -246,7 +247,7 @@ class Channel:
             return link
         if self._dialling is None or self._dialling.done():
             self._dialling = asyncio.create_task(self._dial())
-            self._dialling.add_done_callback(_note_end)
+            self._dialling.add_done_callback(_retrieve_exception)
         dialling = self._dialling
         await asyncio.wait([dialling])  # cancelling one caller must not stop the others
         if dialling.cancelled():
@@ -254,8 +255,8 @@ class Channel:
         return dialling.result()
 
     async def _dial(self) -> ClientLink:
-        """Connect. A server that is about to stop closes new connections before any call begins. Then another
-        one may already listen there."""
+        """Connect. A server that is about to stop closes new connections before any call begins. Retry then,
+        because its successor may already be listening."""
         async with asyncio.timeout(self.settings.handshake_timeout_s):
             for _ in range(_DIALS_MAX - 1):
                 try:
@@ -269,9 +270,9 @@ class Channel:
     async def _connect(self) -> ClientLink:
         tls: dict[str, Any] = {}
         if self._context is not None:
-            host = "localhost" if isinstance(self._place, str) else self._place.host
+            host = "localhost" if isinstance(self._endpoint, str) else self._endpoint.host
             tls = {"ssl": self._context, "server_hostname": self.settings.tls_name or host}
-        link = await connect(self._place, lambda: ClientLink(self.settings), **tls)
+        link = await connect(self._endpoint, lambda: ClientLink(self.settings), **tls)
         links = self._links
         links.add(link)
         link.closed.add_done_callback(lambda _: links.discard(link))  # must not keep the channel alive
@@ -281,7 +282,7 @@ class Channel:
             link.end("nobody waits for it any more")
             raise
         if link.http2.is_leaving:
-            link.end("the server is leaving")
+            link.end("the server is shutting down")
         if link.transport is None or link.is_ending:
             raise ConnectionError(link.cause)
         self._link = link
@@ -292,8 +293,8 @@ class Channel:
         return [*self._first_headers, (b":path", path.encode()), *self._other_headers]
 
 
-def _note_end(dialling: asyncio.Task[ClientLink]) -> None:
-    """Mark a failure as seen. Callers that wait get it; if nobody waits, it does not matter."""
+def _retrieve_exception(dialling: asyncio.Task[ClientLink]) -> None:
+    """Retrieve the exception, so that asyncio does not log it. Callers that are waiting still get it."""
     if not dialling.cancelled():
         dialling.exception()
 

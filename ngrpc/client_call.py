@@ -63,8 +63,8 @@ class Outcome(NamedTuple):
 
 _CANCELLED: Final = Outcome(StatusCode.CANCELLED, "Locally cancelled by application!", is_given_up=True)
 RETRIES_MAX: Final = 3
-"""How often a call is retried that was refused before it began: several servers may shut down one after the
-other."""
+"""The most transparent retries of a call that was refused before it began: several servers may shut down one
+after the other."""
 
 _EXPIRED: Final = Outcome(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
 _CLOSED: Final = Outcome(StatusCode.CANCELLED, "the channel was closed", is_given_up=True)
@@ -95,7 +95,7 @@ class ClientCall(Call):
         self._retries_left = RETRIES_MAX
         self._outcome: asyncio.Future[Outcome] = loop.create_future()
         self._begun: asyncio.Future[None] | None = None
-        """Set when the response's headers have come. None if nobody waits for them."""
+        """Set when the response's headers have arrived. None if no task waits for them."""
         self._feeding: asyncio.Task[None] | None = None
         self._deadline_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -179,8 +179,8 @@ class ClientCall(Call):
         )
 
     def write_nowait(self, message: bytes) -> None:
-        """Send a serialized message at once, not at the end of this turn of the event loop. Only if there is
-        room."""
+        """Send a serialized message immediately, not at the end of this event loop iteration. Requires
+        `has_room`."""
         stream, link = self._stream, self._link
         assert stream is not None and link is not None
         data = compress(message, self._encoding) if self._encoding else message
@@ -262,7 +262,7 @@ class ClientCall(Call):
         try:
             stream = link.http2.open(self._headers)
         except _http2.ConnectionFault as fault:
-            if not self._retry():  # the server has just left
+            if not self._retry():  # the server has just begun to shut down
                 self._finish(Outcome(StatusCode.UNAVAILABLE, str(fault)))
             return
         self._link, self._stream = link, stream
@@ -272,7 +272,7 @@ class ClientCall(Call):
             stream.finish()
 
     def _retry(self) -> bool:
-        """Make a call again that reached no handler, on another connection if necessary. Return False if that
+        """Retry a call that reached no handler, on another connection if necessary. Return False if that
         is impossible."""
         if self._request is None or not self._retries_left or self._channel.is_closed:
             return False
@@ -374,7 +374,7 @@ class _WeakWaker:
 
 
 class UnaryCall(ClientCall):
-    """A call with one answer, which can be awaited. Cancelling the wait cancels the call."""
+    """A call with one response, which can be awaited. Cancelling the wait cancels the call."""
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._answer().__await__()
@@ -399,7 +399,7 @@ class UnaryCall(ClientCall):
 
 
 def _reason_of(error: Exception) -> str:
-    """Return why there is no connection, if possible in the system's words."""
+    """Return why connecting failed, as the operating system's message if there is one."""
     if isinstance(error, socket.gaierror):  # has error numbers of its own
         return str(error.strerror)
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):

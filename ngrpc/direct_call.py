@@ -1,6 +1,6 @@
 """Calls that are answered without a task: for a small call, that is half of the work.
 
-If a handler has a function `direct`, that gets the request of each call that has arrived completely and has
+If a handler has a `direct` function, it gets the request of each call that has arrived completely and has
 no metadata, except for what the server's `ignored_metadata` name. It returns False to let the handler's
 ordinary function answer.
 """
@@ -61,7 +61,7 @@ class DirectCall(Call):
                 text = "too much data on this connection waits for the client to read it"
                 self.fail(StatusCode.RESOURCE_EXHAUSTED, text)
             elif self._sending is None:
-                self._stream.send(response)  # at once: the next answer must find it counted
+                self._stream.send(response)  # now, so that it counts toward the limit for the next response
                 self._sending = self._link.loop.create_task(self._finish_when_sent(trailers))
             return
         self._stream.send(response)
@@ -113,7 +113,7 @@ def answer_directly(
         if direct(request, call):
             return True
     except Exception as error:
-        # It may have begun the work, so nobody else must do it.
+        # It may have begun the work, so the ordinary handler must not run as well.
         logger.exception("a handler failed: %s", type(error).__name__)
         call.fail(StatusCode.UNKNOWN, f"Unexpected {type(error)}")
         return True

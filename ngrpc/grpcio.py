@@ -1,4 +1,4 @@
-"""Server and channel of grpcio, for installations without the compiled part. They behave like ngrpc's."""
+"""The fallback for installations without the compiled extension: grpcio, adapted to behave like ngrpc."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ ClientCall = grpc.aio.Call
 ServerContext = grpc.aio.ServicerContext
 
 _ANY_METHOD = "/ngrpc/Nothing"
-"""The path of a call that only finds out why there is no connection, which grpcio tells only to calls."""
+"""The path of a dummy call: grpcio reports why connecting failed only in the status of a call."""
 
 _NEXT_ATTEMPT_S = 0.65
 """Long enough for one more attempt of grpcio, if callers limit its reconnect backoff to half a second."""
 
 
 _WAITING_MAX: Final = 2**31 - 1
-"""Calls that no handler has begun yet. By default grpcio cancels some of them from 1,000 on, and nobody could
-tell whether they were answered."""
+"""The limit on pending calls, which no handler has begun yet. By default grpcio cancels some of them from
+1,000 on, and nobody could tell whether they were answered."""
 
 
 def server(
@@ -61,7 +61,7 @@ def server(
 
 
 async def take_each(call: Any, take: Callable[[bytes], None]) -> None:
-    """Like ngrpc.call.take_each, but each message takes a turn of the event loop."""
+    """Like ngrpc.call.take_each, but each message takes an event loop iteration."""
     while isinstance(message := await call.read(), bytes):
         take(message)
 

@@ -1,8 +1,8 @@
 """An HTTP/2 connection on a socket: the common part of servers and clients.
 
-Everything that is sent on a connection during one turn of the event loop leaves in one write, at the end of
-that turn. If the other side reads nothing, the socket's buffer fills. From then on data waits in the streams,
-and their writers wait, too.
+Everything that is sent on a connection during one event loop iteration is coalesced into one write at its
+end. If the other side reads nothing, the socket's buffer fills. From then on data waits in the streams, and
+their writers wait, too.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from ngrpc.options import Settings
 logger = logging.getLogger(__name__)
 
 WRITE_BYTES: Final = 256 * 1024
-"""Given to the socket at a time. Its buffer has about this size, so that calls share it fairly."""
+"""The most bytes in one write to the socket. Its buffer has about this size, so that calls share it
+fairly."""
 
 WINDOW_BYTES: Final = 1024 * 1024
-"""How much a stream may receive before it is read."""
+"""The flow-control window of a stream: how much it may receive before it is read."""
 
 CONNECTION_WINDOW_BYTES: Final = 16 * 1024 * 1024
 
@@ -33,7 +34,7 @@ class Link(asyncio.Protocol):
     """One connection. Calls `stream_changed` for each stream that has changed."""
 
     def __init__(self, settings: Settings, *, is_client: bool, memory: _http2.Memory | None = None) -> None:
-        """`memory` is common to the connections of a server."""
+        """`memory` is shared by the connections of a server."""
         self._settings = settings
         self.stalled_write_s = settings.stalled_write_s
         self.loop = asyncio.get_running_loop()
@@ -53,8 +54,8 @@ class Link(asyncio.Protocol):
         """Why the connection ended, if this side knows it."""
         self.received_bytes = 0
         self._is_blocked = False
-        self._is_deaf = False
-        """Whether nothing is received until the other side has read something."""
+        self._is_reading_paused = False
+        """Whether reading is paused until the other side has read some of our output."""
         self.is_ending = False
         self._made_s = self._last_received_s = self._busy_s = self._taken_s = self.loop.time()
         self._taken_bytes = 0
@@ -88,15 +89,15 @@ class Link(asyncio.Protocol):
         except _http2.ConnectionFault as fault:
             self.end(str(fault))
             return
-        self._tell(changed)
+        self._notify(changed)
         self.flush()
         if self._is_blocked and http2.is_full and self.transport is not None:
             # Each further request would add an answer to those that the other side does not read.
-            self._is_deaf = True
+            self._is_reading_paused = True
             self.transport.pause_reading()
 
-    def _tell(self, changed: Iterable[_http2.Stream]) -> None:
-        """Tell the calls what has changed. If one of them raises, that must not keep it from the others."""
+    def _notify(self, changed: Iterable[_http2.Stream]) -> None:
+        """Notify the calls of the changed streams. An exception in one must not affect the others."""
         for stream in changed:
             try:
                 self.stream_changed(stream)
@@ -114,7 +115,7 @@ class Link(asyncio.Protocol):
         self.transport = self.http2.on_output = None
         if self._next_check is not None:
             self._next_check.cancel()
-        self._tell(self.http2.close())
+        self._notify(self.http2.close())
         self.ended()
 
     def pause_writing(self) -> None:
@@ -122,8 +123,8 @@ class Link(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_blocked = False
-        if self._is_deaf and self.transport is not None:
-            self._is_deaf = False
+        if self._is_reading_paused and self.transport is not None:
+            self._is_reading_paused = False
             self.transport.resume_reading()
         self.flush()
 
@@ -134,7 +135,7 @@ class Link(asyncio.Protocol):
     # Sending -----------------------------------------------------------------------------
 
     def _flush_soon(self) -> None:
-        """Send at the end of this turn of the event loop."""
+        """Send at the end of this event loop iteration."""
         self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
@@ -149,7 +150,7 @@ class Link(asyncio.Protocol):
             self.end(str(fault))
             return
         if changed := http2.take_news():
-            self._tell(changed)
+            self._notify(changed)
         if http2.is_over:
             self.is_ending = True
             transport.close()
@@ -194,7 +195,7 @@ class Link(asyncio.Protocol):
         if self._is_stalled(now_s):
             return "the other side accepted no data for too long"
         if not http2.is_ready:
-            return "no HTTP/2 came" if now_s - self._made_s > settings.handshake_timeout_s else None
+            return "handshake timeout" if now_s - self._made_s > settings.handshake_timeout_s else None
         if http2.streams:
             self._busy_s = now_s
         elif settings.idle_timeout_s and now_s - self._busy_s > settings.idle_timeout_s:

@@ -24,13 +24,14 @@ from typing import Any, Final
 logger = logging.getLogger(__name__)
 
 _ACCEPTED_MAX: Final = 64
-"""Accepted in one turn of the event loop, which has other work, too."""
+"""The most connections accepted in one event loop iteration, so that other work is not starved."""
 _BACKOFF_S: Final = 1.0
 """The backoff after a persistent failure, such as no free descriptors or memory."""
-_SILENCE_S: Final = 60.0
-"""Minimum time between equal warnings."""
+_WARNING_INTERVAL_S: Final = 60.0
+"""Minimum time between identical warnings."""
 _REFUSALS_LOGGED_MAX: Final = 10
-"""Refused clients in the log within that time. Each may try again and again, and there may be many."""
+"""The most refused clients that are logged within that time. Each may retry endlessly, and there may be
+many."""
 
 
 def descriptors_max() -> int:
@@ -70,8 +71,8 @@ class Listener:
         self._listen()
 
     def accept_last(self) -> set[asyncio.Task[None]]:
-        """Accept the connections that wait already: closing would reset them. Return the tasks that begin
-        them. Then call `close`."""
+        """Accept the connections in the backlog, which closing would reset. Return the tasks that set them
+        up. Then call `close`."""
         self._accept()
         return set(self._beginning)
 
@@ -135,18 +136,18 @@ class Listener:
                 self._warn_of_refusal(name, _reason_of(error))
 
     def _warn_of_shortage(self, text: str) -> None:
-        if self._is_news(text):
+        if self._should_log(text):
             logger.warning(text, self._name, self._refused_from)
 
     def _warn_of_refusal(self, name: Any, reason: str) -> None:
         host = name[0] if isinstance(name, tuple) else name
-        if self._is_news(f"{host} {reason}", _REFUSALS_LOGGED_MAX):
+        if self._should_log(f"{host} {reason}", _REFUSALS_LOGGED_MAX):
             logger.warning("a client from %s was refused on %s: %s", host, self._name, reason)
 
-    def _is_news(self, warning: str, warnings_max: float = math.inf) -> bool:
-        """Whether to log this: it was not logged a moment ago, and neither were many others."""
+    def _should_log(self, warning: str, warnings_max: float = math.inf) -> bool:
+        """Rate-limit warnings: allow this one unless it, or `warnings_max` others, were logged recently."""
         now_s = self._loop.time()
-        self._warned_s = {each: at for each, at in self._warned_s.items() if now_s - at < _SILENCE_S}
+        self._warned_s = {each: at for each, at in self._warned_s.items() if now_s - at < _WARNING_INTERVAL_S}
         if warning in self._warned_s or len(self._warned_s) >= warnings_max:
             return False
         self._warned_s[warning] = now_s

@@ -29,9 +29,9 @@ async def look_up(host: str, port: int | str) -> Found:
         found = _pending.get(key)
         if found is None:
             found = Future()
-            found.set_running_or_notify_cancel()  # from now on, the thread alone ends it
+            found.set_running_or_notify_cancel()  # so that no waiter can cancel it
             try:
-                # The end of the process does not wait for daemons.
+                # A daemon thread does not delay the exit of the process.
                 threading.Thread(target=_ask, args=(key, found), name=f"look up {host}", daemon=True).start()
             except RuntimeError as error:
                 raise OSError(str(error)) from error

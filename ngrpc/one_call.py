@@ -1,7 +1,7 @@
 """A single call on a connection of its own, without an event loop: importing asyncio would take longer than
 the call.
 
-Only a plain answer counts. Whoever wants to know why there is none, or to try again, uses a channel.
+It returns only a successful response. Use a channel for error details or retries.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ NO_LIMIT: Final = 2**32
 _SPARE_DESCRIPTORS_MAX: Final = 1024
 
 _MESSAGE_SLACK_BYTES: Final = 64 * 1024
-"""Reserve for the headers of a call, in addition to its message."""
+"""Headroom for the headers of a call, in addition to its message."""
 
 _ARGUMENTS: Final = {
     "grpc.max_receive_message_length": "message_bytes_max",
@@ -87,7 +87,7 @@ class Settings:
     pings_idle: bool = False
     """Send pings even while there are no calls."""
     handshake_timeout_s: float = 20.0
-    """How long a new connection may take to begin with HTTP/2."""
+    """How long a new connection may take for the HTTP/2 handshake."""
     idle_timeout_s: float = 0.0
     """Close connections that had no call for this long. 0: never."""
     reuses_port: bool = False
@@ -117,7 +117,7 @@ class Settings:
 
     @property
     def common_bytes_max(self) -> int:
-        """Limit for the memory of all connections. Alone, a message of the maximum size fits."""
+        """Limit for the memory of all connections. It leaves room for one message of the maximum size."""
         return max(self.server_bytes_max, 5 * (self.message_bytes_max + _MESSAGE_SLACK_BYTES))
 
     @classmethod

@@ -1,4 +1,4 @@
-"""Passes a request of HTTP/2 that is not gRPC to the protocol that answers HTTP/1.
+"""Passes an HTTP/2 request that is not gRPC to the protocol that serves HTTP/1.
 
 Browsers, probes and proxies choose HTTP/2 when a server offers it. They must get the same pages as by
 HTTP/1.1.
@@ -22,23 +22,22 @@ _TARGET: Final = re.compile(rb"[!-~]+")
 _HEAD_END: Final = b"\r\n\r\n"
 _HEAD_BYTES_MAX: Final = 64 * 1024
 
-_OF_THE_CONNECTION: Final = frozenset(
+_HOP_BY_HOP: Final = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade", b"expect"}
 )
-"""Headers that HTTP/2 does not have."""
+"""Connection-specific headers, which are not passed between HTTP/1 and HTTP/2."""
 
 
 class PlainRequest(asyncio.Transport):
-    """The transport of a protocol that gets only this request, and believes that it comes by HTTP/1.0: then
-    the
-    response has no chunks, and ends with the connection."""
+    """An asyncio transport that presents one HTTP/2 request to a protocol as HTTP/1.0, so that the response
+    is not chunked, and ends with the connection."""
 
     def __init__(self, link: ServerLink, stream: _http2.Stream, http1: Http1Factory) -> None:
         super().__init__()
         self._link = link
         self._stream = stream
         self._head: bytes | None = b""
-        """What has come of the response's headers; None when they are complete."""
+        """The response's headers as written so far; None when they are complete."""
         self._is_sent = self._is_paused = self._is_over = False
         self._protocol: Any = http1()
         stream.call = self
@@ -71,7 +70,7 @@ class PlainRequest(asyncio.Transport):
         lines += [
             b"%s: %s" % (name, value)
             for name, value in stream.headers
-            if name not in _OF_THE_CONNECTION and name != b"content-length"
+            if name not in _HOP_BY_HOP and name != b"content-length"
         ]
         if body:
             lines.append(b"content-length: %d" % len(body))
@@ -100,7 +99,7 @@ class PlainRequest(asyncio.Transport):
             first, *lines = head.split(b"\r\n")
             headers = [(b":status", first.split()[1])]
             for name, _, value in (line.partition(b":") for line in lines):
-                if name.lower() not in _OF_THE_CONNECTION:
+                if name.lower() not in _HOP_BY_HOP:
                     headers.append((name.lower(), value.strip()))
             self._stream.begin_plain(headers)
         if body:
@@ -132,7 +131,7 @@ class PlainRequest(asyncio.Transport):
         return self._stream.unsent_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """The limit is that of calls."""
+        """Does nothing: the limit is UNSENT_BYTES_MAX, as for gRPC calls."""
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol
@@ -145,7 +144,7 @@ class PlainRequest(asyncio.Transport):
         return not self._is_over
 
     def pause_reading(self) -> None:
-        """The request has come completely."""
+        """Does nothing: the whole request has been received."""
 
     def resume_reading(self) -> None:
-        """The request has come completely."""
+        """Does nothing: the whole request has been received."""

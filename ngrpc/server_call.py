@@ -25,7 +25,7 @@ _TASK_NAME: Final = "ngrpc call"
 _UNREAD: Final = "too much data on this connection waits for the client to read it"
 
 
-class _Ending:
+class _Status:
     """The status that a handler has set in advance."""
 
     __slots__ = ("code", "details", "trailing")
@@ -41,7 +41,7 @@ class ServerContext(Call):
 
     _link: ServerLink
     _stream: _http2.Stream
-    _ending: _Ending | None = None
+    _status: _Status | None = None
     _is_next_plain = False
     _cause: StatusCode | None = None
     """Why the server cancelled the handler."""
@@ -85,9 +85,9 @@ class ServerContext(Call):
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
         """End the call with a status. Always raises, which ends the handler."""
-        ending = self._ending or _Ending()
+        status = self._status or _Status()
         number = number_of(code) or StatusCode.UNKNOWN.value[0]  # OK is not allowed here
-        self._finish(CODES[number], details or ending.details, trailing_metadata or ending.trailing)
+        self._finish(CODES[number], details or status.details, trailing_metadata or status.trailing)
         raise AbortError(code, details)
 
     async def abort_with_status(self, status: Any) -> NoReturn:
@@ -101,24 +101,24 @@ class ServerContext(Call):
         self._begin(initial_metadata)
 
     def set_trailing_metadata(self, trailing_metadata: Metadata) -> None:
-        self._ending_to_be().trailing = trailing_metadata
+        self._pending_status().trailing = trailing_metadata
 
     def set_code(self, code: Any) -> None:
         """Set the status for when the handler returns. With an error, its answer is not sent."""
-        self._ending_to_be().code = code
+        self._pending_status().code = code
 
     def set_details(self, details: str) -> None:
-        self._ending_to_be().details = details
+        self._pending_status().details = details
 
     def code(self) -> int:
         """Return the number of the code set by `set_code`."""
-        return 0 if self._ending is None else number_of(self._ending.code)
+        return 0 if self._status is None else number_of(self._status.code)
 
     def details(self) -> str:
-        return "" if self._ending is None else self._ending.details
+        return "" if self._status is None else self._status.details
 
     def trailing_metadata(self) -> Metadata:
-        return () if self._ending is None else self._ending.trailing
+        return () if self._status is None else self._status.trailing
 
     def set_compression(self, compression: int) -> None:
         """Compress messages if the client supports it. Call this before anything is sent."""
@@ -180,10 +180,10 @@ class ServerContext(Call):
                 self._answer_once(await handler.unary_unary(self._only_request(), self))
                 if stream.unsent_bytes > UNSENT_BYTES_MAX:
                     await self._wait_until_sent()
-            if self._ending is None:
+            if self._status is None:
                 stream.finish()
             else:
-                self._finish(self._ending.code, self._ending.details, self._ending.trailing)
+                self._finish(self._status.code, self._status.details, self._status.trailing)
         except AbortError:
             if not stream.is_answered:  # the error came from another call
                 self._finish(StatusCode.UNKNOWN, "another call was aborted", ())
@@ -211,7 +211,7 @@ class ServerContext(Call):
         return convert(self._handler.request_deserializer, message)
 
     def _answer_once(self, response: Any) -> None:
-        if self._ending is not None and number_of(self._ending.code):
+        if self._status is not None and number_of(self._status.code):
             return
         data = convert(self._handler.response_serializer, response)
         if self._compression:
@@ -243,10 +243,10 @@ class ServerContext(Call):
             if hasattr(responses, "aclose"):
                 await responses.aclose()
 
-    def _ending_to_be(self) -> _Ending:
-        if self._ending is None:
-            self._ending = _Ending()
-        return self._ending
+    def _pending_status(self) -> _Status:
+        if self._status is None:
+            self._status = _Status()
+        return self._status
 
     def _begin(self, initial: Metadata) -> None:
         """Queue the headers, which name the compression."""
@@ -281,8 +281,8 @@ class ServerContext(Call):
 
     @property
     def _refusal_metadata(self) -> Metadata:
-        """The trailers if a request is refused for its form. A handler of one message starts only when that
-        is complete, so it has not seen the request."""
+        """The trailers for a malformed or oversized request. A handler with a single request starts only when
+        that is complete, so it has not seen the request."""
         return () if self._handler.request_streaming else self._link.server.refusal_metadata
 
     def _expire(self) -> None:

@@ -33,12 +33,12 @@ from ngrpc.status import CODES, Metadata, StatusCode
 logger = logging.getLogger(__name__)
 
 _PATHS_MAX: Final = 1024
-"""Paths with a remembered handler. Clients may send any path, so there must be a limit."""
+"""The most paths in the handler cache. Clients may send any path, so there must be a limit."""
 
 _PATH_BYTES_MAX: Final = 256
 
-_ROOM_LOOKS: Final = 16
-"""Connections that are checked each time the server needs room."""
+_IDLE_CHECKS_MAX: Final = 16
+"""Connections that are checked for idleness each time descriptors run low."""
 
 _IDLE_S: Final = 5.0
 """After this time without data a connection is idle. This leaves time for what a client has just sent."""
@@ -67,7 +67,7 @@ def server(
     `ignored_metadata`: with metadata of these names, a call may still be answered directly (direct_call.py).
 
     `http1` serves connections that do not begin with HTTP/2: it returns a protocol, which gets the transport
-    and all received data. The server does not close these connections when it stops. Requests of HTTP/2 that
+    and all received data. The server does not close these connections when it stops. HTTP/2 requests that
     are not gRPC get a protocol each, too.
     """
     made = Server(
@@ -110,7 +110,7 @@ class Server:
         self.http1 = http1
         self._generic_handlers: list[Any] = []
         self.known_handlers: dict[bytes | None, Any] = {}
-        """By path, the handlers that are the same for every call."""
+        """A cache, by path, of the handlers that are the same for every call."""
         self._bound: list[tuple[list[socket.socket], ssl.SSLContext | None]] = []
         self._paths: list[str] = []
         """The paths of UNIX sockets."""
@@ -179,25 +179,25 @@ class Server:
 
         This closes several for each new connection, because more will follow.
         """
-        for link in list(itertools.islice(self.links, _ROOM_LOOKS)):
+        for link in list(itertools.islice(self.links, _IDLE_CHECKS_MAX)):
             self.links[link] = self.links.pop(link)
             if link.is_idle():
                 link.end("it was idle, and the connection limit is near")
 
     async def stop(self, grace: float | None) -> None:
-        """Accept no more connections, and close the present ones.
+        """Accept no more connections, and close the existing ones.
 
         For `grace` seconds no call is lost: clients are told to send no new calls, those already sent are
         answered, and each connection ends with its last call. After that, or at once without `grace`,
         handlers are cancelled, and clients get UNAVAILABLE. Returns when all handlers have ended.
         """
         if grace:
-            await self._empty(grace)
+            await self._drain(grace)
         self._is_stopping = True
         self._close_listeners()
         links = list(self.links)
         for link in links:
-            link.end("the server stops")
+            link.end("the server is stopping")
         if links:
             await asyncio.wait([link.closed for link in links])
         while self.call_count:
@@ -205,8 +205,8 @@ class Server:
             await self._quiet.wait()
         self._stopped.set()
 
-    async def _empty(self, grace: float) -> None:
-        """Close the port, tell all clients to go elsewhere, and wait until they have."""
+    async def _drain(self, grace: float) -> None:
+        """Close the port, send GOAWAY to all clients, and wait until their connections have closed."""
         self.is_leaving = True
         beginning = set().union(*(listener.accept_last() for listener in self._listeners))
         self._close_listeners()
@@ -373,7 +373,7 @@ class ServerLink(Link):
             ServerContext(self, stream, handler, timeout_s, request)
 
     def _is_plain(self, headers: list[tuple[bytes, bytes]]) -> bool:
-        """Whether a call may be answered directly. Remember its headers: the next one often has them."""
+        """Whether a call may be answered directly. Cache its headers: the next call often has the same."""
         if not all(name in self.server.plain_headers for name, _ in headers):
             return False
         self._plain_headers = headers

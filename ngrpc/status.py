@@ -105,7 +105,7 @@ _MESSAGE_HEADER_BYTES_MAX = 7000
 
 
 def message_header(text: str) -> bytes:
-    """Return the header grpc-message for a status message, which is cut if it is too long."""
+    """Return the header grpc-message for a status message, which is truncated if it is too long."""
     header = quote_from_bytes(text[:_MESSAGE_HEADER_BYTES_MAX].encode("utf-8", "replace"), _UNQUOTED).encode()
     if len(header) > _MESSAGE_HEADER_BYTES_MAX:
         header = header[:_MESSAGE_HEADER_BYTES_MAX]

@@ -16,7 +16,7 @@ _MISMATCH: Final = "KEY_VALUES_MISMATCH"
 
 def server_credentials(certificate: str, key: str, client_authorities: str = "") -> ssl.SSLContext:
     """Return a server's TLS context, from paths of PEM files. With `client_authorities`, clients need a
-    certificate of one of these.
+    certificate signed by one of these CAs.
 
     Raises OSError and ValueError, which name the file.
     """
@@ -25,7 +25,8 @@ def server_credentials(certificate: str, key: str, client_authorities: str = "")
 
 def channel_credentials(authorities: str = "", certificate: str = "", key: str = "") -> ssl.SSLContext:
     """Return a client's TLS context. It accepts certificates of `authorities`, by default those that the
-    system trusts, and shows `certificate` on request. Raises OSError and ValueError, which name the file."""
+    system trusts, and presents `certificate` on request. Raises OSError and ValueError, which name the
+    file."""
     if bool(certificate) != bool(key):
         raise ValueError(f"{certificate or key}: a certificate and its key must be given together")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -53,16 +54,16 @@ class _Files(NamedTuple):
         if self.client_authorities:
             _load_authorities(context, self.client_authorities)
             context.verify_mode = ssl.CERT_REQUIRED
-            # Without tickets, each connection shows its certificate again, which may have expired.
+            # Without tickets, each connection presents its certificate again, which may have expired.
             context.options |= ssl.OP_NO_TICKET
             context.num_tickets = 0
 
 
 class _ServerContext(ssl.SSLContext):
-    """Begins each connection with the present files.
+    """Begins each connection with the current files.
 
-    Whenever these change, a new context takes over. It knows no earlier TLS session. Clients could resume a
-    session of the old context, and nobody would check their certificates again.
+    Whenever these change, a new context takes over. It has no cached TLS sessions. With the old context,
+    clients could resume a session without their certificates being checked again.
     """
 
     _files: _Files
@@ -131,7 +132,7 @@ def _load_authorities(context: ssl.SSLContext, path: str) -> None:
 
 
 def _check_readable(*paths: str) -> None:
-    """Raise an OSError that names the file, which that of OpenSSL does not."""
+    """Raise an OSError that names the file, which OpenSSL's error does not."""
     for path in paths:
         with open(path, "rb"):
             pass

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ngrpc import names
-from ngrpc.addresses import HostPort, answering_place, listening_sockets, parse_target
+from ngrpc.addresses import HostPort, listening_sockets, parse_target, resolve_endpoint
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_a_file_is_not_taken_for_a_socket(tmp_path: Path) -> None:
 @pytest.mark.parametrize("host", ["a..localhost", "a" * 64 + ".localhost"])
 async def test_an_invalid_name_has_no_address(host):
     with pytest.raises(socket.gaierror, match="not known"):
-        await answering_place(HostPort(host, 1))
+        await resolve_endpoint(HostPort(host, 1))
 
 
 async def test_an_address_that_does_not_answer_does_not_delay_the_others(
@@ -95,5 +95,5 @@ async def test_an_address_that_does_not_answer_does_not_delay_the_others(
             waiting.connect_ex(silent.getsockname())
         stack.enter_context(socket.create_server(("127.0.0.1", port)))
         async with asyncio.timeout(30):
-            found = await answering_place(HostPort("two.localhost", port))
+            found = await resolve_endpoint(HostPort("two.localhost", port))
         assert found == ("127.0.0.1", port)

@@ -431,7 +431,7 @@ async def test_simultaneous_reads_are_refused(serve: Serve) -> None:
         first = asyncio.ensure_future(call.read())
         headers = asyncio.ensure_future(call.initial_metadata())  # is no reader
         await until(lambda: call._reader is not None)
-        with pytest.raises(ngrpc.UsageError, match="somebody reads already"):
+        with pytest.raises(ngrpc.UsageError, match="another read is in progress"):
             await call.read()
         await call.done_writing()
         assert await first is ngrpc.EOF

@@ -261,7 +261,7 @@ async def test_refusals_that_nobody_reads(serve: Serve, service: Service) -> Non
             many = itertools.islice(numbers, 1000)
             client.writer.write(b"".join(frame(1, 5, number, request) for number in many))
 
-        while not link._is_deaf:
+        while not link._is_reading_paused:
             ask()
             await asyncio.sleep(0)
             assert link.http2.queued_bytes < 3 * limit
@@ -269,7 +269,7 @@ async def test_refusals_that_nobody_reads(serve: Serve, service: Service) -> Non
         ask()
         await check_others(port)
         assert link.received_bytes == received
-        while link._is_deaf:
+        while link._is_reading_paused:
             await client.reader.read(65536)
 
 

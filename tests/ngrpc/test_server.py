@@ -359,7 +359,7 @@ async def test_simultaneous_writes_are_refused(serve: Serve) -> None:
         big = b"x" * 3_000_000
         first = asyncio.ensure_future(context.write(big))
         await asyncio.sleep(0)
-        with pytest.raises(ngrpc.UsageError, match="somebody writes already"):
+        with pytest.raises(ngrpc.UsageError, match="another write is in progress"):
             await context.write(b"lost")
         await first
 

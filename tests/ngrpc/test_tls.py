@@ -97,7 +97,7 @@ async def test_the_log_says_once_why_a_client_is_refused(
         "TLS failed: peer did not return a certificate",
     }
     assert len(caplog.records) == 2
-    monkeypatch.setattr(listener, "_SILENCE_S", 0.0)
+    monkeypatch.setattr(listener, "_WARNING_INTERVAL_S", 0.0)
     with pytest.raises(ngrpc.AioRpcError):
         await ask(port, "ca.crt")
     await until(lambda: len(caplog.records) >= 3)
