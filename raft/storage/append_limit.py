@@ -1,14 +1,14 @@
 """The append limit: a promise on disk that this process appends nothing to its log after a certain time. The
 next process on the machine reads it to tell how long the log has been quiet (raft/runtime/quiet_time.py).
 
-    append-limit    the machine's boot, the start of this member, and a time by the machine's clock
+    append-limit    the boot id, the member's start id, and a deadline in CLOCK_BOOTTIME seconds
 
 No entry reaches the log after that time, unless a later time is written first (LogStore.write). So the next
 process knows by when everything in its log had arrived.
 
 It is synced like the log: otherwise a disk that vanishes and comes back could have the whole log, but an
-earlier time. The time is meaningless after a reboot, or after a start of release c576c7b or c5f6273, which
-ignore this file.
+earlier time. The deadline is meaningless after a reboot, or after a start of release c576c7b or c5f6273,
+which ignore this file.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _BOOT_ID_PATH: Final = "/proc/sys/kernel/random/boot_id"
 _LIMIT: Final = Struct("<36sQd")
 
 AHEAD_S: Final = 0.25
-"""How far ahead the time is written, so that not each write of the log costs one here. After a restart, the
-entries seem younger by up to this."""
+"""How far ahead the deadline is set, so that not every log write needs a write to this file. After a restart,
+entries appear more recent than they are by up to this much."""
 
 
 def machine_s() -> float:
-    """Return the time since the machine's boot. It goes on while the machine sleeps."""
+    """Return the time since the machine's boot. It includes time spent suspended."""
     return clock_gettime(CLOCK_BOOTTIME)
 
 
@@ -47,13 +47,13 @@ def _boot_id() -> bytes:
 
 class AppendLimit:
     def __init__(self, disk: Disk, directory: str, starts: Starts) -> None:
-        """`starts`: with the present one. Raises OSError."""
+        """`starts` must already include the current start. Raises OSError."""
         self._disk = disk
         self._path = f"{directory}/{APPEND_LIMIT_NAME}"
         self._starts = starts
         self._boot_id = _boot_id()
         self.of_last_start = self._read()
-        """The limit of the process before; None if nobody knows."""
+        """The limit that the previous process wrote, or None if it is unknown."""
         self._limit_s = 0.0
         if self.of_last_start is not None:
             self._write(self.of_last_start)  # this process may end before it appends anything
@@ -74,7 +74,7 @@ class AppendLimit:
         return float(limit_s) if is_known else None
 
     def extend(self) -> None:
-        """Write a later time if the last one is over. Raises OSError. Then nothing more may be appended."""
+        """Extend the deadline if it has passed. Raises OSError, after which nothing may be appended."""
         now_s = machine_s()
         if now_s > self._limit_s:
             self._limit_s = now_s + AHEAD_S

@@ -1,24 +1,24 @@
-"""The data directory: which member it belongs to, and which other members that one has met.
+"""The data directory: which member it belongs to, and which peers that member has seen.
 
     LOCK            held with flock by the process that uses the directory; contains its process id
     identity.json   cluster id, node id, incarnation, initial members: made once, never changed. A member that
                     joined later also has the initial members, and is not among them
     peers.json      the known incarnations of the other members
     starts.json     this member's starts, and the last one of each other member (starts.py)
-    append-limit    until when the present process may append to the log (append_limit.py)
-    terms.json      the terms before the log's present beginning (past_terms.py)
+    append-limit    until when the current process may append to the log (append_limit.py)
+    terms.json      the terms of the compacted part of the log (past_terms.py)
     installing.json exists while a snapshot replaces the state: says which one
     removed.json    exists if this member was told that it was removed from the cluster
     log/            the write-ahead log (log_store.py)
     state/          the state machine
 
-The incarnation is a random number made with the directory. Other members remember it. If a known node id
-comes with another incarnation, its disk was lost, and with it the votes and acknowledgements that it gave
-(trap 47).
+The incarnation is a random number generated when the directory is created. Other members remember it. If a
+known node id presents a different incarnation, its disk was lost, and with it the votes and acknowledgements
+that it gave (trap 47).
 
 What each crash leaves: the directory is made before identity.json, and log/ after it. So a directory without
-identity.json and without a log was never used, and is started anew. One with a log but without identity.json
-is damaged.
+identity.json and without a log was never used, and is initialized again. One with a log but without
+identity.json is damaged.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from raft.storage.high_water import HIGH_WATER_NAME
 from raft.storage.json_file import read_json, write_json
 from raft.storage.past_terms import PastTerms
 from raft.storage.record import Identity
-from raft.storage.segment import give_back_spares, list_segments
+from raft.storage.segment import list_segments, remove_spares
 from raft.storage.starts import STARTS_NAME, Starts
 
 LOCK_NAME = "LOCK"
@@ -59,8 +59,8 @@ PEERS_NAME = "peers.json"
 INSTALLING_NAME = "installing.json"
 REMOVED_NAME = "removed.json"
 PEERS_MAX = 1024
-"""Remembered incarnations. Clusters have few members; the limit protects the disk from a flood of
-handshakes."""
+"""The most peer incarnations that are stored. Clusters have few members; the limit protects the disk from a
+flood of handshakes."""
 
 NOT_KNOWN = Membership()
 """Stands for the missing configuration in a file that a build before release c576c7b wrote."""
@@ -146,11 +146,11 @@ class DataDirectory:
     ) -> DataDirectory:
         """Lock the directory. At the first start, create it and its identity.
 
-        The first start needs `node_id` and `members`. Without `cluster_id`, it is made of the `members`. If
+        The first start needs `node_id` and `members`. Without `cluster_id`, it is derived from `members`. If
         `is_joining`, `members` are those with which the cluster began, this member is added later, and
         `cluster_id` is needed. At later starts these two are ignored, and given ids must match those in the
         directory.
-        `disk`: None means the real file system, with the lock. Others are not shared, and need no lock.
+        `disk`: None means the real file system, with the lock. Other disks are not shared, and need no lock.
 
         Raises DataDirectoryLocked, WrongIdentity, CorruptIdentity, FormatTooNew, and StorageError for errors
         of the file system.
@@ -170,7 +170,7 @@ class DataDirectory:
             for name in ("log", "state"):
                 disk.make_directory(f"{path}/{name}")
             disk.sync_directory(path)
-            give_back_spares(disk, f"{path}/log")
+            remove_spares(disk, f"{path}/log")
             return cls(
                 path,
                 disk,
@@ -219,17 +219,17 @@ class DataDirectory:
         return self._incarnations
 
     def check_log(self) -> None:
-        """Raise LostDurableData if the log has disappeared. A member that has met others had one. Without it,
-        it would start anew under its old incarnation, which nobody refuses. It could vote twice, and would
-        lack entries that it acknowledged."""
+        """Raise LostDurableData if the log has disappeared. A member that has seen peers must have had one.
+        Without this check it would start with an empty log under its old incarnation, which its peers accept.
+        It could vote twice, and would lack entries that it acknowledged."""
         if not self._incarnations or self.disk.exists(f"{self.log_path}/{HIGH_WATER_NAME}"):
             return
         # If there are segments, high_water.py raises the more precise error.
         if not self.disk.exists(self.log_path) or not list_segments(self.disk, self.log_path):
-            raise LostDurableData((self.log_path,), "the log is gone, and this member has met others before")
+            raise LostDurableData((self.log_path,), "the log is gone, although this member has had peers")
 
     def remember_incarnation(self, node_id: NodeId, incarnation: int) -> None:
-        """Remember `incarnation` as that of `node_id`, durably, if none is known. Blocks the first time.
+        """Persist the incarnation of `node_id`, unless one is already known. Blocks the first time.
 
         Raises IncarnationMismatch if another one is known, or TooManyPeers: refuse that peer. Raises
         StorageError if the file cannot be written: fatal.
@@ -242,7 +242,7 @@ class DataDirectory:
         if not 0 < node_id <= _ID_MAX or not 0 < incarnation <= _ID_MAX:
             raise ValueError("a node id and an incarnation have 64 bits and are not 0")
         if len(self._incarnations) >= PEERS_MAX:
-            raise TooManyPeers(f"{self.path}/{PEERS_NAME} knows {PEERS_MAX} members, and takes no more")
+            raise TooManyPeers(f"{self.path}/{PEERS_NAME} is full: it lists {PEERS_MAX} members")
         incarnations = {**self._incarnations, node_id: incarnation}
         content = {f"{peer:x}": f"{number:x}" for peer, number in sorted(incarnations.items())}
         try:
@@ -254,26 +254,28 @@ class DataDirectory:
     # Starts: see starts.py
 
     def begin_start(self, random_bits: int) -> None:
-        """Write down a start of this member before anybody hears of it. Blocks. Raises StorageError."""
-        place = _place(self.path) if self._lock is not None else ()
-        self._note_starts(lambda: self.starts.begin(random_bits, place))
+        """Persist a new start id, before any peer sees it. Blocks. Raises StorageError."""
+        inodes = _inodes(self.path) if self._lock is not None else ()
+        self._note_starts(lambda: self.starts.begin(random_bits, inodes))
 
     def trust_copy(self) -> None:
-        """Accept that this directory is a copy: nobody knows a later start. Raises StorageError: fatal."""
+        """Accept this copied directory as current: no peer knows a later start. Raises StorageError:
+        fatal."""
         self._note_starts(self.starts.trust_copy)
 
     def peer_remembers(self, start: int) -> bool:
-        """Another member remembers `start` of this one. Return whether this proves for the first time that
-        this directory is an older copy. That is then recorded. Raises StorageError: fatal."""
+        """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
+        first proof that this directory is a stale copy, which is then recorded. Raises StorageError:
+        fatal."""
         return self._note_starts(lambda: self.starts.peer_remembers(start))
 
     def note_set_back(self) -> None:
-        """Record that this directory is an older copy, made within the last start. Raises StorageError:
+        """Record that this directory is a stale copy, taken since the last start. Raises StorageError:
         fatal."""
         self._note_starts(self.starts.lost_since_start)
 
     def remember_start(self, node_id: NodeId, start: int) -> None:
-        """Remember the last start of another member, durably. Blocks if it is new. Raises StorageError:
+        """Persist the latest start id of a peer. Blocks if it is new. Raises StorageError:
         fatal."""
         self._note_starts(lambda: self.starts.remember(node_id, start))
 
@@ -288,12 +290,12 @@ class DataDirectory:
         except OSError as error:
             raise self._unwritable(STARTS_NAME, error) from error
 
-    # A snapshot replaces the state, and then the log. After a crash between the two, this note tells the next
-    # start that the log must follow (ADR 0006).
+    # A snapshot replaces the state, and then the log. After a crash between the two, installing.json tells
+    # the next start to bring the log in line with the state (ADR 0006).
 
     def note_installing(self, index: LogIndex, term: Term, membership: Membership = NOT_KNOWN) -> None:
-        """Make durable that a snapshot at `index` is about to replace the state. The entry there has `term`,
-        and `membership` is in force; an empty one is unknown. Blocks. Raises StorageError: fatal."""
+        """Durably record that a snapshot at `index` is about to replace the state. The entry there has
+        `term`, and `membership` is in force; an empty one is unknown. Blocks. Raises StorageError: fatal."""
         content: dict[str, Any] = {"index": index, "term": term}
         if membership != NOT_KNOWN:
             content["membership"] = encode_membership(membership).hex()
@@ -324,8 +326,8 @@ class DataDirectory:
             raise CorruptIdentity(path, f"a field is missing or wrong ({error})") from None
 
     def forget_installing(self) -> None:
-        """Remove that note: the log now follows the state, or the state was not replaced. Blocks. Raises
-        StorageError."""
+        """Remove installing.json: the log now matches the state, or the state was not replaced. Blocks.
+        Raises StorageError."""
         try:
             self.disk.unlink(f"{self.path}/{INSTALLING_NAME}")
             self.disk.sync_directory(self.path)
@@ -335,7 +337,7 @@ class DataDirectory:
             raise self._unwritable(INSTALLING_NAME, error) from error
 
     def note_removed(self) -> None:
-        """Make durable that the cluster has removed this member. Later starts find `is_removed`. Blocks.
+        """Durably record that the cluster has removed this member. Later starts find `is_removed`. Blocks.
         Raises StorageError: fatal."""
         if self.is_removed:
             return
@@ -358,7 +360,8 @@ class DataDirectory:
 
 
 class DirectoryLock:
-    """An flock on a file. It ends with the process, however that ends. Child processes do not inherit it."""
+    """An flock on a file. It is released when the process exits, for whatever reason. Child processes do not
+    inherit it."""
 
     def __init__(self, path: str) -> None:
         """Raises DataDirectoryLocked with the holder's process id, if it can be read; OSError."""
@@ -372,7 +375,7 @@ class DirectoryLock:
         except BaseException:
             os.close(self._descriptor)
             raise
-        # Only for people. The lock is the flock, not the file's content, for which a full disk has no space.
+        # The process id is only informational, and cannot be written on a full disk. The flock is what locks.
         with suppress(OSError):
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
@@ -519,8 +522,8 @@ def _id(text: object) -> int:
     return number
 
 
-def _place(path: str) -> tuple[int, ...]:
-    """Return numbers that differ in every copy of the directory, even under the same path."""
+def _inodes(path: str) -> tuple[int, ...]:
+    """Return inode numbers, which differ in every copy of the directory, even under the same path."""
     return tuple(os.stat(f"{path}/{name}").st_ino for name in ("", IDENTITY_NAME, f"log/{HIGH_WATER_NAME}"))
 
 
@@ -536,8 +539,8 @@ def _read_peers(disk: Disk, path: str) -> dict[NodeId, int]:
 
 
 def _read_removed(disk: Disk, path: str, identity: Identity) -> bool:
-    """Return whether removed.json exists. If it names another member, the directory was copied, and nobody
-    can tell what is true."""
+    """Return whether removed.json exists. If it names another member, the directory was copied, and its
+    contents cannot be trusted."""
     try:
         content = read_json(disk, path, REMOVED_NAME)
     except FileNotFoundError:

@@ -1,5 +1,5 @@
-"""The few operations that storage needs from a file system, and the real file system. The simulator has
-another.
+"""The few operations that storage needs from a file system, and their real implementation. The simulator uses
+memory_disk.py instead.
 
 Every method may raise OSError. The caller must treat any OSError from a write or a sync as fatal: it is
 unknown what reached the disk, and a retried fsync may falsely report success (Rebello et al., ATC 2020).
@@ -61,12 +61,12 @@ class Disk(Protocol):
         ...
 
     def free_bytes(self, path: str) -> int:
-        """Return what may still be written to the disk of `path`."""
+        """Return the free space on the file system of `path`."""
         ...
 
 
 def write_file(disk: Disk, path: str, data: bytes) -> None:
-    """Let the file hold `data` alone, durably. Its name becomes durable with `sync_directory`."""
+    """Replace the file's content with `data`, and sync it. Its name becomes durable with `sync_directory`."""
     file = disk.open(path, create=True)
     try:
         file.truncate(0)

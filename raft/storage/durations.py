@@ -7,7 +7,7 @@ from collections import deque
 from typing import Final
 
 BOUNDS_S: Final = tuple(0.001 * 2**power for power in range(14))
-"""Inclusive upper bounds in seconds, the same as in etcd's histograms of disks."""
+"""Inclusive upper bounds in seconds, the same as in etcd's disk latency histograms."""
 
 _LATEST: Final = 4
 

@@ -1,7 +1,7 @@
-"""Everything that can be wrong with a disk. Each fault has its own error, because each needs another answer.
+"""Storage errors. Each fault has its own class, because each needs a different remedy.
 
-All but two are StorageError, which is fatal: a node must not go on with a disk that it cannot trust. Every
-message names the file and says what to do.
+All but two are StorageError, which is fatal: a node must not keep running on a disk that it cannot trust.
+Every message names the file and says what to do.
 """
 
 from __future__ import annotations
@@ -88,13 +88,13 @@ class CorruptIdentity(StorageError):
 
 
 class IncarnationMismatch(RaftError):
-    """A peer has another data directory than the one known under its id. The peer is refused; this node is
-    healthy. A wiped disk has forgotten its votes (trap 47)."""
+    """A peer has a different data directory from the one known under its id. The peer is refused; this node
+    is healthy. A wiped disk has forgotten its votes (trap 47)."""
 
     def __init__(self, node_id: int, known: int, given: int) -> None:
         super().__init__(
             f"member {node_id:x} has a data directory with the incarnation {given:016x}, but it is known "
-            f"with {known:016x}: its disk was wiped or exchanged. What to do: remove the member and add it "
+            f"with {known:016x}: its disk was wiped or replaced. What to do: remove the member and add it "
             f"again as a new one; its votes and acknowledgements are gone with the old disk"
         )
         self.node_id = node_id
@@ -103,7 +103,7 @@ class IncarnationMismatch(RaftError):
 
 
 class TooManyPeers(RaftError):
-    """More members have introduced themselves than can be remembered."""
+    """More peers have sent a handshake than peers.json can hold."""
 
 
 def os_reason(error: OSError, path: str) -> str:

@@ -1,18 +1,18 @@
 """The high-water file: how far the log was durable, stored apart from the log.
 
-A log cannot know by itself that its end was lost: a flipped bit in the last batch looks like a write that a
-power cut tore. So a second small file remembers the number of a batch that was certainly synced, with the
-term and vote. It is written at once when term or vote change, because a forgotten vote could be cast twice.
-For entries it is written later, by a timer. Damage to batches written since the last tick is taken for a torn
-write. To lose an entry, that damage and the loss of a second copy must coincide.
+A log alone cannot show that its tail was lost: a flipped bit in the last batch looks like a torn write. So a
+second small file remembers the number of a batch that was certainly synced, with the term and vote. It is
+written at once when term or vote change, because a forgotten vote could be cast twice. For entries it is
+written later, by a timer. Damage to batches written since the last tick is taken for a torn write. To lose an
+entry, that damage and the loss of a second copy must coincide.
 
 A log that ends below the mark has lost durable data. From then on its member is *recovering*, until it again
 has everything that it ever acknowledged. This is recorded in the slot itself. So one write makes the mark and
 this fact durable together, and a member whose file was removed cannot start.
 
-There are two slots on pages of their own, written in turn, each with a crc: while one is written, the other
-is intact. The slot with the higher sequence number is valid. The slot of a recovering member is longer and
-has version 2, so that a build before release c576c7b, which does not know this state, refuses to start.
+There are two slots on pages of their own, written alternately, each with a crc: while one is written, the
+other is intact. The slot with the higher sequence number is valid. The slot of a recovering member is longer
+and has version 2, so that a build before release c576c7b, which does not know this state, refuses to start.
 """
 
 from __future__ import annotations
@@ -44,8 +44,7 @@ class Mark(NamedTuple):
     term: Term = 0
     voted_for: NodeId = 0
     lost_batch: int = 0
-    """The last batch that was once durable, if the log lost durable data and this member is recovering. Else
-    0."""
+    """While this member is recovering from data loss, the last batch that had been durable. Otherwise 0."""
 
     @property
     def is_recovering(self) -> bool:
@@ -134,10 +133,10 @@ def find_high_water(disk: Disk, directory: str) -> HighWater | None:
     except FileNotFoundError:
         pass
     # The high-water file is durable before any other file is made. Segments without it mean that somebody
-    # removed it, and nobody knows any more what this member acknowledged.
+    # removed it, and it is no longer known what this member acknowledged.
     if list_segments(disk, directory):
         path = f"{directory}/{HIGH_WATER_NAME}"
-        raise LostDurableData((path,), "the file is gone, and segments of the log are there")
+        raise LostDurableData((path,), "the file is gone, although the log has segments")
     return None
 
 

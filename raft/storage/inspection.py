@@ -1,15 +1,15 @@
 """Read-only inspection of a data directory.
 
-The verdict comes from recovery.py: `scan_log` and `check_complete` say here what they would say at a start.
-In addition, each segment is read by itself, record by record as far as the records follow one another. So a
+The verdict comes from recovery.py: `scan_log` and `check_complete` give the same results here as at startup.
+In addition, each segment is read by itself, record by record until the checksum chain breaks. So a
 log that a start refuses can still be examined, and the damage located.
 
 Values are never shown, because a log holds everything that was ever written. An entry is shown with index,
 term, kind and size; a configuration with its ids.
 
 A running node may append to its log, and create and remove segments, while they are read here. So a fault is
-believed only if it is found twice, with the same words. Bytes before the end do not change, so a real fault
-stays, and anything else has changed by then.
+reported as damage only if two scans find it with the same message. Bytes before the tail do not change, so a
+real fault persists, whereas an artifact of a concurrent write does not.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from raft.storage.recovery import LogScan, check_complete, close_files, scan_log
 from raft.storage.segment import list_segments, segment_path
 
 SCANS_MAX = 6
-"""How often the log of a running node is read to find the same fault twice."""
+"""The most scans of a running node's log, in order to find the same fault twice."""
 
 
 class Verdict(StrEnum):
@@ -54,14 +54,14 @@ class Verdict(StrEnum):
 
     SOUND = "sound"
     TORN = "torn"
-    """A power cut or a kill tore the last write, before anybody was told about it. A start cuts it."""
+    """A power cut or a kill tore the last write, before it was acknowledged. It is truncated at startup."""
     RECOVERING = "recovering"
-    """The end was lost, and the member has not caught up yet. It starts without a vote (recovery.py). The
-    only member of a cluster refuses to start."""
+    """The tail of the log was lost, and the member has not caught up yet. It starts without a vote
+    (recovery.py). The only member of a cluster refuses to start."""
     UNKNOWN = "unknown"
     """A running node changes the log so fast that no fault was seen twice."""
     DAMAGED = "damaged"
-    """A start refuses the directory."""
+    """A node refuses to start from the directory."""
 
 
 class Finding(NamedTuple):
@@ -73,7 +73,7 @@ class Finding(NamedTuple):
     kind: str
     """The name of the error that a start would raise, or "Torn"."""
     text: str
-    """What was found and what was expected, for people."""
+    """What was found and what was expected, in human-readable form."""
 
 
 class EntryFacts(NamedTuple):
@@ -93,7 +93,7 @@ class EntryFacts(NamedTuple):
 
 @dataclass(slots=True)
 class SegmentFacts:
-    """One segment file, as far as its records follow one another."""
+    """One segment file, up to the first break in its checksum chain."""
 
     path: str
     generation: int
@@ -115,7 +115,7 @@ class SegmentFacts:
 
     @property
     def is_spare(self) -> bool:
-        """Whether it was prepared and is not used yet."""
+        """Whether it is preallocated and not used yet."""
         return not self.written_bytes
 
 
@@ -150,7 +150,7 @@ class Inspection:
     hard_state: HardState | None = None
     """The last one that could be read, even if the log is damaged after it."""
     scan: LogScan | None = None
-    """The log as a start reads it, with closed files. None if a start would fail before."""
+    """The log as it is read at startup, with its files closed. None if startup would fail earlier."""
     findings: list[Finding] = field(default_factory=list)
     verdict: Verdict = Verdict.SOUND
 
@@ -240,12 +240,12 @@ def inspect_directory(path: str, *, disk: Disk | None = None, holder: int | None
         disk, holder = ReadOnlyDisk(), _holder(path)
     found = Inspection(path, holder)
     attempts = SCANS_MAX if holder is not None else 1
-    for step, where in ((_look_at_directory, path), (_judge_log, f"{path}/log")):
+    for step, where in ((_inspect_directory, path), (_check_log, f"{path}/log")):
         fault, is_settled = _settled(partial(_fault_of, partial(step, disk, found), where), attempts)
         if fault is not None:
             found.findings.append(fault)
             found.worsen(Verdict.DAMAGED if is_settled else Verdict.UNKNOWN)
-    _look_at_segments(disk, f"{path}/log", found)
+    _inspect_segments(disk, f"{path}/log", found)
     return found
 
 
@@ -270,8 +270,8 @@ def _holder(path: str) -> int | None:
 
 
 def _settled(look: Callable[[], Finding | None], attempts: int) -> tuple[Finding | None, bool]:
-    """Look until there is no fault, or the same fault twice. With a single attempt, once is enough. Return
-    the last result, and whether it can be believed."""
+    """Scan until there is no fault, or the same fault twice. With a single attempt, once is enough. Return
+    the last result, and whether it is conclusive."""
     fault = look()
     for _ in range(attempts - 1):
         before, fault = fault, None if fault is None else look()
@@ -295,7 +295,7 @@ def _fault_of(step: Callable[[], None], where: str) -> Finding | None:
     return None
 
 
-def _look_at_directory(disk: Disk, found: Inspection) -> None:
+def _inspect_directory(disk: Disk, found: Inspection) -> None:
     log = f"{found.path}/log"
     try:
         found.directory = DataDirectory.look_at(found.path, disk)
@@ -303,11 +303,11 @@ def _look_at_directory(disk: Disk, found: Inspection) -> None:
         if disk.exists(log) and disk.listdir(log):
             file = f"{found.path}/{IDENTITY_NAME}"
             raise CorruptIdentity(file, f"the file is gone, and {log} holds a log") from None
-        return  # the node ended before it had an identity, and will start anew
+        return  # the node ended before it had an identity, and will initialize the directory again
     found.installing = found.directory.installing()
 
 
-def _judge_log(disk: Disk, found: Inspection) -> None:
+def _check_log(disk: Disk, found: Inspection) -> None:
     """Read the log like `open_log`, and raise the same errors."""
     log = f"{found.path}/log"
     found.scan = None
@@ -315,13 +315,13 @@ def _judge_log(disk: Disk, found: Inspection) -> None:
         found.directory.check_log()
     if not disk.exists(log):
         return
-    # Read this before the log, which is always further. Otherwise a running node's log might seem to lack
+    # Read this before the log, which is always ahead of it. Otherwise a running node's log might seem to lack
     # data.
     high_water = find_high_water(disk, log)
     if high_water is not None:
         found.high_water = high_water.mark
         high_water.close()
-    identity = found.directory.identity if found.directory is not None else _own_word(disk, log)
+    identity = found.directory.identity if found.directory is not None else _identity_in_headers(disk, log)
     if identity is None:
         return
     scan = scan_log(disk, log, identity)
@@ -344,13 +344,13 @@ def _judge_log(disk: Disk, found: Inspection) -> None:
         path = segment_path(log, torn.generation)
         text = (
             f"{path} is torn at byte {torn.start}: {torn.end - torn.start} bytes belong to no complete "
-            f"batch; batch {scan.batch + 1} was being written when the node ended. A start cuts them"
+            f"batch; batch {scan.batch + 1} was being written when the node ended. Startup truncates them"
         )
         found.findings.append(Finding(path, torn.start, "Torn", text))
         found.worsen(Verdict.TORN)
 
 
-def _own_word(disk: Disk, log: str) -> Identity | None:
+def _identity_in_headers(disk: Disk, log: str) -> Identity | None:
     """Return the identity in the log's own headers, for a directory without one. That damage is reported
     already."""
     for generation in list_segments(disk, log):
@@ -360,7 +360,7 @@ def _own_word(disk: Disk, log: str) -> Identity | None:
     return None
 
 
-def _look_at_segments(disk: Disk, log: str, found: Inspection) -> None:
+def _inspect_segments(disk: Disk, log: str, found: Inspection) -> None:
     """Read each segment by itself."""
     try:
         generations = list_segments(disk, log)
@@ -369,7 +369,7 @@ def _look_at_segments(disk: Disk, log: str, found: Inspection) -> None:
     for generation in generations:
         facts = SegmentFacts(segment_path(log, generation), generation)
         try:
-            _look_at_segment(disk, facts, found)
+            _inspect_segment(disk, facts, found)
         except FileNotFoundError:
             continue  # dropped meanwhile
         except (OSError, ValueError):
@@ -378,13 +378,13 @@ def _look_at_segments(disk: Disk, log: str, found: Inspection) -> None:
         found.segments.append(facts)
 
 
-def _look_at_segment(disk: Disk, facts: SegmentFacts, found: Inspection) -> None:
+def _inspect_segment(disk: Disk, facts: SegmentFacts, found: Inspection) -> None:
     """Raises OSError, ValueError."""
     with _Segment(disk, facts.path) as segment:
         facts.size_bytes = segment.reader.size
         facts.written_bytes = segment.reader.last_written(0)
         for offset, record in segment.records():
-            _look_at_record(record, offset, facts, found)
+            _inspect_record(record, offset, facts, found)
             facts.records += 1
             facts.batches += record.is_batch_end
             facts.first_batch = facts.first_batch or record.batch
@@ -394,7 +394,7 @@ def _look_at_segment(disk: Disk, facts: SegmentFacts, found: Inspection) -> None
         facts.written_bytes = max(facts.written_bytes, facts.whole_bytes)
 
 
-def _look_at_record(record: Record, offset: int, facts: SegmentFacts, found: Inspection) -> None:
+def _inspect_record(record: Record, offset: int, facts: SegmentFacts, found: Inspection) -> None:
     """Raises ValueError."""
     kind = record.type
     if kind == RecordType.SEGMENT_HEADER:

@@ -33,8 +33,8 @@ class TermRuns:
     """The term of each index in [first_index - 1, last_index]. The term before the first entry is kept
     because the next append is checked against it.
 
-    Terms are stored as runs, for a log of millions of entries has a handful of terms. Invariant: both lists
-    are increasing and have the same length.
+    Terms are stored as runs, because a log of millions of entries has a handful of terms. Invariant: both
+    lists are increasing and have the same length.
     """
 
     def __init__(self, previous_index: LogIndex = 0, previous_term: Term = 0) -> None:

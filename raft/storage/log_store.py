@@ -3,7 +3,7 @@
 Two threads use a LogStore, and each owns one half of it:
 
 * The writer thread calls `write`, `compact`, `note_high_water` and `close`. It owns the files, the batch
-  number and the chain of checksums. It also knows the terms (`_written`) and configurations of everything
+  number and the chain of checksums. It also tracks the terms (`_written`) and configurations of everything
   that was given to it.
 * The event loop calls `publish` and everything that reads. It owns the positions and the terms of published
   entries. To read entries it calls pread on a file to which the writer only appends.
@@ -11,7 +11,7 @@ Two threads use a LogStore, and each owns one half of it:
 Two queues lead from the writer to the loop: `_placed` says where the writer put the entries, and `_dropped`
 what was removed from the beginning of the log. A write makes nothing visible. `publish` does, append by
 append in the order of the writes (raft/core/ready.py, step 4), and `publish_compaction` does for compactions.
-Files of dropped segments have lost their names, but stay open until the loop no longer reads them. Then they
+Files of dropped segments are unlinked, but stay open until the loop no longer reads them. Then they
 return to the writer in `_closing`.
 
 `write` joins all appends that it is given into one batch: one write, one fdatasync. Batch n+1 is written only
@@ -20,12 +20,12 @@ moves the commit index stays in memory until the next batch.
 
 What each crash leaves:
 
-    before the write                    nothing; nobody was told
-    during it, or before its sync       torn bytes, cut at start; or the whole batch, which is then kept
+    before the write                    nothing; nothing was acknowledged
+    during it, or before its sync       a torn tail, truncated at start; or the whole batch, which is kept
     after the sync                      the batch
     before the high-water file follows  the batch; the file is brought up to date at start
-    while a segment is made             a file *.new, removed at start
-    after a segment got its name        a spare segment of zeros, used later
+    while a segment is preallocated     a file *.new, removed at start
+    after that segment is renamed       a spare segment of zeros, used later
     in a compaction or a snapshot,
       before its record is synced       the log as it was
       after that                        the log from its new beginning; files that still exist, or that a
@@ -34,8 +34,8 @@ What each crash leaves:
 The high-water file covers the record that drops segments before the first of them is removed. A log that has
 lost this record is therefore known to have lost durable data, and never has a gap or an old beginning.
 
-Any OSError is final: the store raises StorageError, now and at every later call. Nobody knows what the failed
-write left on the disk, so its outcome is unknown, and a sync is never retried.
+Any OSError is fatal: the store raises StorageError, now and at every later call. What a failed write left on
+the disk is unknown, and a failed sync is never retried.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ from raft.storage.record import (
     unpack_position,
 )
 from raft.storage.segment import (
-    SegmentMaker,
+    SegmentAllocator,
     has_room_for_spare,
     remove_leftovers,
     remove_segments,
@@ -108,7 +108,7 @@ _DROP_BATCH_BYTES = 2 * FRAME_BYTES + len(encode_hard_state(HardState()))
 """Size of a batch whose record drops something, without the payload of that record."""
 
 _READ_WINDOW_BYTES = 64 * 1024
-"""Read at once when old entries are needed. Records may hold one entry each, and a read for each is slow."""
+"""Read-ahead size for old entries. Records may hold one entry each, and a read for each is slow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,10 +119,10 @@ class LogOptions:
     """Size of a segment file (etcd: 64 MB). The simulator uses small ones, to test their rotation."""
 
     record_bytes_target: int = 1 * MIB
-    """Entries packed into one record. Reading one entry means reading its whole record."""
+    """Target size of a record of entries. Reading one entry means reading its whole record."""
 
     prepare_bytes: int = 2 * MIB
-    """Filled with zeros and synced in one idle step, to prepare the next segment."""
+    """How much of the next segment is preallocated (zero-filled and synced) in one idle step."""
 
     def __post_init__(self) -> None:
         faults = [
@@ -172,7 +172,7 @@ class LogStore:
         self.syncs = Durations()
         """How long each sync of a batch took, since the start."""
         self.synced_bytes = 0
-        """Written by these batches."""
+        """Bytes written by those batches."""
 
         # The writer thread's half.
         self.append_limit: AppendLimit | None = None
@@ -186,7 +186,7 @@ class LogStore:
         self._generation = scan.end_generation
         self._offset = scan.end_offset
         self._high_water = high_water
-        self._maker: SegmentMaker | None = None
+        self._allocator: SegmentAllocator | None = None
         self._segments = SegmentTable(scan.ends, scan.dropped_through, scan.positions.first_after)
         state = scan.hard_state
         # The commit index is a hint. One above the end of the log is allowed, but must not be used (trap
@@ -311,7 +311,7 @@ class LogStore:
         self.publish(append)
 
     def note_high_water(self) -> None:
-        """Update the high-water file to the last synced batch, and prepare a piece of the next segment.
+        """Update the high-water file to the last synced batch, and preallocate a chunk of the next segment.
 
         Called on the writer thread about every 100 ms. Raises StorageError like `write`.
         """
@@ -319,7 +319,7 @@ class LogStore:
         try:
             if self._high_water.mark.batch < self._batch:
                 self._mark_high_water()
-            self._prepare_next()
+            self._preallocate_next()
             self.discard_dropped()
         except OSError as error:
             raise self._fail(error, "written") from error
@@ -340,8 +340,8 @@ class LogStore:
             for file in (*self._files.values(), *self._closing):
                 file.close()
             self._high_water.close()
-            if self._maker is not None:
-                self._maker.close()
+            if self._allocator is not None:
+                self._allocator.close()
 
     def _write(self, appends: Sequence[StorageAppend]) -> None:
         parts: list[Part] = []
@@ -379,7 +379,7 @@ class LogStore:
             self._mark_high_water()
 
     def _write_mark(self, meta: SnapshotMeta, state: HardState | None) -> None:
-        """Make durable that a snapshot replaces the log up to its index, and remove segments no longer
+        """Durably record that a snapshot replaces the log up to its index, and remove segments no longer
         needed."""
         written = self._written
         state = state or self._hard_state
@@ -474,19 +474,19 @@ class LogStore:
             may_grow = self._offset + size <= 2 * self._options.segment_bytes
             if may_grow and may_hold_it and not self._has_room_for_spare:
                 return  # so it takes no more space than the batch
-            maker = self._maker or SegmentMaker(
+            allocator = self._allocator or SegmentAllocator(
                 self._disk, self._directory, generation, self._options.segment_bytes
             )
-            self._maker = None
-            self._files[generation] = maker.finish(self._options.prepare_bytes)
+            self._allocator = None
+            self._files[generation] = allocator.finish(self._options.prepare_bytes)
         self._generation = generation
         self._offset = 0
 
-    def _prepare_next(self) -> None:
-        """Fill a piece of the next segment, so that it is ready when it is needed.
+    def _preallocate_next(self) -> None:
+        """Preallocate a chunk of the next segment, so that it is ready when it is needed.
 
-        This begins when a quarter of the present segment is used: an idle cluster should not take twice the
-        space. Writes wait for each piece, so the pieces keep pace with the log, and the last one comes at
+        This begins when a quarter of the current segment is used: an idle cluster should not take twice the
+        space. Writes wait for each chunk, so the chunks keep pace with the log, and the last one comes at
         three quarters. At 64 MiB a segment and at most 2 MiB every 100 ms, the next one is ready in time if
         less than 15 MB/s are written. Otherwise rotation fills the rest (0.1 s for a whole segment).
         """
@@ -495,24 +495,26 @@ class LogStore:
         if generation in self._files or due_bytes < 0:
             return
         if not self._has_room_for_spare:
-            self._give_up_next()
+            self._cancel_preallocation()
             return
-        if self._maker is None:
-            self._maker = SegmentMaker(self._disk, self._directory, generation, self._options.segment_bytes)
-        if self._maker.filled_bytes <= due_bytes and self._maker.step(self._options.prepare_bytes):
-            self._files[generation] = self._maker.finish(self._options.prepare_bytes)
-            self._maker = None
+        if self._allocator is None:
+            self._allocator = SegmentAllocator(
+                self._disk, self._directory, generation, self._options.segment_bytes
+            )
+        if self._allocator.filled_bytes <= due_bytes and self._allocator.step(self._options.prepare_bytes):
+            self._files[generation] = self._allocator.finish(self._options.prepare_bytes)
+            self._allocator = None
 
-    def _give_up_next(self) -> None:
-        """Give back the space of a segment that is half filled."""
-        if self._maker is not None:
-            self._maker.close()
-            self._maker = None
+    def _cancel_preallocation(self) -> None:
+        """Remove a partly preallocated segment, to free its space."""
+        if self._allocator is not None:
+            self._allocator.close()
+            self._allocator = None
             remove_leftovers(self._disk, self._directory)
 
     @property
     def _has_room_for_spare(self) -> bool:
-        filled_bytes = 0 if self._maker is None else self._maker.filled_bytes
+        filled_bytes = 0 if self._allocator is None else self._allocator.filled_bytes
         return has_room_for_spare(self._disk, self._directory, self._options.segment_bytes, filled_bytes)
 
     def _check_usable(self) -> None:

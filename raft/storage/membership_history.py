@@ -77,7 +77,7 @@ class MembershipHistory:
         """Replace the log up to the snapshot's index by the snapshot, or the whole log unless it has the
         snapshot's last entry (`is_held`). Return the configuration at that index.
 
-        The snapshot names it. One from an older program does not; then it is the last configuration that was
+        The snapshot names it. One from an older release does not; then it is the last configuration that was
         certainly in force before. Raises ValueError like `drop_below`, and if the snapshot's configuration
         cannot be encoded.
         """

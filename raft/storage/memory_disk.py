@@ -16,9 +16,9 @@ garbled, like a sector that was being written when the power failed. Pending nam
 a rename is atomic. `crash_keep_all` only ends the process: everything stays visible, but pending changes
 remain pending, so that a power cut soon afterwards may lose them.
 
-A failed sync of a file is the nasty kind (Rebello et al., ATC 2020): the pages are marked clean, the program
-still sees its data, and no later sync will ever write it. A failed sync of a directory leaves its changes
-pending: names go through the journal, which is not marked clean piece by piece.
+A failed sync of a file behaves as on Linux (Rebello et al., ATC 2020): the pages are marked clean, the
+program still sees its data, and no later sync will ever write it. A failed sync of a directory leaves its
+changes pending: names go through the journal, which is not marked clean piece by piece.
 
 Nothing here depends on hash order, time or object identity: the same calls give the same disk.
 """
@@ -101,7 +101,7 @@ class MemoryFile:
     def _check(self, operation: Operation) -> None:
         if self._life != self._disk.life:
             raise OSError(errno.EBADF, "file was open when its disk crashed", self._inode.path)
-        self._disk.meet(operation, self._inode.path)
+        self._disk.check_faults(operation, self._inode.path)
 
     def write_at(self, data: bytes, offset: int) -> None:
         self._check("write")
@@ -166,7 +166,7 @@ class MemoryDisk:
         if node is None:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-            self.meet("open", path)
+            self.check_faults("open", path)
             node = _Inode()
             directory.volatile[name] = node
             directory.pending.append(("", name, node))
@@ -185,7 +185,7 @@ class MemoryDisk:
         directory, name = self._parent(path)
         if name in directory.volatile:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-        self.meet("open", path)
+        self.check_faults("open", path)
         node = _Directory()
         directory.volatile[name] = node
         directory.pending.append(("", name, node))
@@ -197,7 +197,7 @@ class MemoryDisk:
             raise OSError(errno.EXDEV, "rename between directories is not modelled", source, None, target)
         if old not in directory.volatile:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
-        self.meet("rename", target)
+        self.check_faults("rename", target)
         node = directory.volatile.pop(old)
         directory.volatile[new] = node
         directory.pending.append((old, new, node))
@@ -208,13 +208,13 @@ class MemoryDisk:
         directory, name = self._parent(path)
         if not isinstance(directory.volatile.get(name), _Inode):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        self.meet("unlink", path)
+        self.check_faults("unlink", path)
         del directory.volatile[name]
         directory.pending.append((name, "", None))
 
     def sync_directory(self, path: str) -> None:
         directory = self._directory(path)
-        self.meet("sync", path)
+        self.check_faults("sync", path)
         for removed, added, node in directory.pending:
             _apply_name(directory.durable, removed, added, node)
         directory.pending.clear()
@@ -231,7 +231,7 @@ class MemoryDisk:
         """
         self.life += 1
         self._faults.clear()
-        # Many crashes lose all or nothing; only the dice in between make the odd mixtures.
+        # Many crashes lose all or nothing; only the probabilities in between leave partial writes.
         keep = random.choice((0.0, 0.5, 0.5, 0.9, 1.0))
         piece_bytes = random.choice(_PIECE_BYTES)
         self._garble = garble
@@ -288,8 +288,8 @@ class MemoryDisk:
         """Return whether a power cut now could lose anything."""
         return _unsynced(self._root)
 
-    def meet(self, operation: Operation, path: str) -> None:
-        """Raise the OSError that `fail_next` requested for this call, if any. Only for this module."""
+    def check_faults(self, operation: Operation, path: str) -> None:
+        """Raise the OSError that `fail_next` injected for this call, if any. Only for this module."""
         if operation != "read":
             self.operations += 1
         for position, fault in enumerate(self._faults):

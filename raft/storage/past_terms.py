@@ -1,8 +1,8 @@
-"""The terms that the log went through before its present beginning (raft/core/term_history.py).
+"""The terms of the compacted part of the log (raft/core/term_history.py).
 
-They are written before the log is cut, and when a snapshot replaces it. A crash leaves the terms that were
-written before. The log continues them if it still reaches back that far. If it does not, for instance because
-release c576c7b, which writes no terms, has compacted it, less is known, and nothing is wrong.
+They are written before the log is compacted, and when a snapshot replaces it. A crash leaves the terms that
+were written before. The log continues them if it still reaches back that far. If it does not, for instance
+because release c576c7b, which writes no terms, has compacted it, less is known, and nothing is wrong.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class PastTerms:
         self._lock = Lock()
         self.noted = NO_TERMS
         self._found = NO_TERMS
-        """Those, and the terms read from the log since. Kept because there may be thousands."""
+        """The stored terms, and those read from the log since. Cached because there may be thousands."""
         try:
             self.noted = _decode(read_json(disk, directory, TERMS_NAME))
         except FileNotFoundError:

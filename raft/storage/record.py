@@ -9,29 +9,29 @@ All numbers are little-endian, and `length` is that of the payload. What each fi
 * `previous` is the crc of the record before it, also across segments. So a record that was swapped,
   duplicated, dropped or written to the wrong place breaks the chain, though its own crc is right.
 * `batch` numbers the writes: all records of one write and one sync have the same number, and there are no
-  gaps. The last record of a batch has the flag BATCH_END. A batch counts as a whole or not at all. This tells
-  torn from corrupt: batch n+1 is written only after batch n is synced, so bad bytes in n that are followed by
-  a good record of n+1 were good once.
+  gaps. The last record of a batch has the flag BATCH_END. A batch is atomic. This distinguishes a torn write
+  from corruption: batch n+1 is written only after batch n is synced, so bad bytes in n that are followed by a
+  good record of n+1 were good once.
 * `generation` is the number of the segment, so that a record in the wrong file is not accepted.
 
-The crc of all types except SEGMENT_HEADER starts from a number made of cluster id, node id and incarnation.
+The crc of all types except SEGMENT_HEADER is seeded with a checksum of cluster id, node id and incarnation.
 So a record of another log is never accepted, and neither is a value that happens to hold the bytes of a log,
 such as a backup that somebody keeps in the store.
 
 A segment's format version says what it may contain:
 
-    1    no configuration. The one of the first start holds, which is in identity.json
+    1    no configuration. The initial one applies, which is in identity.json
     2    MEMBERSHIP entries, and the configuration in records that drop the beginning of the log. It follows
          the bytes that version 1 wrote; if it is missing, no configuration was known
     3    a configuration that allows commands which the application's first release would ignore
 
 A program that knows only version 1 would take the longer records for damaged ones. It would also ignore
 MEMBERSHIP entries, and count votes of former members. To make it refuse with a clear message, all segments
-now begin with version 2 at least. In a log that an older program began, the first configuration begins a new
-segment. The same holds for version 3 (log_store.py).
+now begin with version 2 at least. In a log that an older release created, the first configuration begins a
+new segment. The same holds for version 3 (log_store.py).
 
 The crc is CRC-32 as in zlib, not CRC-32C: the standard library has no other fast one (1 GB/s and more), and
-both find all errors of up to 32 bits in a row. It protects against faulty disks, not against attackers.
+both detect all burst errors of up to 32 bits. It protects against faulty disks, not against attackers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Opening a log: read it back, tell torn from corrupt, repair, and find out whether durable data was lost.
+"""Opening a log: scan it, distinguish torn writes from corruption, repair it, and detect lost data.
 
-`open_log` does everything. Reading and judging (`scan_log`, `check_complete`) modify nothing, so that
+`open_log` does everything. Scanning and checking (`scan_log`, `check_complete`) modify nothing, so that
 inspection.py can use them; `repair_log` does what was found necessary.
 
 
@@ -15,12 +15,12 @@ Every record names its batch, and batch n+1 is written only after batch n was sy
       batch that was being written                      by a power cut           zero it, sync
     bad bytes, followed by a good record of a later   synced bytes changed     CorruptLog; nothing touched
       batch of the same generation
-    no damage, or a torn end, but the log ends below  the end was lost         cut as above; the member is
+    no damage, or a torn end, but the log ends below  the tail was lost        truncate too; the member is
       the high-water mark                                                        recovering (see below)
 
 A power cut may persist the second page of the last batch and not the first. Good records of the *same* batch
-after bad bytes are therefore torn, and must not stop a cluster. A batch counts as a whole or not at all, even
-if only its last record is bad: nobody was told anything about it.
+after bad bytes are therefore torn, and must not stop a cluster. A batch is discarded as a whole, even if only
+its last record is bad: none of it was acknowledged.
 
 
 Where the log begins
@@ -43,33 +43,33 @@ begins with what the first header says, the entries with the lowest one found. T
 log begins and with which term, and must agree with what was found (`_Scanner._anchor`).
 
 
-A log that has lost its end
+A log that has lost its tail
 
-    well --a start finds the end lost--> recovering --an append that ends recovery is durable--> well
+    healthy --tail found lost at start--> recovering --an append that ends recovery is durable--> healthy
 
 A member that acknowledged an entry and no longer has it must not vote: it could elect a leader that lacks the
 entry too, and an acknowledged write would be gone. But the member need not be replaced. The high-water mark
-(high_water.py) has its exact term and vote, so it can go on and promise nothing new until it has everything
-again. The core decides when that is (ADR 0014).
+(high_water.py) has its exact term and vote, so it can keep running, and promise nothing new until it has
+everything again. The core decides when that is (ADR 0014).
 
-This state is durable before anything is cut. What each crash of such a start leaves:
+This state is durable before anything is truncated. What each crash of such a start leaves:
 
     before the mark says recovering      everything as it was; the next start finds the same
-    after that, before the end is cut    the same log; the next start cuts it
-    after the cut, before the log has    the mark still has them, and the log lacks them; the next start
+    after that, before truncation        the same log; the next start truncates it
+    after that, before the log has       the mark still has them, and the log lacks them; the next start
       the mark's term and vote             writes them
     after that                           a normal log; the mark says recovering until recovery ends
 
 Later batches reuse the numbers of the lost ones. Only the bytes of the lost ones could be mistaken for them,
 and those were zeroed or are not whole.
 
-Some losses are still refused, because a person may be able to put something back: a missing file that no
+Some losses are still refused, because an operator may be able to restore a file: a missing file that no
 record calls dropped, a log without any segment, and a missing high-water file.
 
 
 Why the last batch is written again
 
-What is read after a restart may live only in the page cache. After a failed sync the kernel calls such pages
+What is read after a restart may live only in the page cache. After a failed sync the kernel marks such pages
 clean and would never write them (Rebello et al., ATC 2020). So the last step of a repair rewrites the last
 batch and syncs it.
 """
@@ -116,7 +116,7 @@ from raft.storage.record import (
     pack_position,
 )
 from raft.storage.segment import (
-    SegmentMaker,
+    SegmentAllocator,
     list_segments,
     remove_leftovers,
     remove_segments,
@@ -128,7 +128,7 @@ _COPY_BYTES = 1024 * 1024
 _HEADER_WINDOW_BYTES = 4096
 
 _FIRST_SEGMENT_PIECE_BYTES = 8 * MIB
-"""The first segment is filled before anyone waits, so in larger pieces than the others."""
+"""The first segment is preallocated before any write can be waiting, so in larger chunks than the others."""
 
 _Effect: TypeAlias = tuple[BlockScan, int] | HardState | TruncatedPrefix | SnapshotMark | SegmentHeader
 """What a record changes: entries with their position, or the decoded content."""
@@ -203,7 +203,7 @@ def open_log(
     *,
     log_class: type[LogStore] = LogStore,
 ) -> LogStore:
-    """Open the log in `directory`, or create it. Repairs a torn end. If durable data was lost, the log
+    """Open the log in `directory`, or create it. Truncates a torn tail. If durable data was lost, the log
     belongs to a recovering member from now on. Blocks.
 
     Raises StorageError: CorruptLog, MissingSegment, WrongSegment, FormatTooNew, LostDurableData,
@@ -236,10 +236,10 @@ def _open(
         # Even if nothing changed: after a failed sync, the file may be correct only in the page cache.
         high_water.write(Mark(scan.batch, state.term, state.voted_for, mark.lost_batch))
         if not scan.files:
-            # The first command of a later kind then needs no new segment, which would hold up all members.
+            # The first command of a later kind then needs no new segment, which would stall all members.
             scan.format_version = FORMAT_VERSION_WITH_KINDS
-            maker = SegmentMaker(disk, directory, 1, options.segment_bytes)
-            scan.files[1] = maker.finish(_FIRST_SEGMENT_PIECE_BYTES)
+            allocator = SegmentAllocator(disk, directory, 1, options.segment_bytes)
+            scan.files[1] = allocator.finish(_FIRST_SEGMENT_PIECE_BYTES)
         log = log_class(disk, directory, identity, options, scan, high_water, report)
         if state != scan.hard_state:
             log.restore_vote(state.term, state.voted_for)
@@ -248,7 +248,7 @@ def _open(
 
 
 def scan_log(disk: Disk, directory: str, identity: Identity) -> LogScan:
-    """Read and judge the log in `directory`. The files in the result are open.
+    """Scan and validate the log in `directory`. The files in the result are open.
 
     Raises CorruptLog, MissingSegment, WrongSegment, FormatTooNew, and OSError.
     """
@@ -279,7 +279,7 @@ def close_files(scan: LogScan) -> None:
 
 
 class _Scanner:
-    """Reads the segments in order. `_staged` has the changes of the present batch until it is complete."""
+    """Reads the segments in order. `_staged` has the changes of the current batch until it is complete."""
 
     def __init__(self, directory: str, identity: Identity, scan: LogScan) -> None:
         self._directory = directory
@@ -305,7 +305,7 @@ class _Scanner:
         for generation in scan.generations:
             if not self._read_segment(generation):
                 break
-        self._judge_end()
+        self._classify_tail()
         if not self._is_anchored:
             scan.missing = self._missing()
 
@@ -456,7 +456,8 @@ class _Scanner:
         self._is_anchored = True
 
     def _apply_drop(self, prefix: TruncatedPrefix, generation: int) -> None:
-        """Let the log begin where the record says. Raises ValueError if what was found contradicts it."""
+        """Apply a record that truncates the log's prefix. Raises ValueError if what was found contradicts
+        it."""
         through, first_index, previous_term, membership = prefix
         if self._is_outdated(through):
             return
@@ -490,7 +491,7 @@ class _Scanner:
         elif positions.first_index == first_index:
             self._scan.terms.put_previous(previous_term)
 
-    def _judge_end(self) -> None:
+    def _classify_tail(self) -> None:
         """Decide whether everything after the last complete batch is clean, torn or corrupt."""
         scan = self._scan
         writing = scan.batch + 1
@@ -511,7 +512,7 @@ class _Scanner:
                     self._path(bad_generation),
                     bad_offset,
                     f"batch {writing} should be here, and a later one is intact in "
-                    f"{self._path(generation)} at byte {later}; a power cut cannot do that",
+                    f"{self._path(generation)} at byte {later}; a torn write cannot cause that",
                 )
             end = reader.last_written(start)
             if end > start:
@@ -544,7 +545,7 @@ def check_complete(scan: LogScan, mark: Mark, directory: str, high_water_path: s
 
 
 def record_loss(high_water: HighWater) -> None:
-    """Make durable that this member is recovering. Raises OSError."""
+    """Durably record that this member is recovering. Raises OSError."""
     mark = high_water.mark
     high_water.write(mark._replace(lost_batch=max(mark.batch, mark.lost_batch, 1)))
 
@@ -557,8 +558,8 @@ def newest_vote(found: HardState, mark: Mark) -> HardState:
 
 
 def repair_log(disk: Disk, directory: str, scan: LogScan, loss: str = "") -> RecoveryReport:
-    """Cut torn bytes, keep a copy of them, and make durable what was read. `loss` is for the report. Raises
-    OSError."""
+    """Zero the torn bytes after saving a copy of them, and sync what was read. `loss` is for the report.
+    Raises OSError."""
     remove_leftovers(disk, directory)
     copies = []
     for torn in scan.torn:

@@ -1,20 +1,21 @@
-"""Segment files of the log: their names, and how a segment is prepared before it is needed.
+"""Segment files of the log: their names, and how a segment is preallocated.
 
 A segment is named after its generation, a number that rises by one with each segment and is never used
-again. The first is 1. `<generation>.segment.new` is a segment in preparation, and
-`<generation>.segment.torn-<n>` is a copy of what a recovery cut off. Neither is part of the log.
+again. The first is 1. `<generation>.segment.new` is being preallocated, and
+`<generation>.segment.torn-<n>` is a copy of a torn tail that recovery truncated. Neither is part of the log.
 
 A segment is filled with zeros before it is used, so that a sync on the hot path has no file size and no block
 list to write (measured with 400-byte appends: 190 us, and 260 us for a growing file). Filling 64 MiB at once
-would hold up the writer, and on ext4 also the syncs of other files. So it happens in synced pieces while the
+would stall the writer, and on ext4 also the syncs of other files. So it happens in synced chunks while the
 writer is idle, under a temporary name. A segment under its final name always has all of its zeros.
 
-On a nearly full disk no segment is prepared, and a start gives an unused one back: it needs the space itself.
+On a nearly full disk no segment is preallocated, and an unused one is removed at startup, which needs the
+space.
 
 A dropped segment is removed, and its file is not reused. Reuse would save the filling only if the old bytes
 stayed in the file, because overwriting them with zeros costs as much as a new file. But then a torn write
-could not be told from old content, unless that happened to contain a whole frame, and a start could neither
-keep nor cut exactly what was torn.
+could not be told from old content, unless that happened to contain a whole frame, and recovery could neither
+save nor truncate exactly what was torn.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ _NAME_OR_COPY = re.compile(r"([0-9a-f]{16})\.segment(\.torn-[0-9]+)?")
 _TEMPORARY_SUFFIX = ".new"
 _PIECE_BYTES = 1024 * 1024
 _ZEROS_BYTES = 64 * 1024
-"""Of zeros, written by one call. Linux may keep them as one folio, and goes through all blocks of a folio at
+"""How many zeros one call writes. Linux may keep them as one folio, and goes through all blocks of a folio at
 each later write and sync there. With 2 MiB, an append of 400 bytes took 134 us of CPU time, not 77."""
 SPARE_FREE_SEGMENTS = 4
-"""With less free space than this many segments, none is prepared."""
+"""With less free space than this many segments, none is preallocated."""
 TORN_COPIES_MAX = 16
-"""Copies of torn ends kept for one segment. If there are more, the last one is replaced."""
+"""Copies of torn tails kept for one segment. If there are more, the last one is replaced."""
 
 
 def segment_path(directory: str, generation: int) -> str:
@@ -54,15 +55,15 @@ def remove_leftovers(disk: Disk, directory: str) -> None:
 
 
 def has_room_for_spare(disk: Disk, directory: str, segment_bytes: int, filled_bytes: int = 0) -> bool:
-    """Whether the disk has so much space that a segment may be prepared before it is needed. `filled_bytes`:
+    """Whether the disk has enough free space to preallocate a segment. `filled_bytes`:
     what that segment has taken already."""
     return disk.free_bytes(directory) + filled_bytes >= SPARE_FREE_SEGMENTS * segment_bytes
 
 
-def give_back_spares(disk: Disk, directory: str) -> None:
+def remove_spares(disk: Disk, directory: str) -> None:
     """Remove unfinished segments, and if the disk is nearly full, also finished ones that are not used yet.
-    For a start, before anything else uses the log. The first segment stays: without any, the log would count
-    as lost."""
+    Call it at startup, before anything else uses the log. The first segment stays: without any, the log would
+    count as lost."""
     remove_leftovers(disk, directory)
     for generation in reversed(list_segments(disk, directory)[1:]):
         path = segment_path(directory, generation)
@@ -110,8 +111,9 @@ def torn_copy_path(disk: Disk, segment: str) -> str:
     return f"{segment}.torn-{TORN_COPIES_MAX}"
 
 
-class SegmentMaker:
-    """Prepares one segment. For one thread at a time, the log's writer. Every method may raise OSError."""
+class SegmentAllocator:
+    """Preallocates one segment. For one thread at a time, the log's writer. Every method may raise
+    OSError."""
 
     def __init__(self, disk: Disk, directory: str, generation: int, segment_bytes: int) -> None:
         self.path = segment_path(directory, generation)

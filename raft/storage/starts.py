@@ -1,7 +1,7 @@
 """Detects that a data directory was *set back*: rolled back to an older copy, for example from a backup.
 
-Such a member has forgotten votes and acknowledgements, and cannot know that by itself. So each start has an
-id, which is written to starts.json before any peer sees it. The other members store the last id that they
+Such a member has forgotten votes and acknowledgements, and cannot detect that on its own. So each start has
+an id, which is written to starts.json before any peer sees it. The other members store the last id that they
 have seen, and send it back in every handshake. A member that does not find this id in its own file was set
 back. It must not vote before it has caught up.
 
@@ -9,8 +9,8 @@ back. It must not vote before it has caught up.
 
 An id consists of a number, one higher than that of the previous start, and 32 random bits. A member that was
 set back reuses numbers, so only whole ids are compared. After it has caught up, all numbers that may have
-been lost are settled: another member that was away may remember one of them for years, and that is then no
-sign of another rollback.
+been lost are *settled*, which means ignored from then on: a member that was offline may remember one of them
+for years, and that is then no sign of another rollback.
 
 What each crash leaves: an id that no peer has seen; or a member that is set back, and remains so.
 """
@@ -26,11 +26,11 @@ from raft.storage.json_file import read_json, write_json
 
 STARTS_NAME = "starts.json"
 STARTS_KEPT_MAX = 1024
-"""Older starts are forgotten. If another member names one of them, nothing follows."""
+"""Older starts are forgotten. A peer that reports one of them proves nothing."""
 
 _RANDOM_BITS = 32
 LOST_STARTS_MAX = 1 << 16
-"""More starts than one disk can have forgotten after the last one that another member remembers."""
+"""An upper bound on the starts that a stale copy can have lost after the last one that a peer remembers."""
 
 
 class _Known(NamedTuple):
@@ -40,8 +40,9 @@ class _Known(NamedTuple):
     """An unknown start up to this number proves nothing."""
     lost: int = 0
     """The highest number of a forgotten start if this member was set back, else 0."""
-    place: tuple[int, ...] = ()
-    """Identifies the place of the directory, or of the original if this is a copy. Empty if unknown."""
+    inodes: tuple[int, ...] = ()
+    """The inode numbers of the directory and two of its files, or of the original if this is a copy. Empty if
+    unknown."""
     others: tuple[tuple[NodeId, int], ...] = ()
     """The last known start of each other member."""
 
@@ -53,9 +54,10 @@ class Starts:
         self._disk = disk
         self._directory = directory
         self._known = known
-        self._place: tuple[int, ...] = ()
+        self._inodes: tuple[int, ...] = ()
         self.is_copied = False
-        """Whether this start found the directory in another place than before."""
+        """Whether this start found different inode numbers than before, which means that the directory is a
+        copy."""
 
     @classmethod
     def read(cls, disk: Disk, directory: str) -> Starts:
@@ -72,7 +74,7 @@ class Starts:
 
     @property
     def own(self) -> int:
-        """The id of the present start, or 0 before `begin`."""
+        """The id of the current start, or 0 before `begin`."""
         return self._known.starts[-1] if self._known.starts else 0
 
     @property
@@ -84,12 +86,13 @@ class Starts:
     def is_set_back(self) -> bool:
         return self._known.lost > 0
 
-    def begin(self, random_bits: int, place: tuple[int, ...] = ()) -> None:
-        """Write down this start, with 32 random bits. `place` has numbers that differ in every copy of the
-        directory. A copy counts as one until `trust_copy`. Blocks. Raises OSError."""
+    def begin(self, random_bits: int, inodes: tuple[int, ...] = ()) -> None:
+        """Persist a new start id, with 32 random bits. `inodes` are numbers that differ in every copy of the
+        directory. A copy keeps `is_copied` set, also across restarts, until `trust_copy`. Blocks. Raises
+        OSError."""
         known = self._known
-        self._place = place
-        self.is_copied = bool(known.place and place and known.place != place)
+        self._inodes = inodes
+        self.is_copied = bool(known.inodes and inodes and known.inodes != inodes)
         last = known.starts[-1] >> _RANDOM_BITS if known.starts else 0
         start = max(last, known.settled) + 1 << _RANDOM_BITS | random_bits
         settled = known.settled
@@ -97,17 +100,17 @@ class Starts:
             settled = max(settled, known.starts[0] >> _RANDOM_BITS)
         starts = (*known.starts, start)[-STARTS_KEPT_MAX:]
         known = known._replace(starts=starts, settled=settled)
-        self._write(known if self.is_copied else known._replace(place=place))
+        self._write(known if self.is_copied else known._replace(inodes=inodes))
 
     def trust_copy(self) -> None:
         """Accept a copied directory: members that know a later start had time to say so. Blocks. Raises
         OSError."""
-        self._write(self._known._replace(place=self._place))
+        self._write(self._known._replace(inodes=self._inodes))
         self.is_copied = False
 
     def peer_remembers(self, start: int) -> bool:
-        """Another member remembers `start` of this one. Return whether this proves for the first time that
-        the directory was set back. Then that is durable. Blocks in this case. Raises OSError."""
+        """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
+        first proof that the directory was set back. If so, blocks to persist that. Raises OSError."""
         known = self._known
         number = start >> _RANDOM_BITS
         if number <= max(known.settled, known.lost) or start in known.starts:
@@ -116,12 +119,12 @@ class Starts:
         return not known.lost
 
     def lost_since_start(self) -> None:
-        """Note that data was lost which belongs to the present start. Blocks. Raises OSError."""
+        """Record that data written since the current start was lost. Blocks. Raises OSError."""
         if not self._known.lost:
             self._write(self._known._replace(lost=self.own >> _RANDOM_BITS))
 
     def caught_up(self) -> None:
-        """Note that this member has caught up. Blocks. Raises OSError."""
+        """Record that this member has caught up. Blocks. Raises OSError."""
         known = self._known
         if known.lost:
             self._write(known._replace(lost=0, settled=known.lost + LOST_STARTS_MAX))
@@ -131,7 +134,7 @@ class Starts:
         return dict(self._known.others).get(node_id, 0)
 
     def remember(self, node_id: NodeId, start: int) -> None:
-        """Remember the present start of another member. Blocks if it is new. Raises OSError."""
+        """Persist the current start id of a peer. Blocks if it is new. Raises OSError."""
         if self.last_start_of(node_id) != start:
             others = {**dict(self._known.others), node_id: start}
             self._write(self._known._replace(others=tuple(sorted(others.items()))))
@@ -141,7 +144,7 @@ class Starts:
             "starts": [f"{start:x}" for start in known.starts],
             "settled": known.settled,
             "lost": known.lost,
-            "place": list(known.place),
+            "place": list(known.inodes),
             "others": {f"{node_id:x}": f"{start:x}" for node_id, start in known.others},
         }
         write_json(self._disk, self._directory, STARTS_NAME, content)

@@ -48,8 +48,8 @@ _NAME = re.compile(rb"[A-Za-z0-9._-]{1,254}")
 def is_host(host: str) -> bool:
     """Whether `host` is an IPv6 address without brackets, an IPv4 address, or a valid host name.
 
-    Invalid names must be found here: resolving "n3..example.com" raises a UnicodeError and no OSError. This
-    once ended every member that probed such an address.
+    Invalid names must be rejected here: resolving "n3..example.com" raises UnicodeError rather than OSError,
+    which would crash a member that probes the address.
     """
     try:
         if ":" in host:
@@ -64,9 +64,10 @@ _HOST = re.compile(r"[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]")
 
 
 def check_address(address: str) -> None:
-    """Raise ValueError unless `address`, which somebody else gives for itself, is exactly host:port.
+    """Raise ValueError unless `address`, which a peer advertises, is exactly host:port.
 
-    This is stricter than for URLs of users: only plain names and numbers, and a port that can be dialled.
+    This is stricter than for URLs in the configuration: only plain names and numbers, and a port that can be
+    dialled.
     """
     host, _, port = address.rpartition(":")
     is_port = port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= 65535
@@ -84,7 +85,7 @@ def is_address(address: str) -> bool:
 
 
 def target_of(address: str) -> str:
-    """Return the gRPC target for host:port. Without a scheme, gRPC could take the host for one: for
+    """Return the gRPC target for host:port. Without a scheme, gRPC could mistake the host for one: for
     "unix:2380" it would open a file."""
     return f"dns:///{address}"
 

@@ -5,7 +5,7 @@ unknown kind, from a later version, is skipped and counted. Raft tolerates the l
 older member could not work if each of them was an error.
 
 Encoding is cheap. Each message is encoded once, when it is sent, so that limits in bytes are exact. A frame
-joins the messages that have gathered. The entries of an append are one block of bytes, which is the same for
+batches the messages that are queued. The entries of an append are one block of bytes, which is the same for
 every follower that gets the same entries; `BlockCache` keeps it.
 
 Compiled code (raft/_flat.pyx) writes and reads the frequent messages where it can. The bytes are the same as
@@ -36,16 +36,16 @@ PROTOCOL_VERSION: Final = 1
 """Increased when older members cannot understand newer ones. Members refuse any other version."""
 
 FRAME_BYTES_MAX: Final = entry_codec.ENTRY_DATA_BYTES_MAX + 4 * 1024 * 1024
-"""The largest frame: one entry of the largest size with its envelope, and some reserve. It is a constant of
+"""The largest frame: one entry of the largest size with its envelope, and some headroom. It is a constant of
 the protocol and not a setting: a member with a smaller limit could never accept an entry that others
 committed, and would be stuck."""
 
 FRAMING_BYTES_MAX: Final = 6
-"""What an encoded message adds to a frame besides itself."""
+"""The framing overhead of one encoded message."""
 
 FRAME_MESSAGES_MAX: Final = 65_536
 PAYLOADS_MAX: Final = 65_536
-"""Commands in one Propose."""
+"""The most commands in one Propose."""
 NAME_CHARS_MAX: Final = 255
 ADDRESSES_MAX: Final = 16
 """Addresses of one member. It usually has one, or two if its machine is in two networks."""
@@ -55,8 +55,8 @@ HANDSHAKE_BYTES_MAX: Final = 32 * 1024
 """Limit for the first frame, which anybody may send. Name and addresses always fit."""
 TERM_MAX: Final = 1 << 62
 """Elections never reach this term. A corrupted term would be made durable and passed on by every member that
-sees it. If it was the largest one, the next term would not fit 64 bits, and every member would end, at each
-start."""
+sees it. If it were the largest one, the next term would overflow 64 bits, and every member would crash at
+every start."""
 
 
 _FLAT_VERSION: Final = 1
@@ -92,7 +92,7 @@ class CodecError(ValueError):
 
 
 class BlockCache:
-    """Encoded blocks of entries, for the messages of one turn of the event loop.
+    """Encoded blocks of entries, for the messages of one event loop iteration.
 
     Blocks that start at the same index and end with the same (index, term) have the same entries (paper 5.3,
     log matching). So these three numbers identify a block.
@@ -122,9 +122,9 @@ class Handshake:
     run_id: int
     name: str
     addresses: tuple[str, ...] = ()
-    """Each host:port on which the sender says that it listens. Only the length is checked here."""
+    """Each host:port that the sender advertises. Only the length is checked here."""
     start: int = 0
-    """The id of the sender's present start: see raft/storage/starts.py."""
+    """The id of the sender's current start: see raft/storage/starts.py."""
     receiver_start: int = 0
     """The last start of the receiver that the sender knows."""
 
@@ -167,7 +167,7 @@ def encode_message(message: m.Message, blocks: BlockCache) -> bytes:
 
 
 def frame_of(messages: Sequence[bytes]) -> bytes:
-    """Join encoded messages to one frame.
+    """Join encoded messages into one frame.
 
     On the wire a repeated field is only a tag and a length before each element, so encoded messages need not
     be copied through another protobuf object.

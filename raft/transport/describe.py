@@ -1,8 +1,8 @@
-"""How a new member learns who belongs to the cluster that it wants to join: a unary call on the peer port.
+"""Cluster discovery: a joining member learns the membership through a unary call on the peer port.
 
-Anybody may ask, because a new member knows nothing yet that it could prove itself by. The answer holds what
-every member of the cluster says in its handshakes and its flags, and no user's data. It may come from
-anybody, too, so it is checked like everything that comes from the network. The runtime interprets it.
+The call is unauthenticated, because a new member has no identity in the cluster yet. The response contains
+only what every member reveals in its handshakes and flags, and no user data. It is untrusted too, so it is
+validated like all network input. The runtime interprets it.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ DESCRIPTION_BYTES_MAX: Final = (
 """Size of a reply with the largest description."""
 
 _NOT_READY: Final = "this member does not know its cluster yet"
-"""This text tells the answer from an UNAVAILABLE of gRPC itself."""
+"""This text distinguishes this response from an UNAVAILABLE of gRPC itself."""
 
 _NO_ANSWER: Final = frozenset({ngrpc.StatusCode.UNAVAILABLE, ngrpc.StatusCode.DEADLINE_EXCEEDED})
 
 _TEXT_CHARS_MAX: Final = 500
-"""Limit for the text of a refusal, which comes from somebody else."""
+"""Limit for the text of a refusal, which is untrusted."""
 
 _Context: TypeAlias = ngrpc.ServerContext
 
 
 class DescribeService:
-    """Answers such questions."""
+    """Serves the Describe RPC."""
 
     def __init__(self, own: LocalMember, describe: Callable[[], ClusterDescription | None]) -> None:
         self._own = own
@@ -73,7 +73,7 @@ class DescribeService:
 async def describe_cluster(
     address: str, *, timeout_s: float, options: TransportOptions | None = None
 ) -> ClusterDescription:
-    """Ask the member at host:port who belongs to its cluster. Raises ClusterUnreachable, ClusterNotReady,
+    """Fetch the cluster description from the member at host:port. Raises ClusterUnreachable, ClusterNotReady,
     NotQuorumlog."""
     options = options or TransportOptions()
     limit = "grpc.max_receive_message_length"

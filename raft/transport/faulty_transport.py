@@ -1,4 +1,4 @@
-"""Injected faults: a transport around any other one that cuts, delays or loses what passes between members.
+"""Fault injection: a wrapper around any transport that cuts links, and delays or drops messages.
 
 A link is one direction between this member and another one. A LinkRule says what happens on it:
 
@@ -9,18 +9,18 @@ A link is one direction between this member and another one. A LinkRule says wha
 
 All rules are in memory: a process that was restarted has no faults, whatever it had before (ADR 0016).
 
-The wrapper stands on both sides of the real transport: between the runtime and its `send`, and between it
+The wrapper intercepts both sides of the real transport: between the runtime and its `send`, and between it
 and the runtime's handler. So the rules hold for everything that passes between members: messages, forwarded
 proposals and reads, pipes (also open ones), and the notice that a port is closed.
 
-    runtime -> FaultyTransport.send -> the transport -> network -> the transport -> _Inward -> runtime
+    runtime -> FaultyTransport.send -> the transport -> network -> the transport -> _InboundHandler -> runtime
 
 The connections below stay up, so that healing takes effect at once. What a handshake behind a cut has
 revealed is reported when the cut is lifted. Two things always pass: a fatal refusal (this member was removed,
-or has another incarnation), and the questions of a new member that is not part of the cluster yet.
+or has another incarnation), and the Describe calls of a new member that is not part of the cluster yet.
 
-A message dropped on its way out has certainly never left: Propose and ChangeRequest are handed back. One
-dropped on its way in is lost, as on a network.
+A message dropped outbound was definitely not sent, so a Propose or ChangeRequest is reported through
+`on_unsent`. One dropped inbound is lost, as on a network.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from raft.transport.interface import (
     TransportHandler,
     TransportStats,
 )
-from raft.transport.peer_sender import HANDED_BACK
+from raft.transport.peer_sender import REPORTED_IF_UNSENT
 
 logger = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ class LinkFaultStats:
     dropped_overflow: int = 0
     """Messages that exceeded the limits of a delayed link."""
     handed_back: int = 0
-    """The lost messages whose sender was told that they never left."""
+    """Dropped messages that were reported through `on_unsent`."""
     delayed: int = 0
     pipes_broken: int = 0
     refusals_hidden: int = 0
@@ -207,7 +207,7 @@ class FaultyTransport:
 
     @property
     def rules(self) -> Mapping[Link, LinkRule]:
-        """A copy of the present rules."""
+        """A copy of the current rules."""
         return dict(self._rules)
 
     def waiting(self, link: Link) -> int:
@@ -254,7 +254,7 @@ class FaultyTransport:
         waiting = [] if line is None else [item for item in line.clear() if item is not None]
         self.fault_stats.dropped_cut += len(waiting)
         if link.direction is Direction.OUT and self._handler is not None:
-            self._hand_back(waiting)
+            self._report_unsent(waiting)
             # As when a stream ends: messages that the core considers sent may be lost.
             self._handler.on_unreachable(link.peer)
 
@@ -272,7 +272,7 @@ class FaultyTransport:
 
     async def start(self, handler: TransportHandler) -> None:
         self._handler = handler
-        await self._inner.start(_Inward(self, handler))
+        await self._inner.start(_InboundHandler(self, handler))
 
     def send(self, messages: Sequence[Message]) -> None:
         if not self._rules:
@@ -288,7 +288,7 @@ class FaultyTransport:
             elif not rule.delay_ms:
                 passed.append(message)
         if dropped:
-            asyncio.get_running_loop().call_soon(self._hand_back, dropped)
+            asyncio.get_running_loop().call_soon(self._report_unsent, dropped)
         if passed:
             self._inner.send(passed)
 
@@ -311,7 +311,7 @@ class FaultyTransport:
         if self.is_cut(node_id):
             raise PipeBroken(f"no pipe to {node_id:x}: {CUT}")
         async with self._inner.open_pipe(node_id) as inner:
-            with self.faulty(node_id, inner, gives_up_sends=True) as pipe:
+            with self.faulty(node_id, inner, cancels_sends=True) as pipe:
                 yield pipe
                 # Otherwise the inner pipe would end normally.
                 pipe.check()
@@ -352,7 +352,7 @@ class FaultyTransport:
         self._hidden_handshakes[node_id] = incarnation
 
     @contextmanager
-    def faulty(self, node_id: NodeId, inner: Pipe, *, gives_up_sends: bool) -> Iterator[FaultyPipe]:
+    def faulty(self, node_id: NodeId, inner: Pipe, *, cancels_sends: bool) -> Iterator[FaultyPipe]:
         """Apply the faults of the link to an open pipe. Raises PipeBroken if the link is cut."""
         pipe = FaultyPipe(
             node_id,
@@ -360,7 +360,7 @@ class FaultyTransport:
             partial(self.rule, Link(node_id, Direction.OUT)),
             partial(self.rule, Link(node_id, Direction.IN)),
             self._is_lost,
-            gives_up_sends=gives_up_sends,
+            cancels_sends=cancels_sends,
         )
         self._pipes.add(pipe)
         try:
@@ -388,14 +388,14 @@ class FaultyTransport:
         if items[-1] is None:  # otherwise the peer was started again meanwhile
             handler.on_refused(node_id)
 
-    def _hand_back(self, messages: Sequence[Message]) -> None:
-        unsent = [message for message in messages if isinstance(message, HANDED_BACK)]
+    def _report_unsent(self, messages: Sequence[Message]) -> None:
+        unsent = [message for message in messages if isinstance(message, REPORTED_IF_UNSENT)]
         if unsent and self._handler is not None:
             self.fault_stats.handed_back += len(unsent)
             self._handler.on_unsent(unsent)
 
 
-class _Inward:
+class _InboundHandler:
     """The handler that the inner transport gets. See TransportHandler."""
 
     def __init__(self, faults: FaultyTransport, handler: TransportHandler) -> None:
@@ -451,7 +451,7 @@ class _Inward:
         return self._handler.describe_cluster()
 
     async def serve_pipe(self, node_id: NodeId, pipe: Pipe) -> None:
-        with self._faults.faulty(node_id, pipe, gives_up_sends=False) as faulty:
+        with self._faults.faulty(node_id, pipe, cancels_sends=False) as faulty:
             await self._handler.serve_pipe(node_id, faulty)
             # Otherwise the inner pipe would end normally.
             faulty.check()
@@ -474,9 +474,9 @@ LOST: Final = "a frame was lost by an injected fault"
 class FaultyPipe:
     """One end of a pipe over a link with faults. See Pipe.
 
-    A pipe is a connection: it needs both directions of its link, so a cut of either breaks it, as in the
-    network in memory. So does the loss of a frame, for a pipe must not have a hole; its users resume where
-    they were. With a delay, one frame at a time is on its way in each direction.
+    A pipe is a connection: it needs both directions of its link, so a cut of either breaks it, as in
+    MemoryNetwork. So does the loss of a frame, because a pipe must not have gaps; its users resume where they
+    left off. With a delay, one frame at a time is in flight in each direction.
 
     What had arrived when a fault broke the pipe is lost with it.
     """
@@ -489,9 +489,9 @@ class FaultyPipe:
         inward: Callable[[], LinkRule],
         is_lost: Callable[[LinkRule], bool],
         *,
-        gives_up_sends: bool,
+        cancels_sends: bool,
     ) -> None:
-        """`outward` and `inward` return the present rules. `gives_up_sends` says whether a cut of the link
+        """`outward` and `inward` return the current rules. `cancels_sends` says whether a cut of the link
         may cancel a send. It must not on the side that was dialled: gRPC would then send no status. There a
         waiting send ends with the connection."""
         self.peer = peer
@@ -500,7 +500,7 @@ class FaultyPipe:
         self._outward = outward
         self._inward = inward
         self._is_lost = is_lost
-        self._gives_up_sends = gives_up_sends
+        self._cancels_sends = cancels_sends
         self._cause: str | None = None
         self._late: bytes | None = None
         """A frame that has arrived and is still delayed."""
@@ -514,7 +514,7 @@ class FaultyPipe:
             self.break_(LOST)
         async with self._breakable():
             await asyncio.sleep(rule.delay_ms / 1000)
-        if self._gives_up_sends:
+        if self._cancels_sends:
             async with self._breakable():
                 await self._inner.send(frame)
         else:

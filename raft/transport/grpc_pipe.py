@@ -1,12 +1,12 @@
-"""Pipes over gRPC: each is a call of its own, on a connection of its own.
+"""Pipes over gRPC: each is a separate call on a dedicated connection.
 
-After the handshake, each gRPC message is a frame of the pipe. An empty one says that its sender has ended.
-gRPC's own end of a stream is not sufficient. A server that reads sees the same end whether the client has
-ended the stream or was killed (in 93 of 100 cases, before anything else shows it). And a client that writes
-after the end of the call loses what the server said before, and also its status.
+After the handshake, each gRPC message is a frame of the pipe. An empty one marks the end of its sender's
+data. gRPC's own end of a stream is not sufficient. A server that reads sees the same end whether the client
+has ended the stream or was killed (in 93 of 100 cases, before anything else shows it). And a client that
+writes after the end of the call loses what the server said before, and also its status.
 
 So each end has a reader, which takes frames while there is room (Inbox) and notices the end at once. Beyond
-that, gRPC's flow control slows the sender down.
+that, gRPC's flow control applies backpressure.
 
     the block ends normally   empty frame ->   the other end's serve_pipe gets None, and returns
                               <- empty frame   then the call ends
@@ -39,7 +39,7 @@ _END: Final = b""
 _CAUSE_CHARS_MAX: Final = 1000
 """Limit for the reason that the other end gets, because it travels in a header."""
 
-STOPPED: Final = "this member stops"
+STOPPED: Final = "this member is stopping"
 
 GRPC_ERRORS: Final = (ngrpc.RpcError, ngrpc.BaseError, asyncio.InvalidStateError)
 
@@ -289,7 +289,7 @@ class PipeServer:
             served.end(cause)
 
     async def stop(self) -> None:
-        """Wait until nothing is served. The calls must be over."""
+        """Wait until nothing is served. The calls must have ended."""
         tasks = [served.task for pipes in self._open.values() for served in pipes]
         if tasks:
             await asyncio.wait(tasks)
@@ -303,17 +303,17 @@ async def _serve(sender: NodeId, own: _Served, context: Context, handler: Transp
         await pipe.end()
         return
     except (PipeBroken, TimeoutError) as error:
-        cause = str(error) or "it took too long"
+        cause = str(error) or "it timed out"
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if context.cancelled() or task is None:
             raise
         # Cancelled by this member and not by gRPC, so the other side must be told.
         task.uncancel()
-        cause = own.cause or "it was given up"
+        cause = own.cause or "it was aborted"
     except Exception:
         logger.exception("a pipe from %x failed", sender)
-        status, cause = ngrpc.StatusCode.INTERNAL, "it failed there"
+        status, cause = ngrpc.StatusCode.INTERNAL, "internal error at the other end"
     finally:
         await pipe.close()
     await context.abort(status, cause[:_CAUSE_CHARS_MAX])

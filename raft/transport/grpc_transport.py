@@ -1,16 +1,16 @@
 """Messages between members over gRPC: one server on the peer address, and one outgoing stream to each peer.
 
-handshake.py says who may connect, and unlisted_peers.py who may although it is not in the configuration.
+handshake.py says who may connect, and unlisted_peers.py covers peers that are not in the configuration.
 
-A second stream of the same sender always replaces the first. If both have the same run id, the first is a
-remnant, because a member dials only when its stream is gone. With another run id, its process was restarted;
-if the old stream had to be found dead first, the member would be kept out.
+A second stream of the same sender always replaces the first. If both have the same run id, the first is
+stale, because a member dials only when its stream is gone. With another run id, its process was restarted;
+waiting for the old stream to time out would lock the member out.
 
 Messages whose sender or receiver contradicts the handshake are dropped and counted. A frame that cannot be
-read ends the stream: nothing after it can be trusted, and the sender starts again.
+decoded ends the stream: nothing after it can be trusted, and the sender reconnects.
 
 Pipes (grpc_pipe.py) arrive at the same address, with the same handshake and the same refusals. They replace
-neither each other nor the stream of messages. Questions of new members (describe.py) arrive there, too,
+neither each other nor the stream of messages. Describe calls of new members (describe.py) arrive there, too,
 without a handshake.
 
 When the membership changes, the streams of former peers end in both directions, with a status that gives the
@@ -54,13 +54,14 @@ from raft.transport.options import (
     PeerTls,
     TransportOptions,
 )
-from raft.transport.peer_sender import HANDED_BACK, PeerSender
+from raft.transport.peer_sender import REPORTED_IF_UNSENT, PeerSender
 from raft.transport.unlisted_peers import UnlistedPeers
 
 logger = logging.getLogger(__name__)
 
 LOGGED_MAX = 1024
-"""Remembered warnings, which are not repeated. Anybody may be a sender, so there must be a limit."""
+"""The most warnings that are remembered in order to suppress duplicates. Senders are untrusted, so the set
+must be bounded."""
 
 REMOVED = "this member was removed from the cluster"
 NO_LONGER_A_PEER = "it is no longer a peer of this member"
@@ -70,7 +71,7 @@ class _Inbound:
     """A stream of messages from another member."""
 
     def __init__(self, task: asyncio.Task[Any], addresses: Sequence[str]) -> None:
-        """`addresses` are those that the member gives for itself."""
+        """`addresses` are those that the member advertises."""
         self.task = task
         self.addresses = tuple(filter(is_address, addresses))
         self.cause: str | None = None
@@ -109,7 +110,7 @@ class GrpcTransport:
         self._handshaker = Handshaker(own, self._options, self._stats, check_peer, self._starts)
         self._dialler = PipeDialler(self._handshaker, self._options)
         self._pipe_server = PipeServer()
-        self._unlisted = UnlistedPeers(self._options.guest_grace_s, self._unlisted_peer_came, self._forget)
+        self._unlisted = UnlistedPeers(self._options.guest_grace_s, self._on_unlisted_peer, self._forget)
         self._admission = Admission(own, peers, self._unlisted, check_peer)
         self._describe_service = DescribeService(own, self._describe)
         self._handler: TransportHandler | None = None
@@ -191,12 +192,13 @@ class GrpcTransport:
                 try:
                     data = codec.encode_message(message, blocks)
                 except codec.CodecError as error:
-                    # The change exceeds a limit. It is not handed back, because a retry would not help.
+                    # The change exceeds a limit. It is not reported as unsent, because a retry would not
+                    # help.
                     self._stats.dropped_overflow += 1
                     logger.error("a message to %s cannot be sent: %s", sender.peer, error)
                     continue
                 left = sender.send(message, data)
-            if not left and isinstance(message, HANDED_BACK):
+            if not left and isinstance(message, REPORTED_IF_UNSENT):
                 unsent.append(message)
         for sender in self._senders.values():
             sender.flush()
@@ -209,7 +211,7 @@ class GrpcTransport:
         if peer is None:
             raise PipeBroken(f"no pipe to {node_id:x}: it is not a member of this cluster")
         if self._handler is None:
-            raise PipeBroken(f"no pipe to {peer}: this member does not run")
+            raise PipeBroken(f"no pipe to {peer}: this member is not running")
         async with self._dialler.open(peer, self._handler) as pipe:
             yield pipe
 
@@ -261,8 +263,8 @@ class GrpcTransport:
         if sender is not None and sender.task is not None:
             sender.task.cancel()
 
-    def _unlisted_peer_came(self, peer: Peer) -> None:
-        logger.info("%x is not known here yet; it is answered at %s", peer.node_id, ", ".join(peer.addresses))
+    def _on_unlisted_peer(self, peer: Peer) -> None:
+        logger.info("%x is not a known member yet; replying at %s", peer.node_id, ", ".join(peer.addresses))
         self._end_sender(peer.node_id)
         self._start_sender(peer, is_unlisted=True)
 
@@ -279,8 +281,8 @@ class GrpcTransport:
         if error is None:
             return
         if sender.is_unlisted:
-            # Anybody may be an unlisted peer. What they cause must not end this member.
-            logger.error("%s is no longer answered", sender.peer, exc_info=error)
+            # Unlisted peers are untrusted, so an error that they cause must not stop this member.
+            logger.error("stopped sending to %s", sender.peer, exc_info=error)
             if self._senders.get(sender.peer.node_id) is sender:
                 del self._senders[sender.peer.node_id]
             return
@@ -291,17 +293,17 @@ class GrpcTransport:
     async def _serve_stream(self, _: Any, context: Context) -> None:
         hello = await self._accept(context)
         if hello is not None:
-            with self._visit(hello):
+            with self._track(hello):
                 await self._receive(hello, context)
 
     async def _serve_pipe(self, _: Any, context: Context) -> None:
         hello = await self._accept(context)
         if hello is not None and self._handler is not None:
-            with self._visit(hello):
+            with self._track(hello):
                 await self._pipe_server.serve(hello, self._accepted(hello), context, self._handler)
 
-    def _visit(self, hello: codec.Handshake) -> AbstractContextManager[None]:
-        return nullcontext() if hello.sender in self._admission.peers else self._unlisted.visit(hello)
+    def _track(self, hello: codec.Handshake) -> AbstractContextManager[None]:
+        return nullcontext() if hello.sender in self._admission.peers else self._unlisted.track(hello)
 
     def _describe(self) -> ClusterDescription | None:
         return None if self._handler is None else self._handler.describe_cluster()
@@ -317,7 +319,7 @@ class GrpcTransport:
         except codec.CodecError as error:
             refusal = codec.HandshakeReply(pb.REFUSAL_MALFORMED, str(error))
         except TimeoutError:
-            refusal = codec.HandshakeReply(pb.REFUSAL_MALFORMED, "no handshake came")
+            refusal = codec.HandshakeReply(pb.REFUSAL_MALFORMED, "the handshake timed out")
         except RaftError as error:  # a StorageError of check_peer
             if self._handler is not None:
                 self._handler.on_fatal(error)

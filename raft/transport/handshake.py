@@ -1,4 +1,4 @@
-"""How a stream or a pipe begins: each side says who it is, and a member refuses whom it must not talk to.
+"""The handshake that opens a stream or a pipe: each side identifies itself, and may refuse the other.
 
 A member's identity is checked at the beginning of a stream, and never again: what the handshake says holds
 for the whole stream. These are the refusals, in the order in which they are checked:
@@ -36,15 +36,15 @@ from raft.transport.options import LocalMember, TransportOptions
 from raft.transport.unlisted_peers import UnlistedPeers
 
 RUN_IDS_KEPT_MAX = 1024
-"""Remembered run ids of earlier processes, per member. Each is a restart."""
+"""The most run ids of earlier processes that are remembered per member. Each restart adds one."""
 
 Call: TypeAlias = ngrpc.ClientCall
 Context: TypeAlias = ngrpc.ServerContext
 
-_PLACE_IN_SSL = re.compile(r"\.? \(_ssl\.c:[0-9]+\)$")
-"""What Python adds to the reasons of OpenSSL."""
+_SSL_SOURCE_LOCATION = re.compile(r"\.? \(_ssl\.c:[0-9]+\)$")
+"""The source location that Python appends to OpenSSL's error messages."""
 
-_OTHER_CLUSTER = ": they began with other members, another token or another backup"
+_OTHER_CLUSTER = ": they were bootstrapped with different members, tokens or backups"
 
 OTHER_DISK = "its data directory is not the one known under its id"
 
@@ -63,35 +63,35 @@ class StartMemory:
     nothing."""
 
     own = 0
-    """The id of this member's present start."""
+    """The id of this member's current start."""
 
     def last_start_of(self, node_id: NodeId) -> int:
         """Return the last known start of another member, or 0."""
         return 0
 
     def peer_remembers(self, start: int) -> None:
-        """Another member remembers `start` as the last one of this member, or 0 if it knows none. Everything
-        that follows from this is durable on return. Raises StorageError."""
+        """Handle `start`, the last start id of this member that a peer has seen, or 0 if it has seen none.
+        Any resulting change of state is durable on return. Raises StorageError."""
 
     def remember(self, node_id: NodeId, start: int) -> None:
-        """Remember the present start of another member, durably. It has already heard which one was
-        remembered before. Raises StorageError."""
+        """Persist the current start id of a peer. The peer has already been sent the id that this one
+        replaces. Raises StorageError."""
 
 
 class StreamFailed(Exception):
-    """An attempt to keep a stream has ended. The text is for the log."""
+    """A stream could not be opened, or has ended. The text is for the log."""
 
 
 class OtherDisk(StreamFailed):
-    """The peer has another data directory than the one known under its id."""
+    """The peer has a different data directory from the one known under its id."""
 
 
 class Unreachable(StreamFailed):
-    """Nobody answered. This is normal for a moment when a cluster starts."""
+    """The peer did not respond. This is normal for a moment when a cluster starts."""
 
 
 class Handshaker:
-    """Shakes hands at the beginning of each call that this member makes."""
+    """Performs the handshake at the beginning of each call that this member makes."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class Handshaker:
         self._starts = starts
 
     async def shake_hands(self, call: Call, peer: Peer, address: str) -> int:
-        """Shake hands on a new call to `peer`, and return its incarnation. Raises StreamFailed,
+        """Perform the handshake on a new call to `peer`, and return its incarnation. Raises StreamFailed,
         IdentityRefused, MemberRemoved, or what gRPC or check_peer raise."""
         own = self._own
         hello = codec.Handshake(
@@ -221,7 +221,7 @@ class Admission:
         return None
 
     def note_run_id(self, sender: NodeId, run_id: int) -> None:
-        """A stream of the process `run_id` of `sender` replaces the one before."""
+        """Record that `sender` has connected with `run_id`, which supersedes its previous run id."""
         last_run_id = self._run_ids.get(sender)
         self._run_ids[sender] = run_id
         if last_run_id is not None and last_run_id != run_id:
@@ -237,14 +237,14 @@ class Admission:
 
 
 async def status_of(call: Call) -> str:
-    """Return how `call` ended, for people."""
+    """Return a human-readable description of how `call` ended."""
     return _plain(await call.code(), await call.details())
 
 
 def reason_of(error: BaseException) -> str:
-    """Return what an error of gRPC means, for people."""
+    """Return a human-readable description of a gRPC error."""
     if isinstance(error, ngrpc.AioRpcError):
-        return _PLACE_IN_SSL.sub("", _plain(error.code(), error.details()))
+        return _SSL_SOURCE_LOCATION.sub("", _plain(error.code(), error.details()))
     return str(error) or type(error).__name__
 
 
@@ -254,7 +254,7 @@ def _plain(code: ngrpc.StatusCode, details: str | None) -> str:
     if code is ngrpc.StatusCode.OK:
         return "it ended the stream"
     if code is ngrpc.StatusCode.INTERNAL and details == "Internal error from Core":
-        return "the stream ended while something was being sent"  # and gRPC forgets why
+        return "the stream ended while something was being sent"  # gRPC does not report why
     text = details or ""
     if "WRONG_VERSION_NUMBER" in text:
         return "no TLS there"

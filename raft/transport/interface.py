@@ -1,7 +1,7 @@
-"""What the runtime needs from a network, and what a network tells the runtime.
+"""The interface between the runtime and a transport: the transport's methods, and its callbacks.
 
 A transport may lose and delay messages; Raft tolerates both. It must not deliver a message twice: a
-duplicated Propose would become two entries. So nothing is ever sent again, and what was in flight when a
+duplicated Propose would become two entries. So nothing is ever retransmitted, and what was in flight when a
 stream broke is lost.
 
 All methods are called, and call back, on the event loop's thread.
@@ -29,7 +29,7 @@ SNAPSHOT_POSITION_BYTES_MAX: Final = 16 * _MIB
 """A chunk's position may be a key, which can be as large as a request."""
 
 PIPE_FRAME_BYTES_MAX: Final = SNAPSHOT_CHUNK_BYTES_MAX + SNAPSHOT_POSITION_BYTES_MAX + 4 * _MIB
-"""The largest chunk with its position, and some reserve. Like the two limits above this is a constant of the
+"""The largest chunk with its position, and some headroom. Like the two limits above this is a constant of the
 protocol and not a setting: every member must accept what any other can send."""
 
 URL_CHARS_MAX: Final = len("http://") + ADDRESS_CHARS_MAX + len("/")
@@ -66,10 +66,10 @@ class Transport(Protocol):
         ...
 
     def open_pipe(self, node_id: NodeId) -> AbstractAsyncContextManager[Pipe]:
-        """Dial `node_id` and shake hands as for messages, with the same refusals. The pipe ends with the
-        block, which then waits a few seconds at most for the other end, so that the last frames arrive. An
-        error in the block breaks the pipe. Raises PipeBroken, also if the member is unknown, or if too many
-        pipes from this member are open there."""
+        """Dial `node_id` and perform the same handshake as for messages, with the same refusals. The pipe
+        ends with the block, which then waits a few seconds at most for the other end, so that the last frames
+        arrive. An error in the block breaks the pipe. Raises PipeBroken, also if the member is unknown, or if
+        too many pipes from this member are open there."""
         ...
 
     async def stop(self) -> None:
@@ -87,7 +87,7 @@ class TransportHandler(Protocol):
         ...
 
     def on_unsent(self, messages: Sequence[Message]) -> None:
-        """These messages certainly never left this process. Only Propose and ChangeRequest are reported, so
+        """These messages were definitely not sent. Only Propose and ChangeRequest are reported, so
         that they can be retried immediately. Otherwise a retry would not be safe before a higher term."""
         ...
 
@@ -112,7 +112,7 @@ class TransportHandler(Protocol):
 
     def describe_cluster(self) -> ClusterDescription | None:
         """Return what this member knows about its cluster, for a new member that wants to join, or None if it
-        knows nothing yet. Anybody may ask at any time, so this must be cheap."""
+        knows nothing yet. The call is unauthenticated and can come at any time, so this must be cheap."""
         ...
 
     async def serve_pipe(self, node_id: NodeId, pipe: Pipe) -> None:
@@ -144,7 +144,7 @@ class Pipe(Protocol):
 
 @dataclass(slots=True)
 class TransportStats:
-    """Counters since the start, which never decrease, and the peers that are out of reach now."""
+    """Counters since the start, which never decrease, and the peers that are currently unreachable."""
 
     connects: int = 0
     disconnects: int = 0
@@ -171,7 +171,7 @@ class TransportStats:
     malformed_frames: int = 0
     unreached: dict[NodeId, str] = field(default_factory=dict)
     """Peers that get no messages from this member now, each with the reason. One that has only just stopped
-    to answer is not among them yet."""
+    responding is not among them yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +181,7 @@ class Peer:
     node_id: NodeId
     name: str
     addresses: tuple[str, ...]
-    """Each is host:port. They are tried in turn."""
+    """Each is host:port. They are tried round-robin."""
 
     def __post_init__(self) -> None:
         if not self.addresses:
@@ -198,12 +198,12 @@ class ClusterDescription:
 
     cluster_id: int
     members: tuple[DescribedMember, ...]
-    """The last committed configuration, or one that nobody can undo."""
+    """The last committed configuration, or one that can no longer be rolled back."""
     initial: tuple[DescribedMember, ...]
     """The configuration at index 0."""
     removed: tuple[NodeId, ...]
     application: bytes
-    """What the application says about the cluster. The library ignores it."""
+    """Application-defined data about the cluster, opaque to the library."""
 
     def __post_init__(self) -> None:
         _check_members(self.members)
@@ -270,7 +270,7 @@ class DescribeFailed(RaftError):
 
 
 class ClusterUnreachable(DescribeFailed):
-    """Nobody answered at the address. Try another member, or try again later."""
+    """There was no response from the address. Try another member, or try again later."""
 
     retryable = True
 

@@ -1,7 +1,7 @@
-"""A network inside one process, which behaves like grpc_transport.py and has faults on request.
+"""A network inside one process, which behaves like grpc_transport.py and can inject faults.
 
-Messages are handed over as objects, in order, in a later turn of the event loop. A fault hook sees each one
-and may drop or delay it. Like the real network it never delivers a message twice.
+Messages are handed over as objects, in order, in a later iteration of the event loop. A fault hook sees each
+one and may drop or delay it. Like the real network it never delivers a message twice.
 
 A pipe is a connection: it needs both directions of a link, and a cut of either breaks it.
 
@@ -38,7 +38,7 @@ DROP: Final = -1.0
 """A fault hook returns this to lose a message."""
 
 FaultHook = Callable[[Message], float]
-"""Returns the delay of a message in seconds, 0 for the next turn of the event loop, or DROP."""
+"""Returns the delay of a message in seconds, 0 for the next iteration of the event loop, or DROP."""
 
 
 class MemoryNetwork:
@@ -61,7 +61,7 @@ class MemoryNetwork:
         """Ask a member who belongs to its cluster. Raises ClusterUnreachable, ClusterNotReady."""
         asked = self._live.get(node_id)
         if asked is None or asked._handler is None:
-            raise ClusterUnreachable(f"{node_id:x} is not there")
+            raise ClusterUnreachable(f"{node_id:x} is not running")
         description = asked._handler.describe_cluster()
         if description is None:
             raise ClusterNotReady(f"{node_id:x} does not know its cluster yet; try again")
@@ -105,9 +105,9 @@ class MemoryNetwork:
         """Connect two members by a pipe. Raises PipeBroken."""
         receiver = self._live.get(to)
         if sender not in self._live:
-            raise PipeBroken(f"no pipe to {to:x}: this member does not run")
+            raise PipeBroken(f"no pipe to {to:x}: this member is not running")
         if receiver is None or receiver._handler is None or sender == to:
-            raise PipeBroken(f"no pipe to {to:x}: it is not there")
+            raise PipeBroken(f"no pipe to {to:x}: it is not running")
         if (sender, to) in self._cut or (to, sender) in self._cut:
             raise PipeBroken(f"no pipe to {to:x}: the link is cut")
         if sender in receiver._removed:
@@ -130,7 +130,7 @@ class MemoryNetwork:
         return frozenset(to for to in self._live if to != sender and (sender, to) not in self._cut)
 
     def _carry(self, message: Message) -> bool:
-        """Send a message. Return False if it certainly never left."""
+        """Send a message. Return False if it was definitely not sent."""
         receiver = self._live.get(message.to)
         if receiver is None:
             return False
@@ -233,7 +233,7 @@ class MemoryTransport:
         self._arrived = []
         self._network._leave(self)
         for link in self._network._links_of(self.node_id):
-            link.break_("a member stops")
+            link.break_("a member is stopping")
             await link.close()
 
     def _arrive(self, message: Message) -> None:
@@ -256,7 +256,7 @@ class MemoryTransport:
             handler.on_greeted(sender, incarnation)
 
     def _refused(self, by: NodeId) -> None:
-        """Another member says that this one was removed. Report it once, in a later turn of the event
+        """Another member says that this one was removed. Report it once, in a later iteration of the event
         loop."""
         if not self._is_refused:
             self._is_refused = True
@@ -299,7 +299,7 @@ class MemoryPipe:
     async def send(self, frame: bytes) -> None:
         check_frame(frame)
         async with self._sending:
-            # Each frame takes a turn of the event loop, as on a real network.
+            # Each frame takes one iteration of the event loop, as on a real network.
             await asyncio.sleep(0)
             if not self.inbox.check_may_send():
                 return
@@ -370,11 +370,11 @@ class MemoryLink:
         except PipeBroken as error:
             self.near.inbox.break_(str(error))
         except TimeoutError:
-            self.near.inbox.break_("it took too long")
+            self.near.inbox.break_("it timed out")
         except Exception:
             logger.exception("a pipe from %x failed", self.ends[0])
-            self.near.inbox.break_("it failed there")
+            self.near.inbox.break_("internal error at the other end")
         finally:
             if not self.near.inbox.ended:
-                self.near.inbox.break_("it was given up")
+                self.near.inbox.break_("it was aborted")
             self.far.inbox.break_(CLOSED)

@@ -37,7 +37,8 @@ class LocalMember:
 
 
 class PeerTls:
-    """TLS between members. Each shows its certificate, and accepts only certificates of the same authorities.
+    """TLS between members. It is mutual: each presents its certificate, and accepts only those signed by the
+    same CAs.
 
     The PEM files may change at any time. They are read for each new connection. While certificate and key do
     not match, the previous ones are used.
@@ -57,7 +58,7 @@ class PeerTls:
         try:
             self._newest = self._read()
         except (OSError, ValueError) as error:
-            logger.warning("members still get the previous certificate: %s", error)
+            logger.warning("still presenting the previous certificate to peers: %s", error)
         return self._newest
 
     def examine(self) -> OwnCertificate:
@@ -80,7 +81,7 @@ class TransportOptions:
     core's window for one follower, so only forwarded proposals and stalled streams reach it."""
 
     frame_bytes_max: int = 4 * MIB
-    """Messages are joined to frames of up to this size. A larger message has a frame of its own."""
+    """Messages are batched into frames of up to this size. A larger message has a frame of its own."""
 
     reconnect_first_s: float = 0.05
     reconnect_max_s: float = 1.0
@@ -100,7 +101,7 @@ class TransportOptions:
     """
 
     probe_timeout_s: float = 0.5
-    """For one probe: longer than a round trip around the world. Silence proves nothing."""
+    """For one probe: longer than a round trip around the world. A timeout is inconclusive."""
 
     guest_grace_s: float = 5.0
     """An unlisted peer (unlisted_peers.py) is forgotten after this long without a stream to this member."""
@@ -109,8 +110,8 @@ class TransportOptions:
     """Members need only one: the stream of messages and each pipe have connections of their own."""
 
     idle_connection_s: float = 30.0
-    """Close a connection after this long without a stream. Members have no such connections. Others must not
-    take descriptors away from them."""
+    """Close a connection after this long without a stream. Members have no such connections. Other clients
+    must not use up the file descriptors that members need."""
 
     tls: PeerTls | None = None
     """Either all members of a cluster use TLS, or none."""

@@ -14,14 +14,15 @@ _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 
 class OwnCertificate(NamedTuple):
     fault: str
-    """Why it cannot be used, or other members refuse it; "" if they accept it. Names of hosts are not
+    """Why it cannot be used, or other members refuse it; "" if they accept it. Host names are not
     checked."""
     expires_s: float
-    """Seconds since 1970; 0 if it has a fault."""
+    """When it expires, in Unix time; 0 if `fault` is set."""
 
 
 def examine(certificate: str, key: str, authorities: str) -> OwnCertificate:
-    """Shake hands in memory, with this certificate on both sides. Takes about ten milliseconds."""
+    """Perform a TLS handshake in memory, with this certificate on both sides. Takes about ten
+    milliseconds."""
     try:
         return _shake_hands(certificate, key, authorities)
     except ssl.SSLCertVerificationError as error:

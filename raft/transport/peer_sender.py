@@ -1,16 +1,16 @@
 """Sends messages to one peer: connects, does the handshake, drains a bounded queue, and reconnects.
 
-Batches form by themselves: while one frame is being written, messages gather, and all of them become the next
-frame. There is no timer, so a single message leaves at once.
+Batching is opportunistic: messages queue up while one frame is being written, and all of them go into the
+next frame. There is no timer, so a single message is sent immediately.
 
-What waits when a stream breaks is dropped, and so is what is sent while there is no stream: Raft resends what
-matters, and old messages would only delay new ones.
+Messages that are queued when a stream breaks are dropped, and so are those sent while there is no stream:
+Raft resends what matters, and old messages would only delay new ones.
 
 When a stream has ended, either the process is gone or only the connection. So the sender probes the peer's
-port at once, and a few more times within moments (`probe`):
+port at once, and a few more times in quick succession (`probe`):
 
     all connections refused     the process is gone, if its own stream to this member has ended too: the
-                                  handler is told
+                                  handler is notified
     one connection accepted     it was only the connection: the sender dials without backoff
     anything else               unknown: the sender dials again after the usual backoff
 """
@@ -53,18 +53,18 @@ UNREACHABLE_QUIET_MAX = 5
 """Unanswered attempts in a row before one is logged: half a second with the default backoff."""
 
 
-HANDED_BACK = (Propose, ChangeRequest)
+REPORTED_IF_UNSENT = (Propose, ChangeRequest)
 """Messages that are reported by on_unsent."""
 
 
 class _Queued(NamedTuple):
     data: bytes
     message: Message | None
-    """Only kept for messages that are handed back if they were never sent."""
+    """Only kept for the kinds of message that `on_unsent` reports."""
 
 
 class PeerSender:
-    """Keeps one stream to a peer. GrpcTransport runs `run` in a task, and cancels it to stop."""
+    """Maintains one stream to a peer. GrpcTransport runs `run` in a task, and cancels it to stop."""
 
     def __init__(
         self,
@@ -79,11 +79,11 @@ class PeerSender:
         is_unlisted: bool = False,
         has_peers: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`inbound_addresses` returns the addresses that a peer gave for itself, or None if it has no stream
+        """`inbound_addresses` returns the addresses that a peer advertised, or None if it has no stream
         to this member. `has_peers` returns whether this member knows any peer."""
         self.peer = peer
         self.is_unlisted = is_unlisted
-        """Whether it is an unlisted peer: then anybody may be at its addresses, and a refusal is not fatal,
+        """Whether it is an unlisted peer: then its addresses are untrusted, and a refusal is not fatal,
         unless this member knows no other peer (unlisted_peers.py)."""
         self._has_peers = has_peers
         self.task: asyncio.Task[None] | None = None
@@ -111,10 +111,10 @@ class PeerSender:
         self._unreachable_count = 0
         self._has_other_disk = False
         self._addresses: tuple[str, ...] = peer.addresses
-        """These are tried in turn."""
+        """These are tried round-robin."""
         self._address = ""
         """The last one tried."""
-        self._address_turn = 0
+        self._address_cursor = 0
         self._is_address_configured = True
         """Whether the last address is from the configuration, and not only from a handshake."""
 
@@ -142,7 +142,7 @@ class PeerSender:
             if isinstance(message, AppendEntries):
                 asyncio.get_running_loop().call_soon(self._handler.on_unreachable, self.peer.node_id)
             return False
-        self._queue.append(_Queued(data, message if isinstance(message, HANDED_BACK) else None))
+        self._queue.append(_Queued(data, message if isinstance(message, REPORTED_IF_UNSENT) else None))
         self._queue_bytes += len(data)
         return True
 
@@ -227,7 +227,7 @@ class PeerSender:
             elif self._inbound_addresses(peer.node_id) is None:
                 self._probe_delays.clear()
                 self._stats.refused_after_stream += 1
-                logger.info("nobody listens at %s any more", peer)
+                logger.info("%s is no longer listening", peer)
                 self._handler.on_refused(peer.node_id)
         return False
 
@@ -243,13 +243,13 @@ class PeerSender:
         """Dial once and send until the stream ends. Raises StreamFailed or IdentityRefused.
 
         A peer's new address is known only after the log has delivered it, and that may first need an answer
-        to the peer. So the addresses that the peer gives for itself are tried as well.
+        to the peer. So the addresses that the peer advertises are tried as well.
         """
-        known, told = self.peer.addresses, self._inbound_addresses(self.peer.node_id) or ()
-        self._addresses = (*known, *(address for address in told if address not in known))
-        self._address = address = self._addresses[self._address_turn % len(self._addresses)]
+        known, advertised = self.peer.addresses, self._inbound_addresses(self.peer.node_id) or ()
+        self._addresses = (*known, *(address for address in advertised if address not in known))
+        self._address = address = self._addresses[self._address_cursor % len(self._addresses)]
         self._is_address_configured = address in known
-        self._address_turn += 1
+        self._address_cursor += 1
         self._was_live = False
         async with channel_to(address, self._options) as channel:
             call: Call = channel.stream_stream(STREAM_PATH, None, None)(None)
@@ -291,7 +291,7 @@ class PeerSender:
                 self._count_sent(frame, in_flight)
                 in_flight = 0
             if not ended.cancelled() and ended.exception() is None and isinstance(ended.result(), bytes):
-                raise StreamFailed("it sent a message where only this side may")
+                raise StreamFailed("it sent an unexpected message on a one-way stream")
             raise StreamFailed(f"the stream ended: {await status_of(call)}")
         finally:
             self.connected = False
@@ -332,8 +332,8 @@ class PeerSender:
             self._handler.on_unsent(unsent)
 
     def other_disk_found(self) -> None:
-        """Remember that the peer came with another data directory. Its process ends when it hears so, and
-        then "Connection refused" would hide the reason."""
+        """Record that the peer presented a different data directory. Its process exits when it is refused,
+        and then "Connection refused" would hide the reason."""
         if not self.is_unlisted:
             self._has_other_disk = True
             self._stats.unreached[self.peer.node_id] = OTHER_DISK
@@ -352,12 +352,12 @@ class PeerSender:
             text += self._fault_of_certificate()
             if not self.is_unlisted and not self._has_other_disk:
                 self._stats.unreached[self.peer.node_id] = text
-            # Anybody can cause these, as often as they like.
+            # Untrusted clients can cause failures of unlisted peers at any rate.
             level = logging.INFO if self.is_unlisted else logging.WARNING
             logger.log(level, "no stream to %s: %s", self.peer, text)
 
     def _fault_of_certificate(self) -> str:
-        """Return what is wrong with the certificate of this member: the peer does not say it."""
+        """Return what is wrong with the certificate of this member: the peer does not report it."""
         fault = "" if self._options.tls is None else self._options.tls.examine().fault
         return fault and f"; this member's own certificate is refused: {fault}"
 
@@ -366,7 +366,7 @@ class Backoff:
     """Exponential backoff with jitter. The delays double up to a limit, each drawn from the upper half of its
     range.
 
-    Without randomness, members that lost a peer at the same time would always dial it at the same time. The
+    Without jitter, members that lost a peer at the same time would always dial it at the same time. The
     limit is low (1 s): a returning member should not have to wait, and refused connections are cheap on the
     networks that Raft is used on.
     """
@@ -389,7 +389,7 @@ class Backoff:
         return delay_s
 
 
-Place = tuple[socket.AddressFamily, Any]
+Resolved = tuple[socket.AddressFamily, Any]
 """A resolved address: the address family, and the address in the form that sockets of that family take."""
 
 _NOT_OF_THIS_HOST = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL})
@@ -408,7 +408,7 @@ class Verdict(enum.Enum):
 
 
 async def probe(addresses: Sequence[str], timeout_s: float) -> Verdict:
-    """Find out by plain TCP connections whether anybody listens at a member's addresses (host:port). Dials
+    """Find out by plain TCP connections whether a process listens at a member's addresses (host:port). Dials
     one after the other until it is clear whether all refuse.
 
     A broken stream says nothing about the process: a middlebox may have cut it. A port that *refuses*
@@ -422,8 +422,8 @@ async def probe(addresses: Sequence[str], timeout_s: float) -> Verdict:
         async with asyncio.timeout(timeout_s):
             refusals = 0
             for address in addresses:
-                for place in await _resolve(address):
-                    verdict = await _dial(place)
+                for resolved in await _resolve(address):
+                    verdict = await _dial(resolved)
                     if verdict is Verdict.CONNECTED:
                         return verdict
                     refusals += verdict is Verdict.REFUSED
@@ -433,7 +433,7 @@ async def probe(addresses: Sequence[str], timeout_s: float) -> Verdict:
     return Verdict.REFUSED if refusals else Verdict.UNKNOWN
 
 
-async def _resolve(address: str) -> list[Place]:
+async def _resolve(address: str) -> list[Resolved]:
     """Resolve host:port. Raises OSError."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
@@ -446,10 +446,10 @@ async def _resolve(address: str) -> list[Place]:
     return [(family, target) for family, _, _, _, target in found]
 
 
-async def _dial(place: Place) -> Verdict:
+async def _dial(resolved: Resolved) -> Verdict:
     """Connect once. Return UNKNOWN for an address that this host cannot dial. Raises OSError for other
     failures."""
-    family, target = place
+    family, target = resolved
     try:
         with socket.socket(family, socket.SOCK_STREAM) as dialled:
             dialled.setblocking(False)

@@ -1,11 +1,11 @@
-"""What the pipes of all transports share: the queue of arrived frames, and the rules for ending.
+"""What the pipes of all transports share: the receive queue, and the shutdown protocol.
 
     open -> ended     the other end has ended normally: its frames can still be received, then None
       |
       +---> broken    arrived frames can still be received, then PipeBroken; nothing more can be sent
 
-An end that has ended says so in a frame of its own. It then accepts and drops what the other end still sends,
-until that one has ended, too. So the last frame that an end sends always arrives, even if the other one is in
+An end that has finished sends an end-of-stream frame. It then drains and discards incoming frames until the
+other end has finished too. So the last frame that an end sends always arrives, even if the other one is in
 the middle of a large `send` and is not receiving.
 """
 
@@ -18,8 +18,8 @@ from typing import Final
 from raft.transport.interface import PIPE_FRAME_BYTES_MAX, PipeBroken
 
 PIPES_PER_MEMBER_MAX: Final = 2
-"""Open at the same time from one member: one snapshot, and another one after a broken pipe whose end was not
-noticed yet."""
+"""The most concurrent pipes from one member: one snapshot, and another one after a broken pipe whose end was
+not noticed yet."""
 
 INBOX_FRAMES_MAX: Final = 4
 INBOX_BYTES_MAX: Final = 1024 * 1024
@@ -36,7 +36,7 @@ class Inbox:
 
     def __init__(self) -> None:
         self.cause: str | None = None
-        """Why the pipe is broken, by the first reason, or None."""
+        """The first reason why the pipe broke, or None."""
         self.ended = False
         """Whether the other end has ended normally."""
         self._discards = False

@@ -30,7 +30,7 @@ INDEX_MAX: Final[LogIndex] = 1 << 62
 """Logs never reach this index. After a larger, corrupted one the next index might not fit 64 bits."""
 
 TEXT_CHARS_MAX: Final = 1000
-"""Limit for the text of a result. Longer ones are cut."""
+"""Limit for the text of a result. Longer ones are truncated."""
 
 _NUMBER: Final = Struct("<Q")
 _TERM_START: Final = Struct("<QQI")
@@ -43,7 +43,7 @@ class Outcome(IntEnum):
     NOT_NEEDED = 1
     """The receiver's log already contains more."""
     BUSY = 2
-    """The receiver is taking another snapshot."""
+    """The receiver is receiving another snapshot."""
     DAMAGED = 3
     """The pieces did not fit together. Start again."""
     FAILED = 4

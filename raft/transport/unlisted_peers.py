@@ -1,19 +1,19 @@
 """Peers that are not in this member's configuration yet, but must be answered.
 
 A member may lag behind the configuration that contains its leader, or a candidate (dissertation 4.2.2). It
-must accept their messages and answer. So every sender that knows the cluster's id and says where it can be
-dialled is accepted as an *unlisted peer*. Messages are also sent to it while it has a stream or a pipe to
-this member, and for a while after that.
+must accept their messages and answer. So every sender that knows the cluster's id and advertises an address
+is accepted as an *unlisted peer*. Messages are also sent to it while it has a stream or a pipe to this
+member, and for a while after that.
 
     unknown --handshake--> unlisted --set_peers names it--> peer
                              |--its last stream ends, and no new one comes in time--> forgotten
                              '--it has no stream, and another one needs its slot--> forgotten
 
-The handshake is no secret. Use a network that only members can reach. Somebody who reaches the peer port and
-knows the cluster's id can
+The handshake does not authenticate the sender. Use a network that only members can reach. Somebody who
+reaches the peer port and knows the cluster's id can
 
-* speak as an unlisted peer, or as any member that is not connected. The core counts only votes of voters and
-  acknowledgements of members, and an unlisted peer is neither.
+* act as an unlisted peer, or impersonate any member that is not connected. The core counts only votes of
+  voters and acknowledgements of members, and an unlisted peer is neither.
 * have this member dial any host:port and send its handshake there. This works for UNLISTED_PEERS_MAX
   addresses at a time, each once in `reconnect_max_s`.
 * take all UNLISTED_PEERS_MAX slots. Members that are not listed here yet then get no answers until slots are
@@ -22,8 +22,8 @@ knows the cluster's id can
   caught up with a leader.
 
 A refusal by an unlisted peer is not fatal to this member, because anybody could send one. There is one
-exception. A member that knows no other may be the first one of a cluster that has grown, with an emptied
-disk. Only unlisted peers can tell it that it is not the member they know. It then ends.
+exception. A member that knows no other may be the first one of a cluster that has grown, with a wiped disk.
+Only unlisted peers can tell it that it is not the member they know. It then stops.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ UNLISTED_PEERS_MAX: Final = 16
 
 
 class _UnlistedPeer:
-    """One of them, from its first stream until it is forgotten."""
+    """An unlisted peer, from its first stream until it is forgotten."""
 
     def __init__(self, peer: Peer) -> None:
         self.peer = peer
@@ -53,13 +53,15 @@ class _UnlistedPeer:
 
 
 class UnlistedPeers:
-    """The present ones. `came` is called for each new one, and again if its addresses change. `left` is
-    called when one is forgotten, but not when it becomes a peer."""
+    """The current unlisted peers. `on_added` is called for each new one, and again if its addresses change.
+    `on_forgotten` is called when one is forgotten, but not when it becomes a peer."""
 
-    def __init__(self, grace_s: float, came: Callable[[Peer], None], left: Callable[[NodeId], None]) -> None:
+    def __init__(
+        self, grace_s: float, on_added: Callable[[Peer], None], on_forgotten: Callable[[NodeId], None]
+    ) -> None:
         self._grace_s = grace_s
-        self._came = came
-        self._left = left
+        self._on_added = on_added
+        self._on_forgotten = on_forgotten
         self._peers: dict[NodeId, _UnlistedPeer] = {}
 
     def __contains__(self, node_id: NodeId) -> bool:
@@ -81,23 +83,23 @@ class UnlistedPeers:
                 check_address(address)
             except ValueError as error:
                 return f"and gives a {error}"
-        is_full = len(self._peers) >= UNLISTED_PEERS_MAX and self._leaving() is None
+        is_full = len(self._peers) >= UNLISTED_PEERS_MAX and self._oldest_idle() is None
         if hello.sender not in self._peers and is_full:
             return f"and {UNLISTED_PEERS_MAX} other unlisted members are being answered already"
         return None
 
     @contextmanager
-    def visit(self, hello: codec.Handshake) -> Iterator[None]:
-        """Keep the sender of `hello`, which has no fault, while its stream or pipe is open."""
+    def track(self, hello: codec.Handshake) -> Iterator[None]:
+        """Keep the sender of `hello`, which `fault` has accepted, while its stream or pipe is open."""
         unlisted = self._peers.get(hello.sender)
         if unlisted is None:
-            if len(self._peers) >= UNLISTED_PEERS_MAX and (leaving := self._leaving()) is not None:
-                self._forget(leaving)
+            if len(self._peers) >= UNLISTED_PEERS_MAX and (idle := self._oldest_idle()) is not None:
+                self._forget(idle)
             unlisted = self._peers[hello.sender] = _UnlistedPeer(_peer(hello))
-            self._came(unlisted.peer)
+            self._on_added(unlisted.peer)
         elif unlisted.peer.addresses != hello.addresses:
             unlisted.peer = _peer(hello)
-            self._came(unlisted.peer)
+            self._on_added(unlisted.peer)
         unlisted.streams += 1
         if unlisted.expiry is not None:
             unlisted.expiry.cancel()
@@ -121,13 +123,13 @@ class UnlistedPeers:
         for node_id in list(self._peers):
             self.remove(node_id)
 
-    def _leaving(self) -> NodeId | None:
+    def _oldest_idle(self) -> NodeId | None:
         """Return the oldest one without a stream, or None if all have one."""
         return next((node_id for node_id, unlisted in self._peers.items() if not unlisted.streams), None)
 
     def _forget(self, node_id: NodeId) -> None:
         if self.remove(node_id):
-            self._left(node_id)
+            self._on_forgotten(node_id)
 
 
 def _peer(hello: codec.Handshake) -> Peer:

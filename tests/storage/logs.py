@@ -154,7 +154,7 @@ def build_small_log() -> tuple[MemoryDisk, list[Image], list[tuple[int, int, int
         places.append((log._generation, start, log._offset))
         images.append(image(log))
     while len(segment_names(disk)) < 3:
-        log._prepare_next()
+        log._preallocate_next()
     assert [place[0] for place in places] == [1, 1, 1, 1, 2, 2, 2], places
     return disk, images, places
 

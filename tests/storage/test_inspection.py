@@ -59,7 +59,7 @@ def build() -> MemoryDisk:
     write(log, make_append(make_entries(11, 1, term=2)))
     write(log, make_append(make_entries(12, 2, term=2)))
     while len([name for name in disk.listdir(LOG) if name.endswith(".segment")]) < 3:
-        log._prepare_next()
+        log._preallocate_next()
     return disk
 
 

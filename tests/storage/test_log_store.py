@@ -197,7 +197,7 @@ def test_rotation_finds_the_next_segment_ready(disk):
     write(log, make_append(make_entries(11, 10, size=60)))
     for _ in range(5):
         log.note_high_water()
-    assert 0 < log._maker.filled_bytes < 4096, "the pieces keep pace with the log"
+    assert 0 < log._allocator.filled_bytes < 4096, "the pieces keep pace with the log"
     write(log, make_append(make_entries(21, 20, size=60)))
     for _ in range(5):
         log.note_high_water()
@@ -235,7 +235,7 @@ def test_a_half_filled_segment_is_given_up_when_the_disk_gets_full(disk):
     log.note_high_water()
     disk.space_bytes = 4 * 4096 - 1024  # what it has taken itself does not count
     log.note_high_water()
-    assert log._maker.filled_bytes == 2048
+    assert log._allocator.filled_bytes == 2048
     disk.space_bytes = 4 * 4096 - 2048 - 1
     log.note_high_water()
     assert len(disk.listdir("/log")) == 2  # the segment and the high-water file

@@ -7,7 +7,13 @@ import random
 import pytest
 
 from raft.storage import MemoryDisk
-from raft.storage.segment import SegmentMaker, give_back_spares, list_segments, remove_leftovers, segment_path
+from raft.storage.segment import (
+    SegmentAllocator,
+    list_segments,
+    remove_leftovers,
+    remove_spares,
+    segment_path,
+)
 
 
 @pytest.fixture
@@ -19,16 +25,16 @@ def disk() -> MemoryDisk:
 
 
 def test_a_segment_is_prepared_in_synced_pieces_under_a_temporary_name(disk):
-    maker = SegmentMaker(disk, "/log", 7, 1000)
+    allocator = SegmentAllocator(disk, "/log", 7, 1000)
     for _ in range(3):
-        assert not maker.step(300) and not maker.is_ready
+        assert not allocator.step(300) and not allocator.is_ready
         assert disk.listdir("/log") == ["0000000000000007.segment.new"]
         assert list_segments(disk, "/log") == []
-    assert maker.step(300) and maker.is_ready
+    assert allocator.step(300) and allocator.is_ready
     assert list_segments(disk, "/log") == [7]
-    assert maker.step(300)
+    assert allocator.step(300)
     assert not disk.has_unsynced()
-    file = maker.finish(300)
+    file = allocator.finish(300)
     assert file.read_at(2000, 0) == bytes(1000)
 
 
@@ -42,7 +48,7 @@ def test_no_single_write_fills_much_of_a_segment(disk, monkeypatch):
         write_at(self, data, offset)
 
     monkeypatch.setattr(file_type, "write_at", record)
-    file = SegmentMaker(disk, "/log", 1, 1_000_000).finish(300_000)
+    file = SegmentAllocator(disk, "/log", 1, 1_000_000).finish(300_000)
     assert max(sizes) <= 64 * 1024 and sum(sizes) == 1_000_000
     assert file.read_at(2_000_000, 0) == bytes(1_000_000)
 
@@ -50,9 +56,9 @@ def test_no_single_write_fills_much_of_a_segment(disk, monkeypatch):
 def test_a_power_cut_leaves_all_of_it_or_nothing(disk):
     for steps in range(6):
         for seed in range(20):
-            maker = SegmentMaker(disk, "/log", 1, 1000)
+            allocator = SegmentAllocator(disk, "/log", 1, 1000)
             for _ in range(steps):
-                maker.step(300)
+                allocator.step(300)
             disk.crash(random.Random(seed))
             found = list_segments(disk, "/log")
             assert found == ([1] if steps >= 4 else [])
@@ -65,28 +71,28 @@ def test_a_power_cut_leaves_all_of_it_or_nothing(disk):
 
 def test_the_content_of_an_earlier_attempt_is_overwritten(disk):
     disk.replace_content("/log/0000000000000001.segment.new", b"\1" * 5000)
-    SegmentMaker(disk, "/log", 1, 1000).finish(300)
+    SegmentAllocator(disk, "/log", 1, 1000).finish(300)
     assert disk.content(segment_path("/log", 1)) == bytes(1000)
 
 
 def test_a_start_on_a_nearly_full_disk_gives_unused_segments_back(disk):
     for generation in (1, 2, 3, 4):
-        SegmentMaker(disk, "/log", generation, 1000).finish(300)
+        SegmentAllocator(disk, "/log", generation, 1000).finish(300)
     disk.open(segment_path("/log", 2)).write_at(b"\1", 999)
     disk.space_bytes = 4000
-    give_back_spares(disk, "/log")
+    remove_spares(disk, "/log")
     assert list_segments(disk, "/log") == [1, 2, 3, 4]
     disk.space_bytes = 3999
-    give_back_spares(disk, "/log")
+    remove_spares(disk, "/log")
     assert list_segments(disk, "/log") == [1, 2]  # the second is not blank, damaged as its beginning may be
     disk.remove(segment_path("/log", 2))
-    give_back_spares(disk, "/log")
+    remove_spares(disk, "/log")
     assert list_segments(disk, "/log") == [1]
 
 
 def test_a_start_gives_a_half_filled_segment_back_before_anything_needs_space(disk):
-    SegmentMaker(disk, "/log", 1, 1000).step(300)
-    give_back_spares(disk, "/log")
+    SegmentAllocator(disk, "/log", 1, 1000).step(300)
+    remove_spares(disk, "/log")
     assert not disk.listdir("/log")
 
 

@@ -193,7 +193,7 @@ async def test_an_end_that_raises_breaks_the_pipe(
         with pytest.raises(PipeBroken) as caught:
             await pipe.receive()
         assert "secret" not in str(caught.value)
-        assert size or str(caught.value) == "it failed there"
+        assert size or str(caught.value) == "internal error at the other end"
     assert "a pipe from 1 failed" in caplog.text
     assert not b.handler.fatal and not a.handler.fatal
     b.handler.serve = receive_all  # type: ignore[assignment]
@@ -462,7 +462,7 @@ async def test_a_pipe_to_nobody_is_broken(ends: Ends) -> None:
         with pytest.raises(PipeBroken, match=f"no pipe to .*{node_id}"):
             async with a.transport.open_pipe(node_id):
                 pass
-    with pytest.raises(PipeBroken, match="this member does not run"):
+    with pytest.raises(PipeBroken, match="this member is not running"):
         async with b.transport.open_pipe(1):
             pass
 

@@ -319,7 +319,7 @@ async def test_a_stop_ends_dials_that_are_under_way(
     await until(lambda: a.grpc._dialler._open, "the dial has begun")
     async with asyncio.timeout(10):
         await a.transport.stop()
-        assert await task == "no pipe to n2 (2): this member stops"
+        assert await task == "no pipe to n2 (2): this member is stopping"
 
 
 class Raw:
