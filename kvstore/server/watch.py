@@ -18,7 +18,7 @@ from kvstore.watch.watcher import Watcher
 from raft import RaftError
 
 REFUSED_ID: Final = -1
-"""The id in the answer to a request that began no watch."""
+"""The watch id in the response to a create request that was refused."""
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
@@ -28,9 +28,10 @@ WATCHERS_MAX: Final = 200_000
 
 LARGE_BYTES: Final = 64 * KIB
 LARGE_REPLIES_MAX: Final = 64
-"""How many larger replies may be written at a time. A thousand clients may watch a key of a megabyte."""
+"""How many replies larger than `LARGE_BYTES` may be written at a time. A thousand clients may watch a key of
+a megabyte."""
 LARGE_REPLY_S_MAX: Final = 5.0
-"""A client that takes longer to read one keeps no others waiting."""
+"""After this time a large reply releases its slot, so that a slow client does not block the others."""
 
 LEADERLESS_ELECTIONS: Final = 3
 """After this many election timeouts without a leader, the streams of clients that require one end."""
@@ -61,7 +62,7 @@ class WatchService:
         if call.metadata("hasleader") == "true":
             self._requiring_leader.add(stream)
         if self._clock is None:
-            self._clock = asyncio.create_task(self._keep_time())
+            self._clock = asyncio.create_task(self._run_timers())
         reader = asyncio.create_task(self._read(requests, stream))
         try:
             while True:
@@ -82,15 +83,15 @@ class WatchService:
                 self._clock = None
 
     async def _await_leader(self) -> None:
-        """Return when there is a leader, or when an election should have ended. etcd's clients give a watch
-        up for good if they hear that there is none."""
+        """Return when there is a leader, or when an election should have ended. etcd's clients abandon a
+        watch permanently if they get "no leader"."""
         with suppress(RaftError):
             limit_s = AWAITED_ELECTIONS * self._context.settings.election_timeout_s
             await self._context.replica.read_barrier(timeout_s=limit_s)
 
     @asynccontextmanager
     async def _large_reply(self) -> AsyncGenerator[None, None]:
-        """Wait until there are few enough large replies for one more."""
+        """Hold one of the limited slots for writing a large reply."""
         await self._large_replies.acquire()
         is_counted = True
 
@@ -108,7 +109,7 @@ class WatchService:
             release()
 
     async def _read(self, requests: AsyncIterator[WatchRequest], stream: WatchStream) -> None:
-        """Answer requests in their order: clients match answers to them by it."""
+        """Answer requests in order, since clients match responses to requests by their order."""
         try:
             async for request in requests:
                 await stream.wait_for_room()
@@ -119,14 +120,14 @@ class WatchService:
                     watcher = stream.watchers.get(request.cancel_request.watch_id)
                     if watcher is not None:
                         self._hub.remove(watcher)
-                        self._tell(stream, WatchResponse(watch_id=watcher.id, canceled=True))
+                        self._send(stream, WatchResponse(watch_id=watcher.id, canceled=True))
                 elif kind == "progress_request":
-                    self._hub.ask_progress(stream)
+                    self._hub.request_progress(stream)
         except Exception as error:
             stream.fail(error)
 
-    def _tell(self, stream: WatchStream, message: WatchResponse) -> None:
-        stream.tell(self._context.store.revision, message)
+    def _send(self, stream: WatchStream, message: WatchResponse) -> None:
+        stream.send(self._context.store.revision, message)
 
     def _create(self, request: WatchCreateRequest, stream: WatchStream) -> None:
         span = request_span(request.key or b"\x00", request.range_end)
@@ -143,10 +144,10 @@ class WatchService:
             refusal = TOO_MANY_WATCHES.message
         if refusal:
             refused = WatchResponse(watch_id=REFUSED_ID, created=True, canceled=True, cancel_reason=refusal)
-            self._tell(stream, refused)
+            self._send(stream, refused)
             return
         watch_id = request.watch_id or stream.free_id()
-        self._tell(stream, WatchResponse(watch_id=watch_id, created=True))
+        self._send(stream, WatchResponse(watch_id=watch_id, created=True))
         self._hub.add(
             Watcher(
                 stream,
@@ -156,30 +157,30 @@ class WatchService:
                 wants_puts=WatchCreateRequest.NOPUT not in request.filters,
                 wants_deletes=WatchCreateRequest.NODELETE not in request.filters,
                 wants_previous=request.prev_kv,
-                divides=request.fragment,
-                notifies=request.progress_notify,
+                allows_fragments=request.fragment,
+                wants_progress=request.progress_notify,
             )
         )
 
-    async def _keep_time(self) -> None:
-        """Tell progress from time to time, and end streams that require a leader when there is none."""
+    async def _run_timers(self) -> None:
+        """Send periodic progress notifications, and end streams that require a leader when there is none."""
         settings = self._context.settings
         loop = asyncio.get_running_loop()
         leader_s = loop.time()
-        due_s = self._next_notice_s()
+        due_s = self._next_notification_s()
         while True:
             await asyncio.sleep(settings.election_timeout_s / 2)
             now_s = loop.time()
             if self._context.replica.leader:
                 leader_s = now_s
-                self._hub.tell_progress()
+                self._hub.answer_progress_requests()
             elif now_s - leader_s >= LEADERLESS_ELECTIONS * settings.election_timeout_s:
                 for stream in self._requiring_leader:
                     stream.fail(NO_LEADER.error())
             if now_s >= due_s:
-                await self._hub.tell_silent()
-                due_s = self._next_notice_s()
+                await self._hub.notify_progress()
+                due_s = self._next_notification_s()
 
-    def _next_notice_s(self) -> float:
+    def _next_notification_s(self) -> float:
         interval_s = self._context.settings.progress_interval_s
         return asyncio.get_running_loop().time() + interval_s * random.uniform(1, 1.1)

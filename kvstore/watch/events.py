@@ -1,7 +1,7 @@
-"""Changes as clients get them, and how a client's changes are cut into replies.
+"""Encodes changes as watch events, and splits a watch's events into replies.
 
 An event goes to a thousand watches as the same bytes: a serialized `WatchResponse` with that event alone.
-Joined, such parts are a larger message: protobuf merges them.
+Concatenating several of these gives a valid larger response, because protobuf merges messages.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvstore.pb.kv_pb2 import Event as EventMessage
 from kvstore.pb.rpc_pb2 import WatchResponse
 
 Before = Callable[[bytes, int], bytes | None]
-"""Returns header and value of a key just before a revision, or None."""
+"""Returns the stored header and value of a key just before a revision, or None."""
 
 
 class Event:
@@ -24,7 +24,7 @@ class Event:
     __slots__ = ("_plain", "_record", "is_put", "key", "revision")
 
     def __init__(self, record: bytes, event: bytes) -> None:
-        """Take an `r` record (kvstore.mvcc.keys)."""
+        """Parse the key and value of an `r` record (kvstore.mvcc.keys)."""
         self.revision: int = unpack_revision(record, len(EVENT))[0]
         self.is_put = event[0] == EVENT_PUT
         self.key = key_of_event(event)
@@ -32,10 +32,10 @@ class Event:
         self._plain = b""
 
     def encoded(self, before: Before | None) -> bytes:
-        """Return the part of a reply that tells this event. With `before` it also tells the key's previous
+        """Return this event as a serialized `WatchResponse`. With `before`, it includes the key's previous
         version, if there was one."""
         if before is not None:
-            return self._encode(before)  # not kept: a small delete may have had a large value
+            return self._encode(before)  # not cached: a small delete may have had a large value
         self._plain = self._plain or self._encode(None)
         return self._plain
 
@@ -62,35 +62,35 @@ class Part(NamedTuple):
     """The events of one reply."""
 
     revision: int
-    """Of the last one."""
+    """The revision of the last event."""
     events: bytes
-    """All of them, serialized. Every watch that gets the same ones shares these bytes."""
+    """The serialized events. All watches that get the same events share these bytes."""
     event_count: int
     is_fragment: bool
-    """More of the same revision follows."""
+    """Whether more events of the same revision follow in the next reply."""
 
 
-class Cutter:
-    """Cuts encoded events into replies of about `bytes_max`.
+class ReplySplitter:
+    """Splits encoded events into replies of about `bytes_max`.
 
-    All events of one revision stay together. Only a client that can put them together again (`divides`) gets
-    a revision that is larger in several replies.
+    All events of one revision stay together. A larger revision is split into fragments only if the client can
+    reassemble them (`allows_fragments`).
     """
 
-    def __init__(self, bytes_max: int, *, divides: bool) -> None:
+    def __init__(self, bytes_max: int, *, allows_fragments: bool) -> None:
         self.size_bytes = 0
         """The size of all events so far."""
         self.revision = 0
-        """Of the last one."""
+        """The revision of the last event."""
         self._bytes_max = bytes_max
-        self._divides = divides
+        self._allows_fragments = allows_fragments
         self._parts: list[Part] = []
         self._events = bytearray()
         self._count = 0
 
     def add(self, revision: int, event: bytes) -> None:
         is_full = self._count and len(self._events) + len(event) > self._bytes_max
-        if is_full and (self._divides or revision != self.revision):
+        if is_full and (self._allows_fragments or revision != self.revision):
             self._end_part(is_fragment=revision == self.revision)
         self._events += event
         self._count += 1

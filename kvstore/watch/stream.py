@@ -1,4 +1,4 @@
-"""The watches of one client, and the replies that wait until it reads them."""
+"""A watch stream: the watches of one client, and the send buffer of replies that it has not read yet."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ KIB: Final = 1024
 MIB: Final = KIB * KIB
 
 WAITING_BYTES_MAX: Final = 256 * KIB
-"""Replies that wait for one client. What does not fit is read from history later."""
+"""The limit for the send buffer of one stream. Events that do not fit are read from history later."""
 
 ALL_WAITING_BYTES_MAX: Final = 64 * MIB
-"""The same for all clients of this member. Beyond it, each may have one reply waiting."""
+"""The limit for the send buffers of all streams of this member. Beyond it, each may buffer one reply."""
 
 REPLY_BYTES: Final = 128
-"""What a reply takes besides its events."""
+"""The memory overhead of a reply, besides its events."""
 
 
 class Reply(NamedTuple):
@@ -33,7 +33,7 @@ class Reply(NamedTuple):
 
 
 class Waiting:
-    """What waits for all clients of this member."""
+    """The total size of the send buffers of all streams of this member."""
 
     __slots__ = ("size_bytes",)
 
@@ -42,14 +42,14 @@ class Waiting:
 
 
 class WatchStream:
-    """Owned by the call of a client. `WatchHub.open` makes it, and `WatchHub.close` ends it."""
+    """The state of one Watch RPC. `WatchHub.open` creates it, and `WatchHub.close` ends it."""
 
     def __init__(self, waiting: Waiting, when_room: Callable[[WatchStream], None]) -> None:
         """`when_room` is called when there is room for replies again."""
         self.watchers: dict[int, Watcher] = {}
         """By id."""
         self.parked: dict[Watcher, None] = {}
-        """The watches that wait for room."""
+        """Unsynced watches that wait for room in the send buffer."""
         self._all_waiting = waiting
         self._when_room = when_room
         self._replies: deque[Reply] = deque()
@@ -70,20 +70,20 @@ class WatchStream:
 
     @property
     def has_room(self) -> bool:
-        """Whether another reply may wait."""
+        """Whether the send buffer has room for another reply."""
         if not self._replies:
             return True
         return (
             self._waiting_bytes < WAITING_BYTES_MAX and self._all_waiting.size_bytes < ALL_WAITING_BYTES_MAX
         )
 
-    def tell(self, revision: int, message: WatchResponse) -> None:
+    def send(self, revision: int, message: WatchResponse) -> None:
         """Send a reply without events."""
         self._add(Reply(revision, (message.SerializeToString(),), REPLY_BYTES))
 
-    def tell_events(self, watcher: Watcher, parts: Iterable[Part]) -> None:
+    def send_events(self, watcher: Watcher, parts: Iterable[Part]) -> None:
         """Send events to one watch."""
-        watcher.has_news = True
+        watcher.had_events = True
         for part in parts:
             head = WatchResponse(watch_id=watcher.id, fragment=part.is_fragment).SerializeToString()
             self._add(Reply(part.revision, (head, part.events), REPLY_BYTES + len(part.events)))
@@ -99,14 +99,14 @@ class WatchStream:
             self._has_room.clear()
 
     def fail(self, error: Exception) -> None:
-        """End the call with `error`, once the replies so far are sent. Take no others, since something may be
-        missing before them."""
+        """End the call with `error`, once the replies so far are sent. Accept no further replies, since
+        events may be missing before them."""
         self._failure = self._failure or error
         self._is_over = True
         self._has_reply.set()
 
     async def next_reply(self) -> Reply:
-        """Return the next reply once there is one. Raises what `fail` got."""
+        """Return the next reply once there is one. Raises the error that was passed to `fail`."""
         while not self._replies:
             if self._failure is not None:
                 raise self._failure
@@ -121,11 +121,11 @@ class WatchStream:
         return reply
 
     async def wait_for_room(self) -> None:
-        """Return when another request of the client may be answered."""
+        """Wait until the send buffer has room for the response to another request."""
         await self._has_room.wait()
 
     def drop(self) -> None:
-        """Forget all replies, and take no others."""
+        """Discard the buffered replies, and accept no further ones."""
         self._is_over = True
         self._replies.clear()
         self._forget(self._waiting_bytes)

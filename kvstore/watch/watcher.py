@@ -12,19 +12,19 @@ if TYPE_CHECKING:
 
 
 class Watcher:
-    """There may be a hundred thousand of these."""
+    """The state of one watch. It is kept small, since a member may have a hundred thousand."""
 
     __slots__ = (
-        "divides",
-        "has_news",
+        "allows_fragments",
+        "had_events",
         "id",
         "is_open",
-        "needed",
-        "notifies",
+        "next_revision",
         "span",
         "stream",
         "wants_deletes",
         "wants_previous",
+        "wants_progress",
         "wants_puts",
     )
 
@@ -33,31 +33,34 @@ class Watcher:
         stream: WatchStream,
         id_: int,
         span: Span,
-        needed: int,
+        next_revision: int,
         *,
         wants_puts: bool = True,
         wants_deletes: bool = True,
         wants_previous: bool = False,
-        divides: bool = False,
-        notifies: bool = False,
+        allows_fragments: bool = False,
+        wants_progress: bool = False,
     ) -> None:
         self.stream = stream
         self.id = id_
         self.span = span
-        self.needed = needed
-        """The client has all changes below this revision, or does not want them."""
+        self.next_revision = next_revision
+        """The next revision to send. The client has all changes below it, or does not want them."""
         self.wants_puts = wants_puts
         self.wants_deletes = wants_deletes
         self.wants_previous = wants_previous
-        """Each event also shows what the key was before."""
-        self.divides = divides
-        """The client can put together a revision that comes in several replies."""
-        self.notifies = notifies
-        """The client wants to hear from time to time how far it has everything."""
-        self.has_news = False
-        """Whether it was sent anything since it was last told."""
+        """Whether each event includes the key's previous version (etcd: prev_kv)."""
+        self.allows_fragments = allows_fragments
+        """Whether the client can reassemble a revision that is split over several replies (etcd:
+        fragment)."""
+        self.wants_progress = wants_progress
+        """Whether the client wants periodic progress notifications (etcd: progress_notify)."""
+        self.had_events = False
+        """Whether it was sent an event since the last round of progress notifications."""
         self.is_open = True
 
     def wants(self, event: Event) -> bool:
-        """Whether to tell a change of its keys."""
-        return self.needed <= event.revision and (self.wants_puts if event.is_put else self.wants_deletes)
+        """Whether an event for one of its keys passes its filters, and has not been sent yet."""
+        return self.next_revision <= event.revision and (
+            self.wants_puts if event.is_put else self.wants_deletes
+        )

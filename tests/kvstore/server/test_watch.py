@@ -45,7 +45,7 @@ def watch(client: Client) -> Iterator[WatchClient]:
     watch.close()
 
 
-def test_a_silent_watch_hears_that_it_has_everything(
+def test_an_idle_watch_gets_progress_notifications(
     server: LocalServer, client: Client, watch: WatchClient
 ) -> None:
     watch.begin(b"a")
@@ -88,7 +88,7 @@ def test_without_a_leader_the_stream_ends_if_its_client_wants_that(
 
 
 def test_a_new_stream_waits_for_the_end_of_an_election(server: LocalServer, client: Client) -> None:
-    """etcdctl does not ask another member when it hears that there is no leader."""
+    """etcdctl does not ask another member when it is told that there is no leader."""
     replica, metadata = server.replica, (("hasleader", "true"),)
     replica.leader, replica.failure = 0, NoQuorum()
     refused = WatchClient(client.channel, metadata=metadata)

@@ -22,7 +22,7 @@ class PlantedBug(NamedTuple):
 
 
 def _add_too_early(hub: WatchHub, watcher: Watcher, add: Any = WatchHub.add) -> None:
-    watcher.needed = min(watcher.needed, hub._store.revision + 1)
+    watcher.next_revision = min(watcher.next_revision, hub._store.revision + 1)
     add(hub, watcher)
 
 

@@ -1,4 +1,4 @@
-"""Every watch is told exactly what a plain list of all changes says, however slow its client is."""
+"""Every watch receives exactly what a plain list of all changes says, however slow its client is."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def random_write(random_: random.Random, model: Model) -> Any:
 
 
 class Client:
-    """Reads replies at a pace of its own, and notes what each watch was told."""
+    """Reads replies at a pace of its own, and records what each watch received."""
 
     def __init__(self, hub: WatchHub, random_: random.Random) -> None:
         self.hub = hub
@@ -100,8 +100,17 @@ class Client:
         id_ = self.stream.free_id()
         self.told[id_] = []
         self.wanted[id_] = span, start
-        wants_previous, divides = self._random.randrange(2) == 0, self._random.randrange(2) == 0
-        self.hub.add(Watcher(self.stream, id_, span, start, wants_previous=wants_previous, divides=divides))
+        wants_previous, allows_fragments = self._random.randrange(2) == 0, self._random.randrange(2) == 0
+        self.hub.add(
+            Watcher(
+                self.stream,
+                id_,
+                span,
+                start,
+                wants_previous=wants_previous,
+                allows_fragments=allows_fragments,
+            )
+        )
 
     async def _read(self) -> None:
         while True:
@@ -117,7 +126,7 @@ class Client:
                 await asyncio.sleep(0)
 
     def check(self, model: Model) -> None:
-        """Compare what each watch was told with what it should know when nothing is left to tell."""
+        """Compare what each watch received with what it should have once everything is delivered."""
         for id_, told in self.told.items():
             expected = model.expected(*self.wanted[id_])
             if id_ in self.compacted:
@@ -126,16 +135,16 @@ class Client:
             assert told == expected
 
 
-async def until_handed_out(hub: WatchHub) -> None:
+async def until_dispatched(hub: WatchHub) -> None:
     """Return when every change has gone to the streams of its watches, or waits for room there."""
-    while hub._live_task or hub._history_task:  # noqa: ASYNC110  # the loop must turn
+    while hub._dispatch_task or hub._history_task:  # noqa: ASYNC110  # the loop must turn
         await asyncio.sleep(0)
 
 
-async def until_told(hub: WatchHub) -> None:
-    """Return when nothing is left to tell."""
+async def until_delivered(hub: WatchHub) -> None:
+    """Return when all events are delivered."""
     while (  # noqa: ASYNC110  # the loop must turn
-        hub._live_task
+        hub._dispatch_task
         or hub._history_task
         or hub.waiting.size_bytes
         or any(each.parked for each in hub.streams)
@@ -148,8 +157,8 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     # Small limits, so that watches fall behind and large deletes are deferred all the time.
     monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", random_.choice((300, 3000)))
     monkeypatch.setattr(hub_module, "QUEUED_BYTES_MAX", random_.choice((2000, 100_000)))
-    monkeypatch.setattr(hub_module, "TURN_COST", 1)
-    monkeypatch.setattr(hub_module, "TOLD_BYTES", random_.choice((100, 100_000)))
+    monkeypatch.setattr(hub_module, "YIELD_COST", 1)
+    monkeypatch.setattr(hub_module, "BATCH_BYTES", random_.choice((100, 100_000)))
     monkeypatch.setattr(history, "EVENTS_BYTES", 1000)
     monkeypatch.setattr(deletes, "LARGE_DELETE_KEYS", 2)
     hub, model = WatchHub(store, 400, lambda: True), Model()
@@ -168,7 +177,7 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
             store.sweep_slice()
         for _ in range(random_.choice((0, 1, 20))):
             await asyncio.sleep(0)
-    await until_told(hub)
+    await until_delivered(hub)
     for client in clients:
         client.task.cancel()
         hub.close(client.stream)
@@ -178,7 +187,7 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_each_watch_is_told_every_change_once_and_in_order(
+async def test_each_watch_receives_every_change_once_and_in_order(
     store: Store, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     await run(store, monkeypatch, seed)
@@ -188,22 +197,22 @@ PLANTED = {
     "a watch that falls behind gets an event twice": (
         WatchHub,
         "_advance",
-        lambda hub, index, watcher, needed, original=WatchHub._advance: original(
-            hub, index, watcher, needed - (index is hub._live)
+        lambda hub, index, watcher, next_revision, original=WatchHub._advance: original(
+            hub, index, watcher, next_revision - (index is hub._synced)
         ),
     ),
     "a watch that falls behind misses an event": (
         WatchHub,
         "_advance",
-        lambda hub, index, watcher, needed, original=WatchHub._advance: original(
-            hub, index, watcher, needed + (index is hub._live)
+        lambda hub, index, watcher, next_revision, original=WatchHub._advance: original(
+            hub, index, watcher, next_revision + (index is hub._synced)
         ),
     ),
     "a watch that resumes gets an event twice": (
         Watcher,
         "__init__",
-        lambda watcher, stream, id_, span, needed, original=Watcher.__init__, **options: original(
-            watcher, stream, id_, span, needed - 1, **options
+        lambda watcher, stream, id_, span, next_revision, original=Watcher.__init__, **options: original(
+            watcher, stream, id_, span, next_revision - 1, **options
         ),
     ),
     "deletes at the compact revision are lost": (
@@ -243,7 +252,7 @@ async def test_a_watch_from_the_compact_revision_misses_no_delete(store: Store, 
 
 
 async def test_a_state_that_is_replaced_loses_and_repeats_nothing(store: Store, tmp_path: Path) -> None:
-    """A snapshot brings what this member has missed. Some of it was handed out before, some only queued."""
+    """A snapshot brings what this member has missed. Some of it was dispatched before, some only queued."""
     other = Store(str(tmp_path / "other"))
     hub, model = WatchHub(store, 400, lambda: True), Model()
     client = Client(hub, random.Random(1))
@@ -261,7 +270,7 @@ async def test_a_state_that_is_replaced_loses_and_repeats_nothing(store: Store, 
     request = random_write(random_, model)
     for each in (store, other):
         fill(each, request)
-    await until_told(hub)
+    await until_delivered(hub)
     client.check(model)
     assert not client.compacted
     client.task.cancel()
@@ -289,26 +298,26 @@ async def test_a_delete_of_too_many_keys_cancels_only_the_watches_of_them_all(
     hub.close(stream)
 
 
-async def test_watches_that_wait_for_room_and_have_no_news_let_the_others_go_on(
+async def test_parked_watches_without_events_do_not_block_the_others(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", 1)
     fill(store, PutRequest(key=b"a"))
     hub = WatchHub(store, 400, lambda: True)
     stream = hub.open()
-    stream.tell(2, WatchResponse())
+    stream.send(2, WatchResponse())
     count = 3 * hub_module.UNPARKED_AT_ONCE
     for id_ in range(count):
         hub.add(Watcher(stream, id_, Span(b"b%d" % id_, None), 2))
     assert len(stream.parked) == count
     await stream.next_reply()
-    await until_told(hub)
+    await until_delivered(hub)
     assert hub.slow_watcher_count == 0
     hub.close(stream)
 
 
-async def test_a_client_with_many_watches_goes(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its watches are removed little by little, and told nothing meanwhile."""
+async def test_a_client_with_many_watches_disconnects(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its watches are removed in batches, and are sent nothing meanwhile."""
     monkeypatch.setattr(hub_module, "REMOVED_AT_ONCE", 2)
     hub = WatchHub(store, 400, lambda: True)
     other, stream = hub.open(), hub.open()
@@ -323,10 +332,8 @@ async def test_a_client_with_many_watches_goes(store: Store, monkeypatch: pytest
     hub.close(other)
 
 
-async def test_a_stream_that_has_failed_tells_nothing_more(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise its client would go on after the last event that it got, and miss those before."""
+async def test_a_failed_stream_sends_nothing_more(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise its client would resume after the last event that it got, and miss those before."""
     hub = WatchHub(store, 400, lambda: True)
     stream = hub.open()
     hub.add(Watcher(stream, 0, Span(b"a", None), 2, wants_previous=True))
@@ -334,7 +341,7 @@ async def test_a_stream_that_has_failed_tells_nothing_more(
     for stored_before in (before, fail_to_read, before):
         monkeypatch.setattr(store, "stored_before", stored_before)
         fill(store, DeleteRangeRequest(key=b"a"), PutRequest(key=b"a"))
-        await until_handed_out(hub)
+        await until_dispatched(hub)
     assert (await stream.next_reply()).revision == 2
     with pytest.raises(ApiError, match="server stopped"):
         await stream.next_reply()
@@ -342,11 +349,11 @@ async def test_a_stream_that_has_failed_tells_nothing_more(
 
 
 @pytest.mark.parametrize("is_one_revision", [False, True])
-async def test_previous_versions_count_as_something_told(
+async def test_previous_versions_count_towards_the_batch_size(
     store: Store, monkeypatch: pytest.MonkeyPatch, is_one_revision: bool
 ) -> None:
     """A group of small deletes may have had very large values."""
-    for name in ("TOLD_BYTES", "REVISION_BYTES_MAX"):
+    for name in ("BATCH_BYTES", "REVISION_BYTES_MAX"):
         monkeypatch.setattr(hub_module, name, 2000)
     monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", 2000)
     fill(store, *(PutRequest(key=b"a%02d" % i, value=bytes(1000)) for i in range(20)))
@@ -357,7 +364,7 @@ async def test_previous_versions_count_as_something_told(
         fill(store, DeleteRangeRequest(key=b"a", range_end=b"b"))
     else:
         fill(store, *(DeleteRangeRequest(key=b"a%02d" % i) for i in range(20)))
-    await until_handed_out(hub)
+    await until_dispatched(hub)
     assert hub.waiting.size_bytes < 5000
     if is_one_revision:
         reply = WatchResponse.FromString(b"".join((await stream.next_reply()).parts))
@@ -370,7 +377,7 @@ async def test_previous_versions_count_as_something_told(
 async def test_a_reply_of_many_events_does_not_hold_the_event_loop(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hub_module, "TURN_COST", 100)
+    monkeypatch.setattr(hub_module, "YIELD_COST", 100)
     encoded, most, turn = Event.encoded, 0, 0
 
     def count(event: Event, before: object) -> bytes:
