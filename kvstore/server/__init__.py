@@ -2,7 +2,7 @@
 
     dispatch.py       parses a request, calls its handler, and turns exceptions into errors
     context.py        what all handlers share: admission, timeouts, proposals and read barriers
-    calls.py          the types of a request as it came, and of the methods that are served
+    calls.py          the types of incoming requests, and of the methods that are served
     kv.py             etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact
     direct.py         the fast path for plain puts and gets
     write_batches.py  puts and txns that arrive together go into the log as one command
@@ -10,7 +10,7 @@
     renewals.py       renewals of leases that arrive together go into the log as one command
     lock.py           v3lockpb.Lock
     election.py       v3electionpb.Election
-    lock_queue.py     who waits for a lock or an election, in order
+    lock_queue.py     the wait queue of a lock or an election
     command_kinds.py  commands that not every release knows, while members are upgraded
     watch.py          etcdserverpb.Watch: changes, as they happen
     cluster.py        the members, and how they change
@@ -18,7 +18,7 @@
     differences.py    members whose state differs from that of the others
     room.py           refuses writes for which a disk has no room
     ack.py            quorumlogpb.Ack: how many members must acknowledge a write
-    ack_metadata.py   acknowledgements that a single write asks for
+    ack_metadata.py   semi-sync acknowledgements that a single write asks for
     auth.py           tells clients that there are no users
     grpc_server.py    listens for clients, and calls `answer` for each request
 

@@ -1,5 +1,5 @@
-"""quorumlogpb.Ack: the cluster's ack policy, the labels of members, and the fate of writes that only the
-leader had acknowledged.
+"""quorumlogpb.Ack: the cluster's ack policy (semi-sync), the labels of members, and the outcome of writes
+that only the leader had acknowledged.
 
 A change is an entry of the log, like changes of the membership: whichever member is asked proposes it. Only
 the leader decides whether the members could meet a policy. If not, this module tells the client which members
@@ -51,7 +51,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 ATTEMPTS_MAX: Final = 5
-"""Attempts to change a part of the policy while others change it too."""
+"""How often an update of the policy is attempted when it conflicts with concurrent updates."""
 
 _STAGES: Final[dict[int, AckStage]] = {pb.PERSISTED: AckStage.PERSISTED, pb.APPLIED: AckStage.APPLIED}
 _WAIT_POINTS: Final[dict[int, WaitPoint]] = {
@@ -148,7 +148,7 @@ class AckService:
         context = self._context
         context.admit(call)
         if not request.term or not request.index:
-            raise _invalid(ValueError("term and index are those of the write's trailers"))
+            raise _invalid(ValueError("term and index are required: take them from the write's trailers"))
         try:
             fate = await context.replica.confirm_write(
                 request.term, request.index, timeout_s=context.timeout_s(call)
@@ -210,7 +210,7 @@ def checked_labels(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], 
     for name, value in pairs:
         check_label(name, value)
     if len(pairs) > LABELS_MAX or len(dict(pairs)) < len(pairs):
-        raise ValueError(f"a member has {LABELS_MAX} labels at most, each once")
+        raise ValueError(f"a member may have at most {LABELS_MAX} labels, with unique names")
     return pairs
 
 

@@ -1,4 +1,4 @@
-"""Acknowledgements that one write asks for by its metadata, and the trailers that report them.
+"""The semi-sync acknowledgements that one write asks for in its metadata, and the trailers that report them.
 
 Anything that is not understood is refused before the write happens. MongoDB once took an unknown write
 concern for a weaker one, silently (Jepsen 4.2.6).
@@ -80,7 +80,7 @@ def parse_ack_options(pairs: Sequence[tuple[str, str | bytes]]) -> AckOptions | 
         if key != ACK_KEY and not key.startswith(ACK_KEY + "-"):
             continue
         if key not in _KEYS:
-            raise _bad(f"metadata {key[:_KEY_CHARS_SHOWN]} is not known; known are {', '.join(_KEYS)}")
+            raise _bad(f"metadata {key[:_KEY_CHARS_SHOWN]} is unknown; use {', '.join(_KEYS)}")
         if key in found or not isinstance(value, str):
             raise _bad(f"metadata {key} is given twice, or as bytes")
         found[key] = value
@@ -88,11 +88,11 @@ def parse_ack_options(pairs: Sequence[tuple[str, str | bytes]]) -> AckOptions | 
         return None
     if ACK_KEY in found:
         if found[ACK_KEY] != "leader" or len(found) > 1:
-            raise _bad(f"metadata {ACK_KEY} has the one value leader, and goes with no other of its kind")
+            raise _bad(f"metadata {ACK_KEY} must be leader, and excludes other {ACK_KEY}-* metadata")
         return AckOptions(AckRequest(), True)
     stage = found.get(STAGE_KEY)
     if stage is not None and stage not in [known.value for known in AckStage]:
-        raise _bad(f"metadata {STAGE_KEY} is persisted or applied")
+        raise _bad(f"metadata {STAGE_KEY} must be persisted or applied")
     return AckOptions(
         AckRequest(
             replicas=_number(found, REPLICAS_KEY, 0, ACK_REPLICAS_MAX) or 0,
@@ -132,7 +132,7 @@ def check_leader_ack(request: Message | None, *, is_allowed: bool) -> None:
     else:
         is_plain = isinstance(request, DeleteRangeRequest) and not request.prev_kv
     if not is_plain:
-        raise _bad("x-ack: leader goes with a put or a delete alone, without lease, prev_kv and ignore_*")
+        raise _bad("x-ack: leader requires a single put or delete, without lease, prev_kv or ignore_*")
 
 
 def revision_of(result: object) -> int:
@@ -155,7 +155,7 @@ def leader_trailers(ack: LeaderAck) -> Trailers:
 
 
 def policy_unmet(error: PolicyUnmet, revision: int) -> ApiError:
-    """Return what a client is told whose write is committed, but not acknowledged as the policy demands.
+    """Return the error for a write that is committed, but not acknowledged as the policy requires.
 
     The code is ABORTED: clients retry a call that is UNAVAILABLE, and they must not retry this write.
     """
@@ -182,7 +182,7 @@ def _number(found: dict[str, str], key: str, low: int, high: int) -> int | None:
     if text is None:
         return None
     if not (text.isascii() and text.isdigit() and len(text) <= len(str(high)) and low <= int(text) <= high):
-        raise _bad(f"metadata {key} is a whole number from {low} to {high}")
+        raise _bad(f"metadata {key} must be an integer from {low} to {high}")
     return int(text)
 
 

@@ -10,7 +10,8 @@ from google.protobuf.message import Message
 from kvstore.errors import ApiError, Trailers
 
 Reply: TypeAlias = Message | bytes
-"""bytes: serialized already, where doing it at once would take too long."""
+"""A message, or bytes if it was serialized incrementally because doing it in one go would block the event
+loop."""
 
 
 class Call(Protocol):
@@ -18,7 +19,7 @@ class Call(Protocol):
 
     @property
     def request_bytes(self) -> bytes:
-        """The serialized request, as it came: it goes into the log unchanged."""
+        """The serialized request, as received: it goes into the log unchanged."""
         ...
 
     def time_left_s(self) -> float | None:
@@ -36,7 +37,8 @@ class Call(Protocol):
         ...
 
     def when_sent(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the answer has left the memory, or there will be none."""
+        """Call `callback` once the response has been sent and its memory is freed, or the call ends without
+        one."""
         ...
 
 
@@ -46,11 +48,11 @@ class DirectCall(Protocol):
 
     @property
     def is_over(self) -> bool:
-        """Whether it is answered, or its client has gone."""
+        """Whether it is answered, or was cancelled by its client."""
         ...
 
     def time_left_s(self) -> float | None:
-        """Return how long the client waits from now on, which is when the request came; None: forever."""
+        """Return the client's timeout, counted from the arrival of the request; None if it waits forever."""
         ...
 
     def answer(self, reply: bytes, trailers: Trailers = ()) -> None: ...
@@ -58,7 +60,7 @@ class DirectCall(Protocol):
     def fail(self, failure: ApiError) -> None: ...
 
     def when_cancelled(self, callback: Callable[[], None]) -> None:
-        """Call `callback` if the client goes before there is an answer."""
+        """Call `callback` if the client cancels before there is an answer."""
         ...
 
 

@@ -49,7 +49,7 @@ from raft import (
 logger = logging.getLogger(__name__)
 
 TIMEOUT_S_MIN: Final = 0.05
-"""What a change gets if the steps before it took nearly all the time."""
+"""The minimum timeout of a change, in case the preceding steps used nearly all the time."""
 
 SECOND_VOTER_S: Final = 0.5
 """How long the addition of a second voter may take before it is answered although it is not committed."""
@@ -61,7 +61,7 @@ _Change: TypeAlias = Callable[[float], Awaitable[None]]
 class ClusterService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._turn = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
         self._unanswered: set[asyncio.Task[None]] = set()
         """Additions of a second voter, which may continue after their answer."""
 
@@ -217,7 +217,7 @@ class ClusterService:
         deadline = loop.time() + context.timeout_s(call)
         try:
             async with asyncio.timeout_at(deadline):
-                await self._turn.acquire()
+                await self._change_lock.acquire()
         except TimeoutError:
             raise TIMEOUT.error() from None
         try:
@@ -230,7 +230,7 @@ class ClusterService:
         except RaftError as error:
             raise context.api_error(error) from error
         finally:
-            self._turn.release()
+            self._change_lock.release()
 
     async def _add_second_voter(self, call: Call, check: Callable[[], None], change: _Change) -> None:
         """Add a voter to a cluster of one, which is this member.
@@ -238,17 +238,17 @@ class ClusterService:
         The change takes effect as soon as it is in the log, so it cannot be committed before the new voter
         runs. But nobody can start that voter without its id, which is in the answer. Once the change is in
         the log of the only voter, nobody can undo it, so it is safe to answer. This does not hold before it
-        is proposed: there may be no leader yet, or another addition may be under way, after which this one is
-        like all others.
+        is proposed: there may be no leader yet, or another addition may be in progress, after which this is
+        an ordinary addition.
         """
         is_proposed = asyncio.Event()
 
-        async def told_change(timeout_s: float) -> None:
+        async def signalled_change(timeout_s: float) -> None:
             if self._voters() == {self._context.replica.node_id}:
                 is_proposed.set()
             await change(timeout_s)
 
-        task = asyncio.ensure_future(self._make(call, check, told_change))
+        task = asyncio.ensure_future(self._make(call, check, signalled_change))
         self._unanswered.add(task)
         task.add_done_callback(self._second_voter_added)
         task.add_done_callback(lambda _: is_proposed.set())
@@ -263,13 +263,13 @@ class ClusterService:
             logger.info("the addition of a second voter was not confirmed: %s", task.exception())
 
     def _refused(self, error: ChangeRefused, voters: Iterable[int]) -> ApiError:
-        """Return what a client is told. etcd distinguishes two kinds of missing majority: members that were
-        added and never started, and members that are down."""
+        """Return the error for a refused change. etcd distinguishes two kinds of missing majority: members
+        that were added and never started, and members that are down."""
         if error.refusal is ChangeRefusal.QUORUM_AT_RISK:
             voters = set(voters)
             if sum(map(self._is_started, voters)) < len(voters) // 2 + 1:
                 return NOT_ENOUGH_STARTED.error()
-        if error.refusal is ChangeRefusal.ID_USED:  # not by an addition: this module makes the ids
+        if error.refusal is ChangeRefusal.ID_USED:  # not by an addition: this module generates the ids
             return MEMBER_NOT_FOUND.error()
         return self._context.api_error(error)
 

@@ -4,8 +4,8 @@ If a member ignored a command that the others apply, its state would differ from
 configuration, which each member has in its log, lists the kinds of commands that the log may hold besides
 those of the first release, c576c7b:
 
-    published    At its start each member publishes which kinds it knows (PublishRequest).
-    allowed      The first request that needs a kind has it allowed, if all members have published it.
+    published    At startup each member publishes which kinds it knows (PublishRequest).
+    allowed      The first request that needs a kind adds it to that list, if all members have published it.
     unknown      Release c576c7b ignores commands that it does not know, but it cannot read such a
                  configuration: it gets no further entries, and refuses to start on a log that has it. Later
                  releases stop at a command that they do not know (kvstore.storage.errors.CommandUnknown).
@@ -45,9 +45,9 @@ class Member(Protocol):
     def replica(self) -> Replica: ...
 
 
-def is_good_for_all(member: Member, kind: CommandKind) -> bool:
-    """Return whether every member knows `kind`, will not go back to a release that does not, and has space:
-    an upgraded member begins a new file of the log."""
+def can_allow(member: Member, kind: CommandKind) -> bool:
+    """Return whether every member knows `kind`, will not be downgraded to a release that does not, and has
+    space: an upgraded member starts a new log segment."""
     published = member.store.published_members()
     return all(
         member_id in published
@@ -66,15 +66,15 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
         return
     await replica.read_barrier(timeout_s=timeout_s())
     published = await _published_members(member, timeout_s())
-    ignorant = [
+    outdated = [
         published[member_id].name if member_id in published else f"{member_id:x}"
         for member_id in replica.members
         if member_id not in published or kind not in published[member_id].command_kinds
     ]
-    if ignorant:
+    if outdated:
         raise ApiError(
             Code.FAILED_PRECONDITION,
-            f"etcdserver: not capable: {', '.join(ignorant)} must be upgraded first, to know this request",
+            f"etcdserver: not capable: {', '.join(outdated)} must be upgraded first, to support this request",
         )
     await replica.allow_command_kind(kind, timeout_s=timeout_s())
     await replica.read_barrier(timeout_s=timeout_s())
@@ -83,7 +83,7 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
 
 
 async def _published_members(member: Member, timeout_s: float) -> Mapping[int, PublishRequest]:
-    """Return what the members have published, if possible each of them."""
+    """Return the members' published attributes, after waiting briefly for those that have published none."""
     now_s = asyncio.get_running_loop().time
     end_s = now_s() + min(FIRST_PUBLICATION_S, timeout_s / 2)
     published = member.store.published_members()

@@ -60,26 +60,26 @@ class _HasHeader(Protocol):
 Answer = TypeVar("Answer", bound=_HasHeader)
 
 DEADLINE_SHARE = 0.9
-"""The part of a client's deadline that a wait may use. The answer must come before the deadline, so that the
-client reads "request timed out" from us, with whether a write may have been applied, and not just its own
-DeadlineExceeded."""
+"""The fraction of a client's deadline that a wait may use. The response must arrive before the deadline, so
+that the client gets our "request timed out", which says whether a write may have been applied, and not just
+its own DeadlineExceeded."""
 
 DEADLINE_MARGIN_S = 0.15
-"""At least this much of the deadline is left, if half of it allows that. The log checks deadlines once a
-tick, so a wait may last two ticks too long."""
+"""A wait ends at least this long before the deadline, but may always use half of the remaining time. The log
+checks deadlines once a tick, so a wait may last two ticks too long."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApiSettings:
     max_request_bytes: int = MIB * 3 // 2
-    """A request that goes into the log (etcd: 1.5 MiB)."""
+    """The size limit for a request that goes into the log (etcd: 1.5 MiB)."""
     max_txn_ops: int = 128
-    """Comparisons or operations in a branch of a txn, children included (etcd: 128)."""
+    """The limit for comparisons or operations in a branch of a txn, nested txns included (etcd: 128)."""
     election_timeout_s: float = 1.0
     allows_leader_ack: bool = False
     """Allow requests that only the leader has acknowledged. Such writes may be lost."""
     strict_reconfig_check: bool = True
-    """Refuse a change of the membership after which the running members would be no majority."""
+    """Refuse a change of the membership after which the running members would not be a majority."""
     has_peer_tls: bool = False
     """All members use TLS among themselves: their URLs are shown, and given, with https."""
 
@@ -93,7 +93,8 @@ class ApiSettings:
 
     @property
     def reply_bytes_max(self) -> int:
-        """The events in one reply to a watch, if its client can put together several (as in etcd)."""
+        """The size limit for the events in one watch response, if the client accepts fragments (as in
+        etcd)."""
         return self.max_request_bytes + 512 * 1024
 
     @property
@@ -114,7 +115,7 @@ class ApiContext:
         self._answers = AnswerMemory()
         self.write_batches = WriteBatches(replica, self.settings.max_request_bytes)
         self.watches = WatchHub(store, self.settings.reply_bytes_max, lambda: bool(replica.leader))
-        """The watches of all clients. Parts of this process follow `store.feed` instead."""
+        """The watches of all clients. Consumers within this process follow `store.feed` instead."""
         self.shortages: Mapping[int, int] = {}
         """Members without space for new writes, and why (kvstore.server.room.Shortage)."""
         self.room = Room(store, lambda: len(replica.members))
@@ -139,7 +140,7 @@ class ApiContext:
     def admit(self, call: Call, *, for_learners: bool = False) -> None:
         """Refuse at once what this member cannot serve. A learner refuses nearly everything. While no leader
         is known, any member refuses everything if the client asks for that (`hasleader`). There are no users,
-        so no token is valid; etcd's clients go on without it when they are told."""
+        so no token is valid; etcd's clients continue without it when they get that error."""
         if not for_learners and self.replica.is_learner:
             raise LEARNER_UNSUPPORTED.error()
         if call.metadata("hasleader") == "true" and not self.replica.leader:
@@ -154,12 +155,12 @@ class ApiContext:
     async def propose(
         self, kind: CommandKind, call: Call, request: Message | None = None, *, data: bytes | None = None
     ) -> Any:
-        """Have the request applied and return the store's result. Raises ApiError. `data`: goes into the log
-        instead of the request's own bytes. While the disks have little room, what adds to them is counted,
-        and refused if it may not fit: that takes `request`.
+        """Propose the request, wait until it is applied, and return the store's result. Raises ApiError. If
+        `data` is given, it goes into the log instead of the request's own bytes. While disk space is low, a
+        write reserves space first, and is refused if it may not fit; this needs `request`.
 
         If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
-        trailers that tell how that went. If `request` is simple enough, the client may ask for the leader's
+        trailers that report them. If `request` is simple enough, the client may ask for the leader's
         acknowledgement alone. Then this returns LEADER_ACKED, and there is no result.
         """
         if data is None:
@@ -203,7 +204,7 @@ class ApiContext:
         except RaftError as error:
             raise self.api_error(error) from error
         if options is not None or done.state is not None:
-            # `done` tells what the write met when it was applied: there may be a policy since it came in.
+            # `done` reflects the policy at apply time: one may have been set since the request arrived.
             call.set_trailers(trailers_of(done))
         return done.result
 
@@ -215,7 +216,7 @@ class ApiContext:
             raise self.api_error(error) from error
 
     def api_error(self, error: RaftError) -> ApiError:
-        """Return what a client is told about a request that the log has not carried out."""
+        """Return the client's error for a request that failed in the Raft layer."""
         if isinstance(error, PolicyUnmet):
             return policy_unmet(error, revision_of(error.result))
         return from_raft(error, leader_known=bool(self.replica.leader))

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from kvstore.pb.command_pb2 import PublishRequest
 
 UNFINISHED: Final = 0
-"""Published instead of the form of a hash while the member is still hashing."""
+"""Published instead of the hash's format version while the member is still hashing."""
 
 
 class Differences(NamedTuple):
@@ -33,7 +33,7 @@ class Differences(NamedTuple):
 
 
 def differences(published: Mapping[int, PublishRequest], members: Collection[int]) -> Differences:
-    """Return which members have another state than the others, by what they have published."""
+    """Return the members whose state differs from the others', by their published hashes."""
     taken_part = [known for member, known in published.items() if member in members and known.compared]
     answers = [known for known in taken_part if not is_unfinished(known)]
     unfinished = Counter(known.compared for known in taken_part if is_unfinished(known))

@@ -32,21 +32,22 @@ from kvstore.validation import (
 from raft import AckedResult, RaftError
 
 GETS_MAX: Final = 256
-"""Gets that are answered in one go. This takes 2 ms."""
+"""The most gets that are answered in one batch. This takes 2 ms."""
 
 GETS_WAITING_MAX: Final = 65_536
-"""Gets that wait for the log, even if their clients have gone. As many as NodeConfig.reads_waiting_max."""
+"""The limit for gets that wait at the read barrier, including cancelled ones. It equals
+NodeConfig.reads_waiting_max."""
 
 
 class DirectKv:
-    """`put` and `get` fit Method.direct."""
+    """The fast-path handlers. `put` and `get` have the signature of Method.direct."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._open: _Gets | None = None
-        """The gets of this turn."""
+        """The batch of gets of this iteration of the event loop."""
         self._waiting = 0
-        """How many gets wait for the log."""
+        """How many gets wait at the read barrier."""
         self._reading: set[asyncio.Task[None]] = set()
 
     def put(self, data: bytes, call: DirectCall) -> bool:
@@ -105,7 +106,7 @@ class DirectKv:
                 self._answer(key, call)
 
     async def _wait_for_log(self, timeout_s: float) -> ApiError | None:
-        """Return when reads are linearizable, or why they are not."""
+        """Wait at the read barrier. Return None on success, and otherwise the error for the clients."""
         try:
             await self._context.replica.read_barrier(timeout_s=timeout_s)
         except RaftError as error:
@@ -130,7 +131,7 @@ class _Gets:
 
 
 class _Put:
-    """Answers a put with its result. Fits kvstore.server.write_batches.Waiter."""
+    """Answers a put with its result. Implements kvstore.server.write_batches.Waiter."""
 
     __slots__ = ("_call", "_context")
 

@@ -39,7 +39,7 @@ async def answer(method: Method, call: Call) -> bytes:
 
 
 async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[bytes, None]:
-    """Do the same for a stream. Each reply is made when it is asked for. The caller must close the
+    """Like `answer`, for a stream of replies, which are produced lazily. The caller must close the
     generator."""
     async with aclosing(
         _replies(method, method.handler(_parse(method, call.request_bytes), call))
@@ -51,7 +51,7 @@ async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[byte
 async def answer_bidi(
     method: BidiMethod, requests: AsyncIterator[bytes], call: Call
 ) -> AsyncGenerator[bytes, None]:
-    """Do the same for a stream of requests. The caller must close the generator."""
+    """Like `answer_stream`, for a stream of requests. The caller must close the generator."""
 
     async def parsed() -> AsyncGenerator[Message, None]:
         async for request in requests:
@@ -81,11 +81,12 @@ def _parse(method: AnyMethod, request: bytes) -> Message:
 
 
 def as_api_error(where: str, error: Exception) -> ApiError:
-    """Return what a client is told about an exception that nobody foresaw `where`, and log that one."""
+    """Return the client's error for an exception that escaped from `where`. Log the exception if it is
+    unexpected."""
     if isinstance(error, RaftError):
-        return from_raft(error, leader_known=False)  # the node has not started yet, or is ending
+        return from_raft(error, leader_known=False)  # the node has not started yet, or is stopping
     if isinstance(error, StateError):
-        # Logged where it happened. This member is ending; another can serve.
+        # Logged where it happened. This member is stopping; another can serve.
         return SERVER_STOPPED.error(applied="unknown")
     # Type and frames, not the text: an exception's text may quote a key.
     frames = "".join(traceback.format_tb(error.__traceback__))

@@ -60,7 +60,7 @@ class ElectionService:
         return self._context.with_header(ProclaimResponse(), revision)
 
     async def resign(self, request: ResignRequest, call: Call) -> ResignResponse:
-        """A former leader has nothing to resign from."""
+        """Give up leadership. This does nothing if the caller is no longer the leader."""
         delete = DeleteRangeRequest(key=request.leader.key)
         _, revision = await self._as_leader(request, RequestOp(request_delete_range=delete), call)
         return self._context.with_header(ResignResponse(), revision)
@@ -68,7 +68,7 @@ class ElectionService:
     async def _as_leader(
         self, request: ProclaimRequest | ResignRequest, op: RequestOp, call: Call
     ) -> tuple[bool, int]:
-        """Carry out `op` if the caller still has its key. Return whether it had, and the revision."""
+        """Execute `op` if the caller still holds its leader key. Return whether it did, and the revision."""
         self._context.admit(call)
         if not request.HasField("leader"):
             raise NO_LEADER_KEY.error()
@@ -85,15 +85,15 @@ class ElectionService:
         return self._context.with_header(LeaderResponse(kv=leader), revision)
 
     async def observe(self, request: LeaderRequest, call: Call) -> AsyncGenerator[Reply, None]:
-        """Tell each leader and its value. Of changes that follow each other quickly, only the last is
-        told."""
+        """Stream each leader and its value. Changes in quick succession are coalesced: only the last is
+        sent."""
         self._context.admit(call)
         await self._context.read_barrier(call)
-        told = 0
+        sent_revision = 0
         while True:
             with self._candidates.waits.on(prefix_of(request.name)) as changed:
                 leader, revision = await self._candidates.first(request.name)
-                if leader is not None and leader.mod_revision != told:
-                    told = leader.mod_revision
+                if leader is not None and leader.mod_revision != sent_revision:
+                    sent_revision = leader.mod_revision
                     yield self._context.with_header(LeaderResponse(kv=leader), revision)
                 await changed.wait()

@@ -34,20 +34,20 @@ IGNORED_METADATA: Final = ("hasleader", "client-api-version")
 leader, and the version is only for statistics."""
 
 RECEIVE_SLACK_BYTES = 512 * 1024
-"""Accepted above max_request_bytes (as in etcd). So the API refuses a request that is slightly too large, in
-etcd's words, and gRPC only a much larger one."""
+"""Accepted above max_request_bytes (as in etcd). So the API refuses a request that is slightly too large,
+with etcd's message, and gRPC only a much larger one."""
 
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 HEALTH_SERVING = b"\x08\x01"
 HEALTH_NOT_SERVING = b"\x08\x02"
 
 QUIET_S = 0.15
-"""A draining server closes after this much idle time. If a request crosses the closing, its client gets no
+"""A draining server closes after this much idle time. If a request races with the close, its client gets no
 answer and must assume that it may have been applied."""
 
-QUIET_LOOK_S = 0.01
-CUT_GRACE_S = 0.2
-"""For answers that are ready when the server closes."""
+QUIET_POLL_S = 0.01
+CLOSE_GRACE_S = 0.2
+"""The grace period for sending responses that are ready when the server closes."""
 
 APPLIED_KEY = "quorumlog-applied"
 RETRYABLE_KEY = "quorumlog-retryable"
@@ -67,13 +67,13 @@ class GrpcServerSettings:
     """Per connection. Some clients open a stream for each key that they watch. When they have as many as are
     allowed, their puts wait, too."""
     handshake_timeout_s: float = 5.0
-    """For a connection that sends nothing, or no HTTP/2."""
+    """The timeout for a new connection that sends nothing, or something other than HTTP/2."""
     ping_interval_min_s: float = 5.0
     """How often clients may ping without being disconnected (etcd's --grpc-keepalive-min-time)."""
     keepalive_interval_s: float = 7200.0
     keepalive_timeout_s: float = 20.0
     stalled_write_s: float = 60.0
-    """A stream ends if its client reads nothing for so long, since it keeps its data open."""
+    """A stream ends if its client reads nothing for this long, since it pins the data that it is sending."""
     spare_descriptors: int = 0
     """Descriptors that connections leave to the rest of the process; 0: ngrpc's default."""
     max_metadata_bytes: int = 128 * 1024
@@ -100,7 +100,7 @@ class GrpcServerSettings:
 
 
 class GrpcCall:
-    """A request, as the services see it. Fits kvstore.Call."""
+    """A request, as the services see it. Implements kvstore.Call."""
 
     __slots__ = ("_context", "_metadata", "request_bytes")
 
@@ -136,7 +136,7 @@ class GrpcCall:
 
 
 class GrpcDirectCall:
-    """Fits kvstore.server.calls.DirectCall."""
+    """Implements kvstore.server.calls.DirectCall."""
 
     __slots__ = ("_call", "_calls", "_cancelled")
 
@@ -173,8 +173,8 @@ class GrpcDirectCall:
 
 
 class Calls:
-    """Counts the calls of one method, for monitoring and for draining; `with calls:` is one of them. Each
-    costs two additions and a look at the clock."""
+    """Counts the calls of one method, for monitoring and for draining; `with calls:` counts one call, at the
+    cost of two additions and a clock read."""
 
     __slots__ = ("ended", "failed", "kind", "last_s", "started")
 
@@ -186,7 +186,7 @@ class Calls:
             if isinstance(method, StreamMethod)
             else "unary"
         )
-        """What streams it has, in the words of etcd's metrics."""
+        """The kind of RPC, as etcd's metrics label it."""
         self.started = 0
         self.ended = 0
         self.failed: dict[Code, int] = {}
@@ -202,7 +202,7 @@ class Calls:
         self.last_s = time.monotonic()
 
     def fail(self, code: Code) -> None:
-        """Note that the present call is answered with an error."""
+        """Count the current call as failed with `code`."""
         self.failed[code] = self.failed.get(code, 0) + 1
 
     @property
@@ -258,26 +258,26 @@ class GrpcServer:
 
     @property
     def traffic_bytes(self) -> tuple[int, int] | None:
-        """What was received and sent since the start; None where grpcio serves, which does not tell."""
+        """The bytes received and sent since the start; None with grpcio, which does not count them."""
         if self._server is None or ngrpc.WHY_GRPCIO is not None:
             return None
         received, sent = self._server.traffic
         return received, sent
 
     def refuse(self) -> None:
-        """From now on, answer each new request that this server is stopping: the request is certainly not
+        """From now on, refuse each new request with "server stopped": the request is certainly not
         applied, and another member can take it."""
         self._gate.close()
 
     async def stop(self, grace_s: float = 1.0) -> None:
-        """Refuse new requests, and give those under way and their clients `grace_s` to finish and move
+        """Refuse new requests, and give those in flight and their clients `grace_s` to finish and move
         elsewhere."""
         if self._server is None:
             return
         server, self._server = self._server, None
         self.refuse()
         await self._gate.wait_quiet(grace_s)
-        await server.stop(CUT_GRACE_S)
+        await server.stop(CLOSE_GRACE_S)
 
 
 class _Gate:
@@ -298,7 +298,7 @@ class _Gate:
 
     @asynccontextmanager
     async def until_closed(self) -> AsyncGenerator[None, None]:
-        """Let the code inside run until the gate closes. Raises ApiError then: whatever it has written, the
+        """Let the block run until the gate closes. Raises ApiError then: whatever it has written, the
         client may retry the call at another member."""
         try:
             async with asyncio.timeout(None) as ending:
@@ -317,13 +317,13 @@ class _Gate:
             raise SERVER_STOPPED.error()
 
     async def wait_quiet(self, timeout_s: float) -> None:
-        """Return when no request is under way and none has been for a while; at the latest after
+        """Return when no request is in flight and none has been for a while; at the latest after
         `timeout_s`."""
         end_s = time.monotonic() + timeout_s
         while (now_s := time.monotonic()) < end_s:
             if all(calls.started == calls.ended and now_s - calls.last_s >= QUIET_S for calls in self._calls):
                 return
-            await asyncio.sleep(QUIET_LOOK_S)
+            await asyncio.sleep(QUIET_POLL_S)
 
 
 class _Handlers(ngrpc.GenericRpcHandler):
@@ -369,7 +369,7 @@ def _unary(method: Method, calls: Calls, gate: _Gate) -> Any:
             except ApiError as error:
                 failure = error.with_traceback(None)  # see `_abort`
             except asyncio.CancelledError:
-                calls.fail(_code_of_cut(context))
+                calls.fail(_code_of_cancelled(context))
                 raise
             calls.fail(failure.code)
             await _abort(context, failure)
@@ -421,8 +421,7 @@ async def _write_all(replies: AsyncGenerator[bytes, None], context: Any, stalled
 
 @asynccontextmanager
 async def _streaming(calls: Calls, gate: _Gate, context: Any) -> AsyncGenerator[None, None]:
-    """Count a call whose answer is a stream, and send its client the error with which the code inside
-    ends."""
+    """Count a call whose answer is a stream, and send the client any error that the block raises."""
     with calls:
         try:
             gate.admit()
@@ -433,13 +432,13 @@ async def _streaming(calls: Calls, gate: _Gate, context: Any) -> AsyncGenerator[
         except TimeoutError:
             failure = TIMEOUT.error()
         except asyncio.CancelledError:
-            calls.fail(_code_of_cut(context))
+            calls.fail(_code_of_cancelled(context))
             raise
         calls.fail(failure.code)
         await _abort(context, failure)
 
 
-def _code_of_cut(context: Any) -> Code:
+def _code_of_cancelled(context: Any) -> Code:
     """Return the status of a call whose handler is cancelled."""
     return Code.DEADLINE_EXCEEDED if context.time_remaining() == 0 else Code.CANCELLED
 
@@ -460,7 +459,7 @@ def _trailers_of(failure: ApiError) -> Trailers:
 
 
 def _unimplemented(path: str) -> Any:
-    """Refuse in grpc-go's words, before the first message: a stream may never send one."""
+    """Refuse with grpc-go's message, before the first message: a stream may never send one."""
     service, _, name = path[1:].rpartition("/")
     if service in _KNOWN_SERVICES:
         text = f"unknown method {name} for service {service}"

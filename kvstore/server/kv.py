@@ -38,7 +38,7 @@ from kvstore.validation import (
 
 SMALL_ITEMS_MAX = 64
 SMALL_BYTES_MAX = 64 * 1024
-"""Up to here a range's answer is encoded at once."""
+"""A range result within both limits is encoded in one go, without yielding to the event loop."""
 
 
 class KvService:
@@ -119,8 +119,8 @@ class KvService:
         return context.with_header(response)
 
     async def compact(self, request: CompactionRequest, call: Call) -> CompactionResponse:
-        """Give up the history below a revision. physical: answer when it is gone from this member's disk,
-        however long that takes. The client's deadline ends the wait, not the removal."""
+        """Compact the history below a revision. With `physical`, answer when it is gone from this member's
+        disk, however long that takes. The client's deadline ends the wait, not the removal."""
         context = self._context
         context.admit(call)
         try:

@@ -33,7 +33,7 @@ from kvstore.server.context import ApiContext
 from kvstore.server.renewals import Renewal, Renewals
 
 RENEWALS_MAX: Final = 1024
-"""How many renewals of one stream may be under way. A client may renew thousands of leases by a single
+"""How many renewals of one stream may be in flight. A client may renew thousands of leases on a single
 stream."""
 
 
@@ -78,27 +78,27 @@ class LeaseService:
     ) -> AsyncGenerator[Reply, None]:
         """Renew leases, and answer in the order of the requests. Ends when the client ends its requests."""
         self._context.admit(call)
-        under_way: asyncio.Queue[tuple[int, asyncio.Future[Renewal]] | None] = asyncio.Queue(RENEWALS_MAX)
-        reader = asyncio.create_task(self._read_renewals(requests, under_way, call))
+        in_flight: asyncio.Queue[tuple[int, asyncio.Future[Renewal]] | None] = asyncio.Queue(RENEWALS_MAX)
+        reader = asyncio.create_task(self._read_renewals(requests, in_flight, call))
         try:
-            while (item := await under_way.get()) is not None:
+            while (item := await in_flight.get()) is not None:
                 lease_id, renewal = item
                 revision, ttl_s = await renewal
                 yield self._context.with_header(LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s), revision)
             await reader
         finally:
             reader.cancel()
-            while not under_way.empty():
-                if (item := under_way.get_nowait()) is not None and not item[1].cancel():
-                    item[1].exception()  # asyncio reports an error that nobody has asked for
+            while not in_flight.empty():
+                if (item := in_flight.get_nowait()) is not None and not item[1].cancel():
+                    item[1].exception()  # otherwise asyncio logs that it was never retrieved
 
     async def _read_renewals(
         self,
         requests: AsyncIterator[LeaseKeepAliveRequest],
-        under_way: asyncio.Queue[tuple[int, asyncio.Future[Renewal]] | None],
+        in_flight: asyncio.Queue[tuple[int, asyncio.Future[Renewal]] | None],
         call: Call,
     ) -> None:
-        """Begin each renewal as it comes in, and put it into `under_way`. None follows the last one."""
+        """Begin each renewal as it comes in, and put it into `in_flight`. None follows the last one."""
         try:
             async for request in requests:
                 if await self._are_there_leases(call):
@@ -106,9 +106,9 @@ class LeaseService:
                 else:
                     renewal = asyncio.get_running_loop().create_future()
                     renewal.set_result(Renewal(self._context.store.revision, 0))
-                await under_way.put((request.ID, renewal))
+                await in_flight.put((request.ID, renewal))
         finally:
-            await under_way.put(None)
+            await in_flight.put(None)
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, call: Call) -> LeaseTimeToLiveResponse:
         context, store = self._context, self._context.store
@@ -118,7 +118,7 @@ class LeaseService:
         context.fill_header(response.header, store.revision)
         lease = store.leases.get(request.ID)
         if lease is not None:
-            # Whole seconds, and the one that runs does not count: etcd's clients know it so.
+            # Whole seconds, not counting the current one, as etcd's clients expect.
             response.TTL = max(lease.left_ms(store.leases.clock_ms) - 1, 0) // 1000
             response.grantedTTL = lease.ttl_s
             if request.keys:
@@ -136,7 +136,8 @@ class LeaseService:
         return response
 
     async def _are_there_leases(self, call: Call) -> bool:
-        """Return whether the log may hold commands about leases. Raises ApiError if it must, and may not."""
+        """Return whether the log may hold commands about leases. If leases exist but those commands are not
+        allowed yet, allow them, or raise ApiError."""
         context = self._context
         if CommandKind.LEASE in context.replica.command_kinds:
             return True
@@ -145,5 +146,5 @@ class LeaseService:
             return True
         if not context.store.leases:
             return False
-        await context.allow(CommandKind.LEASE, call)  # the leases came with a backup
+        await context.allow(CommandKind.LEASE, call)  # the leases were restored from a backup
         return True

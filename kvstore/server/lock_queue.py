@@ -65,8 +65,8 @@ class Candidates:
         self._leaving: set[asyncio.Task[None]] = set()
 
     async def join(self, name: bytes, lease_id: int, value: bytes, call: Call) -> Candidate:
-        """Become a candidate, with `value`. Whoever is one already with this lease keeps its place. If the
-        caller goes away before, it is not a candidate."""
+        """Become a candidate, with `value`. An existing candidate with this lease keeps its position in the
+        queue. If the call is cancelled meanwhile, the key is removed again."""
         if not lease_id:
             lease_id = (await self._leases.grant(LeaseGrantRequest(TTL=SESSION_TTL_S), call)).ID
         joining = asyncio.create_task(self._put(prefix_of(name) + b"%x" % lease_id, lease_id, value, call))
@@ -84,14 +84,15 @@ class Candidates:
         return Candidate(key, before.create_revision or joined, lease_id, joined)
 
     async def change(self, txn: TxnRequest, call: Call) -> TxnResponse:
-        """Carry out a transaction that writes. Raises ApiError."""
+        """Execute a transaction that writes. Raises ApiError."""
         done = await self._context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString())
         assert isinstance(done, TxnResponse)
         return done
 
     async def wait_for_turn(self, name: bytes, candidate: Candidate, call: Call) -> int:
-        """Return the revision at which the candidate was found to be the first. If its caller goes away
-        before, it is no longer a candidate. Raises ApiError, also if its lease has ended."""
+        """Wait until the candidate is first in the queue, and return the revision at which it was. If the
+        call is cancelled meanwhile, the candidate leaves the queue. Raises ApiError, also if its lease has
+        expired."""
         request = RangeRequest(
             max_create_revision=candidate.revision,
             sort_target=RangeRequest.CREATE,
@@ -132,7 +133,8 @@ class Candidates:
         return stored is not None and unpack_header(stored)[0] == kv.create_revision
 
     def _leave_soon(self, candidate: Candidate | asyncio.Task[Candidate]) -> None:
-        """Delete the key of a caller that has gone. If that fails, its lease does it."""
+        """Delete the key of a cancelled call in the background. If that fails, the key expires with its
+        lease."""
         task = asyncio.create_task(self._leave(candidate))
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
@@ -148,7 +150,7 @@ class Candidates:
             timeout_s = self._context.settings.request_timeout_s
             await propose_own(self._context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
         except (RaftError, ApiError) as error:
-            logger.info("a candidate that has gone stays until its lease ends: %s", error)
+            logger.info("a cancelled lock or election waiter stays queued until its lease expires: %s", error)
 
 
 def prefix_of(name: bytes) -> bytes:
@@ -167,7 +169,8 @@ class Waits:
 
     @contextmanager
     def on(self, *names: bytes) -> Iterator[asyncio.Event]:
-        """Return an event that is set when one of them changes from now on, and perhaps when none does."""
+        """Return an event that is set when one of them changes from now on. Spurious wake-ups are
+        possible."""
         changed = asyncio.Event()
         if self._unfollow is None:
             self._unfollow = self._store.feed.follow_groups(self._receive)

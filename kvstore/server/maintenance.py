@@ -141,8 +141,8 @@ class MaintenanceService:
         return DefragmentResponse()
 
     async def move_leader(self, request: MoveLeaderRequest, call: Call) -> MoveLeaderResponse:
-        """Hand leadership to another voter, and answer when that leads. As in etcd, only the leader accepts
-        this, and the answer has no header."""
+        """Transfer leadership to another voter, and answer when that leads. As in etcd, only the leader
+        accepts this, and the answer has no header."""
         context = self._context
         context.admit(call)
         replica = context.replica
@@ -176,7 +176,7 @@ def _delays(status: ReplicaStatus, names: Mapping[int, str]) -> Iterator[str]:
 
 def _status_errors(status: ReplicaStatus) -> list[str]:
     """Return what is wrong with a member, for its status. etcd reports its own errors in the same place:
-    clients show these lines, and none takes a member for dead because of one."""
+    clients show these lines, and none considers a member dead because of one."""
     found = [] if status.leader else [NO_LEADER.message]
     if status.is_log_stalled:
         found.append(LOG_STALLED)
@@ -188,7 +188,7 @@ def _status_errors(status: ReplicaStatus) -> list[str]:
 
 
 BACKUPS_MAX = 4
-"""How many backups may be sent at a time. Each keeps the files of the state in which it began."""
+"""How many backups may be sent at a time. Each pins the files of the state in which it began."""
 
 
 class BackupService:

@@ -35,16 +35,16 @@ class Renewal(NamedTuple):
 
 
 class Renewals:
-    """All methods on the event loop's thread."""
+    """Batches lease renewals. All methods run on the event loop's thread."""
 
     def __init__(self, replica: Replica, timeout_s: float) -> None:
         self._replica = replica
         self._timeout_s = timeout_s
         self._waiting: list[tuple[int, asyncio.Future[Renewal]]] = []
-        """Limited by what the streams of clients may have under way."""
+        """The queued renewals. Bounded by how many each client's stream may have in flight."""
         self._task: asyncio.Task[None] | None = None
-        self._under_way: set[asyncio.Task[None]] = set()
-        """Commands. Each ends after `timeout_s`, so there are few."""
+        self._in_flight: set[asyncio.Task[None]] = set()
+        """The commands in flight. Each ends after `timeout_s` at most, so there are few."""
 
     def begin(self, lease_id: int) -> asyncio.Future[Renewal]:
         """Renew a lease. The future may raise ApiError."""
@@ -55,27 +55,27 @@ class Renewals:
         return future
 
     async def _run(self) -> None:
-        """Propose what waits, until nothing does."""
+        """Propose the queued renewals in batches, until none is left."""
         while self._waiting:
             batch = [each for each in self._waiting[:LEASES_AT_ONCE_MAX] if not each[1].done()]
             del self._waiting[:LEASES_AT_ONCE_MAX]
             if not batch:
                 continue
             renewing = asyncio.create_task(self._renew(batch))
-            self._under_way.add(renewing)
-            renewing.add_done_callback(self._under_way.discard)
+            self._in_flight.add(renewing)
+            renewing.add_done_callback(self._in_flight.discard)
             await asyncio.wait([renewing], timeout=BATCH_WAIT_S_MAX)
         self._task = None
 
     async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]]) -> None:
-        """Renew leases by one command, and tell those who wait."""
+        """Renew a batch of leases with one command, and resolve their futures."""
         try:
             renewed = await self._propose([lease_id for lease_id, _ in batch])
         except Exception as error:
-            told = error if isinstance(error, ApiError) else as_api_error("a renewal of leases", error)
+            failure = error if isinstance(error, ApiError) else as_api_error("a renewal of leases", error)
             for _, future in batch:
                 if not future.done():  # its client may have gone
-                    future.set_exception(_copy(told))
+                    future.set_exception(_copy(failure))
             return
         for (_, future), ttl_s in zip(batch, renewed.ttls_s, strict=True):
             if not future.done():
@@ -92,5 +92,5 @@ class Renewals:
 
 
 def _copy(error: ApiError) -> ApiError:
-    """Return an error for one more client: each has a traceback of its own."""
+    """Return a copy of an error, so that each client's has a traceback of its own."""
     return ApiError(error.code, error.message, applied=error.applied, retryable=error.retryable)

@@ -9,8 +9,8 @@ whether or not its disk has space.
     a delete in a txn, or   writes the tombstones of its keys at once, at most twice the size of the keys. Any
     with `prev_kv`          other delete needs no space worth mentioning (kvstore.mvcc.deletes)
 
-Requests that were admitted count until they are applied. Other members admit requests at the same time, so
-each may use an equal share of the room. kvstore.tasks.space measures it.
+An admitted request keeps its space reserved until it is applied. Other members admit requests at the same
+time, so each may use an equal share of the room. kvstore.tasks.space measures it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ DISK_BYTES_PER_STATE_BYTE: Final = 2.5
 """The same for a byte that a batch writes into LevelDB: it contains each value twice already."""
 
 FREE_DELETE_BYTES: Final = 1024 * 1024
-"""Tombstones for which a delete is not refused: the reserve is for them, too."""
+"""A delete whose tombstones take at most this much is never refused: the disk reserve covers them."""
 
 
 class Shortage(IntEnum):
@@ -61,7 +61,7 @@ def reason(shortage: int) -> str:
 
 
 class Limit(NamedTuple):
-    """What the disk of a member could take at some moment."""
+    """The room on a member's disk, as measured at some moment."""
 
     room_bytes: int
     written_bytes: int
@@ -78,20 +78,21 @@ class Room:
     def __init__(self, store: Store, count_members: Callable[[], int]) -> None:
         self._store = store
         self._count_members = count_members
-        self._held_bytes = 0
+        self._reserved_bytes = 0
         self._limits: Sequence[Limit] = ()
         self._is_short = False
         self.is_plenty = True
-        """Whether there is so much room on all disks that nothing need be counted."""
+        """Whether there is so much room on all disks that requests need not reserve any."""
 
     def update(self, limits: Sequence[Limit], *, is_short: bool) -> None:
-        """`limits`: of the members whose disks have little room. `is_short`: nothing may be added at all."""
+        """Set the `limits` of the members that are low on disk space. If `is_short`, nothing may be added at
+        all."""
         self._limits = limits
         self._is_short = is_short
         self.is_plenty = not limits and not is_short
 
     def left_bytes(self) -> float:
-        """Return what this member may add to every disk, requests under way included."""
+        """Return what this member may add to every disk, requests in flight included."""
         self._store.finish_write()  # a delayed batch is not counted yet
         written_bytes = self._store.written_bytes
         left = min(each.left_bytes(written_bytes) for each in self._limits)
@@ -118,8 +119,8 @@ class Room:
 
     @contextmanager
     def taken(self, needed_bytes: int, timeout_s: float) -> Iterator[None]:
-        """Count a request while it is under way. It may be applied until `timeout_s` is over, even if its
-        caller has gone. Raises NO_SPACE, TOO_MANY_REQUESTS."""
+        """Reserve space for a request while it is in flight. It may be applied until `timeout_s` is over,
+        even if its caller has gone. Raises NO_SPACE, TOO_MANY_REQUESTS."""
         if needed_bytes:
             if self._is_short:
                 raise NO_SPACE.error()
@@ -127,9 +128,9 @@ class Room:
                 left = self.left_bytes()
                 if needed_bytes > left:
                     raise NO_SPACE.error()
-                if needed_bytes > left - self._held_bytes:
+                if needed_bytes > left - self._reserved_bytes:
                     raise TOO_MANY_REQUESTS.error()
-        self._held_bytes += needed_bytes
+        self._reserved_bytes += needed_bytes
         is_over = False
         try:
             yield
@@ -139,9 +140,9 @@ class Room:
             raise
         finally:
             if is_over or not needed_bytes:
-                self._give_back(needed_bytes)
+                self._release(needed_bytes)
             else:
-                asyncio.get_running_loop().call_later(timeout_s, self._give_back, needed_bytes)
+                asyncio.get_running_loop().call_later(timeout_s, self._release, needed_bytes)
 
-    def _give_back(self, taken_bytes: int) -> None:
-        self._held_bytes -= taken_bytes
+    def _release(self, reserved_bytes: int) -> None:
+        self._reserved_bytes -= reserved_bytes

@@ -24,9 +24,10 @@ REQUEST_BYTES_MAX: Final = 16 * 1024
 BATCH_BYTES_MAX: Final = 256 * 1024
 """The size limit of a batch. It keeps entries small compared to what the log sends and writes at once."""
 OVERHEAD_BYTES_MAX: Final = 4
-"""What a batch adds to each request."""
+"""The framing overhead of each request in a batch."""
 TIMEOUT_SPREAD_MAX: Final = 0.05
-"""How much the timeouts of a batch may differ, as a share: the whole batch ends at the same moment."""
+"""How much the timeouts of a batch may differ, as a fraction: the whole batch times out at the same
+moment."""
 
 
 class Waiter(Protocol):
@@ -54,7 +55,7 @@ class _Batch:
         return not all(waiter.done() for waiter in self.waiting)
 
     def command(self) -> bytes:
-        """Return what goes into the log. A lone request goes as it came."""
+        """Return what goes into the log. A single request is proposed unbatched."""
         if len(self.requests) > 1:
             return encode_batch(self.kind, self.requests)
         lone_kind = CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN
@@ -80,7 +81,7 @@ class _Batch:
 
 
 class WriteBatches:
-    """All methods on the event loop's thread."""
+    """Collects puts and txns into batches, and proposes them. All methods run on the event loop's thread."""
 
     def __init__(self, replica: Replica, max_request_bytes: int) -> None:
         """`max_request_bytes`: the log takes commands of this size, and little more."""
@@ -90,7 +91,7 @@ class WriteBatches:
         self._proposed: dict[asyncio.Future[AckedResult], _Batch] = {}
 
     def join(self, request: PutRequest | TxnRequest, data: bytes, timeout_s: float, waiter: Waiter) -> bool:
-        """Add a request to the batch of this turn. Return False if this one must go alone.
+        """Add a request to the batch of this loop iteration. Return False if it must be proposed alone.
 
         `data`: the serialized `request`. `waiter` gets what `propose_acked` returns or raises.
         """
@@ -99,7 +100,7 @@ class WriteBatches:
             return False
         kind = CommandKind.PUTS if isinstance(request, PutRequest) else CommandKind.TXNS
         batch = self._open.get(kind)
-        # Without a leader, a request waits here and must be forgotten with its client: that is easier alone.
+        # Without a leader, a request waits here and must be dropped if cancelled: that is easier unbatched.
         if batch is None and (kind not in self._replica.command_kinds or not self._replica.leader):
             return False
         if not _can_share(request):
@@ -115,7 +116,8 @@ class WriteBatches:
         return True
 
     def forget_cancelled(self) -> None:
-        """A client has gone. Withdraw the batches that nobody awaits any more, as far as that is possible."""
+        """Handle a cancelled call: withdraw the batches that nobody awaits any more, as far as that is
+        possible."""
         for proposed, batch in self._proposed.items():
             if not batch.is_awaited:
                 proposed.cancel()

@@ -4,9 +4,9 @@
                 period (of at most an hour), and history below the oldest sample is compacted once a period.
     revision    keeps the last `retention` revisions, checked every five minutes.
 
-All members take samples, but only the leader proposes. So after a change of leader the new one knows the
-past. After a restart it does not, and one retention passes before the next compaction: late is harmless,
-early is not.
+All members take samples, but only the leader proposes. So after a change of leader the new one has the
+samples. After a restart it does not, and one retention period passes before the next compaction: late is
+harmless, early is not.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 PERIOD_S_MAX = 3600.0
 """The longest time between two compactions, however long the retention is (etcd)."""
-NOTES_PER_PERIOD = 10
+SAMPLES_PER_PERIOD = 10
 REVISION_INTERVAL_S = 300.0
 
 
@@ -46,8 +46,8 @@ class Policy(Protocol):
         """Time between two checks."""
         ...
 
-    def note(self, revision: int) -> None:
-        """Note the present revision. `due` is called an interval later."""
+    def sample(self, revision: int) -> None:
+        """Record the current revision. `due` is called an interval later."""
         ...
 
     def due(self, now_s: float, revision: int) -> int | None:
@@ -55,24 +55,24 @@ class Policy(Protocol):
         ...
 
     def compacted(self, now_s: float, revision: int) -> None:
-        """Learn that history below `revision` is gone."""
+        """Record that history below `revision` has been compacted."""
         ...
 
 
 class PeriodicPolicy:
     def __init__(self, retention_s: float, now_s: float) -> None:
         self._period_s = min(retention_s, PERIOD_S_MAX)
-        self.interval_s = self._period_s / NOTES_PER_PERIOD
-        self._notes: deque[int] = deque(maxlen=round(retention_s / self.interval_s) + 1)
+        self.interval_s = self._period_s / SAMPLES_PER_PERIOD
+        self._samples: deque[int] = deque(maxlen=round(retention_s / self.interval_s) + 1)
         """Once it is full, the first is the revision of `retention_s` ago."""
         self._next_s = now_s + retention_s
         self._last_revision = 0
 
-    def note(self, revision: int) -> None:
-        self._notes.append(revision)
+    def sample(self, revision: int) -> None:
+        self._samples.append(revision)
 
     def due(self, now_s: float, revision: int) -> int | None:
-        found = self._notes[0]
+        found = self._samples[0]
         return found if now_s >= self._next_s and found != self._last_revision else None
 
     def compacted(self, now_s: float, revision: int) -> None:
@@ -87,7 +87,7 @@ class RevisionPolicy:
         self._retention = retention
         self._last_revision = 0
 
-    def note(self, revision: int) -> None:
+    def sample(self, revision: int) -> None:
         pass
 
     def due(self, now_s: float, revision: int) -> int | None:
@@ -111,8 +111,8 @@ class AutoCompactor:
         sleep: Callable[[float], Awaitable[object]],
         timeout_s: float,
     ) -> None:
-        """`revision`: returns the store's. `now_s`, `sleep`: a monotonic clock. `timeout_s`: of a
-        proposal."""
+        """`revision` returns the store's revision. `now_s` and `sleep` are a monotonic clock. `timeout_s` is
+        the timeout of a proposal."""
         self._replica = replica
         self._revision = revision
         self._now_s = now_s
@@ -128,7 +128,7 @@ class AutoCompactor:
         """Check and compact until cancelled. After a failure the next check tries again."""
         policy = self._policy
         while True:
-            policy.note(self._revision())
+            policy.sample(self._revision())
             await self._sleep(policy.interval_s)
             replica = self._replica
             if replica.leader != replica.node_id:

@@ -8,10 +8,10 @@ Locks after an outage
     Clients that hold locks do track it (`kvstore.lock_leases`). They count from when they sent the last
     renewal that was acknowledged, and ignore responses that arrive after the TTL.
 
-    A new leader knows for how long before its election no write was sent that had been acknowledged by then
-    (`Replica.quiet_s`). If that is longer than the TTL of a lock's lease, its client has given up, alive or
-    not. So the leader revokes that lease immediately. It spares those granted in its own term, whose clients
-    have only just arrived.
+    A new leader knows a period before its election such that no write sent during it had been acknowledged by
+    the election (`Replica.quiet_s`). If that is longer than the TTL of a lock's lease, its client has given
+    up, alive or not. So the leader revokes that lease immediately. It spares those granted in its own term,
+    whose clients have only just arrived.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvstore.mvcc.keys import split_stored
 from kvstore.mvcc.leases import ADVANCE_MS_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, LeaseTime
 from kvstore.replica import propose_own
-from kvstore.server.command_kinds import is_good_for_all
+from kvstore.server.command_kinds import can_allow
 from raft import RaftError
 
 if TYPE_CHECKING:
@@ -38,30 +38,30 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.5
-"""The time between two commands that move the clock. Each is an entry in the log, even when nothing else
-happens."""
+"""The time between two commands that advance the lease clock. Each is an entry in the log, even when nothing
+else happens."""
 
 LEASES_AT_ONCE_MAX: Final = 64
 """How many leases a command revokes. The next command follows when this one is applied, so a hundred thousand
-leases that end together leave room for other writes."""
+leases that expire together leave room for other writes."""
 
 
 DRIFT_MAX: Final = 0.005
-"""By which part the clock of a client may be slower than ours. NTP changes the speed of each by less than a
-thousandth."""
+"""The fraction by which a client's clock may run slower than ours. NTP changes the rate of each by less than
+a thousandth."""
 
 
 class Stopwatch:
-    """Measures how long the clock of the leases has shown its present value, as far as this member saw it.
-    Has no clock of its own."""
+    """Measures how long the lease clock has had its current value, as observed by this member. The caller
+    supplies the time."""
 
     def __init__(self) -> None:
         self._clock_ms = -1
         self._since_s = 0.0
 
     def passed_ms(self, clock_ms: int, now_s: float) -> int:
-        """Return by how much the clock may move on from `clock_ms`, which it shows now. `now_s`: a monotonic
-        time."""
+        """Return how far the lease clock may advance from its current value, `clock_ms`. `now_s` is a
+        monotonic time."""
         if clock_ms != self._clock_ms:
             self._clock_ms, self._since_s = clock_ms, now_s
         return max(0, min(int((now_s - self._since_s) * 1000), ADVANCE_MS_MAX))
@@ -85,10 +85,10 @@ class LeaseExpiry:
         self._sleep = sleep
         self._stopwatch = Stopwatch()
         self._term = 0
-        """The last one in which this member has looked for lost locks."""
+        """The last term in which this member has checked for lost locks."""
 
     async def run(self) -> None:
-        """Let time pass for the leases, and revoke those whose time is over, until cancelled."""
+        """Advance the lease clock and revoke expired leases, until cancelled."""
         while True:
             await self._sleep(INTERVAL_S)
             try:
@@ -103,26 +103,26 @@ class LeaseExpiry:
             self._stopwatch.reset()
             return
         if CommandKind.LEASE not in replica.command_kinds:
-            # The leases came with a backup.
-            if is_good_for_all(self._context, CommandKind.LEASE):
+            # The leases were restored from a backup.
+            if can_allow(self._context, CommandKind.LEASE):
                 await replica.allow_command_kind(CommandKind.LEASE, timeout_s=self._timeout_s)
             return
         if replica.term != self._term:
-            await self._end_lost_locks()
+            await self._revoke_lost_locks()
         from_ms = leases.clock_ms
         passed_ms = self._stopwatch.passed_ms(from_ms, self._now_s())
         if passed_ms:
             await self._propose(LeaseCommand(time=LeaseTime(from_ms=from_ms, to_ms=from_ms + passed_ms)))
             self._stopwatch.passed_ms(leases.clock_ms, self._now_s())
-        # While a command is under way, this member may be deposed, and its state replaced.
+        # While a command is in flight, this member may be deposed, and its state replaced.
         while replica.leader == replica.node_id:
             over = self._context.store.leases.over(LEASES_AT_ONCE_MAX)
             if not over:
                 break
             await self._propose(LeaseCommand(expire=Leases(ids=over)))
 
-    async def _end_lost_locks(self) -> None:
-        """End the leases of locks whose clients had given up when this member was elected."""
+    async def _revoke_lost_locks(self) -> None:
+        """Revoke the leases of locks whose clients had given up when this member was elected."""
         replica, store = self._context.replica, self._context.store
         term, quiet_s = replica.term, replica.quiet_s
         await replica.read_barrier(timeout_s=self._timeout_s)
@@ -139,16 +139,18 @@ class LeaseExpiry:
             and lease.ttl_s * (1 + DRIFT_MAX) <= quiet_s
         ]
         for first in range(0, len(lost), LEASES_AT_ONCE_MAX):
-            ending = (self._end_older(each, revision) for each in lost[first : first + LEASES_AT_ONCE_MAX])
+            ending = (
+                self._revoke_if_older(each, revision) for each in lost[first : first + LEASES_AT_ONCE_MAX]
+            )
             await asyncio.gather(*ending)
         self._term = term
 
-    async def _end_older(self, lease_id: int, revision: int) -> None:
-        """End a lease that had keys at `revision`."""
+    async def _revoke_if_older(self, lease_id: int, revision: int) -> None:
+        """Revoke a lease if it had keys at `revision`."""
         store = self._context.store
         found = [store.get_nowait(key) for key in await store.leased_keys(lease_id)]
         if any(stored is not None and split_stored(stored)[0] <= revision for stored in found):
-            with suppress(ApiError):  # its client lives, and was faster
+            with suppress(ApiError):  # its client is alive, and revoked it first
                 await self._propose(LeaseCommand(revoke=lease_id))
 
     @property

@@ -16,7 +16,7 @@ from kvstore.commands import CommandKind, later_kinds
 from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.replica import propose_own
-from kvstore.server.command_kinds import is_good_for_all
+from kvstore.server.command_kinds import can_allow
 from kvstore.server.context import ApiContext
 from raft import ChangeRefusal, ChangeRefused, RaftError, Stopping
 
@@ -25,19 +25,20 @@ logger = logging.getLogger(__name__)
 PUBLISH_BACKOFF_S: Final = 0.5
 """The backoff between attempts, so that a member without a leader does not spin."""
 REFUSED_BACKOFF_S: Final = 10.0
-"""The same while the ack policy needs the labels that were there before: only a person can end that."""
+"""The backoff while the ack policy depends on this member's previous labels. Only an operator can resolve
+that."""
 
 
 async def publish_member(
     context: ApiContext, name: str, client_urls: Sequence[str], *, is_upgrade_finished: bool = False
 ) -> None:
     """Publish this member's name, its client URLs and the commands it knows, unless that is done already.
-    Tries until it succeeds.
+    Retries until it succeeds.
 
-    If it has run an earlier release, it publishes also that it may go back to that, unless
-    `is_upgrade_finished`.
+    If the member has run an earlier release, it also publishes that it may be downgraded to that release,
+    unless `is_upgrade_finished`.
 
-    Run it as a task beside the server. It ends by itself, or by Stopping. Retrying it after an unknown
+    Run it as a task beside the server. It returns when done, or raises Stopping. Retrying it after an unknown
     outcome is safe: the command replaces what it stored before.
     """
     member_id = context.replica.node_id
@@ -87,33 +88,33 @@ async def _publish(context: ApiContext, request: PublishRequest) -> bool:
 
 
 async def allow_put_batches(context: ApiContext) -> None:
-    """Let puts that arrive together share an entry of the log, and txns as well, if no member may go back to
-    a release that does not know such entries. The member that publishes itself last finds that so.
+    """Enable batches of puts and of txns in the log, unless a member may be downgraded to a release that does
+    not know such entries. The last member to publish its attributes finds this condition met.
 
-    Run it after `publish_member`. It ends by itself, or by Stopping.
+    Run it after `publish_member`. It returns when done, or raises Stopping.
     """
     replica = context.replica
     for kind in (CommandKind.PUTS, CommandKind.TXNS):
-        while kind not in replica.command_kinds and is_good_for_all(context, kind):
+        while kind not in replica.command_kinds and can_allow(context, kind):
             try:
                 await replica.allow_command_kind(kind, timeout_s=context.settings.request_timeout_s)
             except Stopping:
                 raise
             except RaftError as error:
-                logger.info("writes cannot share entries of the log yet: %s", error)
+                logger.info("cannot enable write batching yet: %s", error)
                 await asyncio.sleep(PUBLISH_BACKOFF_S)
 
 
 async def publish_labels(context: ApiContext, labels: tuple[tuple[str, str], ...]) -> None:
-    """Replace the labels of this member in the configuration. Tries until that is committed.
+    """Replace the labels of this member in the configuration. Retries until that is committed.
 
-    Run it as a task beside the server. It ends by itself, or by Stopping.
+    Run it as a task beside the server. It returns when done, or raises Stopping.
     """
     replica, timeout_s = context.replica, context.settings.request_timeout_s
     while True:
         delay_s = PUBLISH_BACKOFF_S
         try:
-            # While this member was down, others may have changed its labels. Its log may not tell that yet.
+            # While this member was down, others may have changed its labels. Its log may not show that yet.
             await replica.read_barrier(timeout_s=timeout_s)
             own = replica.members.get(replica.node_id)
             if own is not None and own.labels == labels:

@@ -4,15 +4,15 @@ They are refused before they are proposed, never while they are applied: every m
 committed, or the states would differ.
 
     measured    by each member: the free space on its disk, and the size of its state
-    published   by a member when it becomes short of space, and when it no longer is. While its disk has
-                little room, also how much that is
+    published   by a member when it becomes short of space, and when it no longer is. While its disk space is
+                low, it also publishes how much is left
     refused     by every member while it is short itself, or is connected to one that is. A member that is
-                down fills no disk, and must not keep the others from writing. Before that, requests are
-                counted, so that those under way fit (kvstore.server.room)
+                down fills no disk, and must not keep the others from writing. Before that, requests
+                reserve space, so that those in flight fit (kvstore.server.room)
 
 Whatever frees space continues: deletes, compactions, and transactions of the coordinator that have begun.
-These and the background work (merges of LevelDB, the next file of the log) need space themselves, for which
-there is the reserve.
+These and the background work (LevelDB's compactions, the next log segment) need space themselves. The
+*reserve*, an amount of disk space that is kept free, provides it. *Room* is the free space above the reserve.
 """
 
 from __future__ import annotations
@@ -31,28 +31,29 @@ from kvstore.tasks.publication import change_published
 
 logger = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.25
+MEASURE_INTERVAL_S: Final = 0.25
 """The time between two measurements. What is written meanwhile must fit into the reserve."""
 
 PUBLISH_BACKOFF_S: Final = 1.0
 """The backoff after a failed attempt to publish."""
 
 LITTLE_ROOM_BYTES: Final = 1024 * 1024 * 1024
-"""With less than this above the reserve, requests are counted. Three members may each have 64 MiB of them
-under way (NodeConfig.proposals_waiting_bytes_max), which take five times that on every disk."""
+"""With less than this above the reserve, requests must reserve space. Three members may each have 64 MiB of
+them in flight (NodeConfig.proposals_waiting_bytes_max), which take five times that on every disk."""
 
-ROOM_NEWS_SHARE: Final = 0.25
-"""How much the room must differ from what the others know before it is published again."""
+REPUBLISH_SHARE: Final = 0.25
+"""The fraction by which the room must differ from the published value before it is published again."""
 
 TIGHT_RESERVES: Final = 1.5
-"""With less free space than this many reserves the disk begins to be full. That ends with more than
-`ROOMY_RESERVES`."""
+"""With less free space than this many times the reserve, the disk counts as nearly full. It stops counting so
+above `ROOMY_RESERVES` times the reserve."""
 ROOMY_RESERVES: Final = 2.0
 CRITICAL_RESERVES: Final = 0.5
-"""With less free space than this part of the reserve, nobody may keep what was deleted."""
+"""With less free space than this fraction of the reserve, no reader may pin deleted data on the disk."""
 
 RECOVERED_SHARE: Final = 0.1
-"""How far a limit must be undercut again before writes are accepted. Otherwise they would alternate."""
+"""Hysteresis: the fraction by which a member must be back within a limit before writes are accepted again. It
+prevents flapping."""
 
 
 class Space(NamedTuple):
@@ -70,19 +71,18 @@ class SpaceLimits(NamedTuple):
     """The maximum size of the state; 0: limited only by the disk."""
 
     def is_tight(self, space: Space, *, before: bool) -> bool:
-        """Whether the disk begins to be full."""
+        """Whether the disk is nearly full. `before` is the previous result."""
         return space.free_bytes < self.reserve_bytes * (ROOMY_RESERVES if before else TIGHT_RESERVES)
 
     def room_bytes(self, space: Space, *, before: int) -> int:
-        """Return how much the disk can take above the reserve, at least 1; 0 if that is plenty. `before`: the
-        result until now."""
+        """Return how much the disk can take above the reserve, at least 1; 0 if that is plenty. `before` is
+        the previous result."""
         room_bytes = space.free_bytes - self.reserve_bytes
         plenty_bytes = LITTLE_ROOM_BYTES * (1 + RECOVERED_SHARE if before else 1)
         return max(room_bytes, 1) if self.reserve_bytes and room_bytes < plenty_bytes else 0
 
     def shortage(self, space: Space, before: Shortage = Shortage.NONE) -> Shortage:
-        """Return what a member with this much `space` is short of. `before`: what it was short of until
-        now."""
+        """Return what a member with this much `space` is short of. `before` is the previous result."""
         reserve, quota = float(self.reserve_bytes), float(self.quota_bytes)
         if before is Shortage.DISK:
             reserve *= 1 + RECOVERED_SHARE
@@ -96,7 +96,7 @@ class SpaceLimits(NamedTuple):
 
 
 class SpaceWatch:
-    """One member's part."""
+    """Monitors this member's disk space, publishes shortages, and tracks those of the other members."""
 
     def __init__(
         self,
@@ -105,9 +105,9 @@ class SpaceWatch:
         measure: Callable[[], Space],
         make_way: Callable[[bool], None] = lambda is_tight: None,
     ) -> None:
-        """`measure` is called in a thread, since a disk may let it wait. It may raise OSError. `make_way` is
-        called after each measurement: with True while the disk begins to be full, to remove what can be
-        spared before writes are refused, and otherwise with False."""
+        """`measure` is called in a thread, since it may block on the disk. It may raise OSError. `make_way`
+        is called after each measurement: with True while the disk is nearly full, to delete expendable files
+        before writes are refused, and otherwise with False."""
         self._context = context
         self._limits = limits
         self._measure = measure
@@ -116,22 +116,22 @@ class SpaceWatch:
         self._is_critical = False
         self._own = Shortage.NONE
         self._room = Limit(0, 0)
-        """The room of this member. No bytes mean that there is plenty."""
+        """The room of this member. 0 bytes means that there is plenty."""
         self._measure_failed = ""
 
     async def run(self) -> None:
         """Measure and publish until cancelled. This member must have published its name."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._keep_looking())
+            tasks.create_task(self._keep_measuring())
             tasks.create_task(self._keep_publishing())
 
-    async def _keep_looking(self) -> None:
+    async def _keep_measuring(self) -> None:
         while True:
             await self.look()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(MEASURE_INTERVAL_S)
 
     async def look(self) -> None:
-        """Find out who is short of space now."""
+        """Measure this member's space, and update which members are short of it."""
         context = self._context
         written_bytes = context.store.written_bytes  # what is written from here on may not be measured
         try:
@@ -176,11 +176,11 @@ class SpaceWatch:
         return Limit(published.room_bytes, written_bytes)
 
     def _published(self) -> Sequence[PublishRequest]:
-        """Return what the other members have published, as far as they are there."""
+        """Return the published attributes of the other members that are connected."""
         replica = self._context.replica
         published = self._all_published()
-        there = [each for each in replica.status().connected if each in replica.members]
-        return [published[each] for each in there if each in published]
+        connected = [each for each in replica.status().connected if each in replica.members]
+        return [published[each] for each in connected if each in published]
 
     def _all_published(self) -> Mapping[int, PublishRequest]:
         try:
@@ -190,15 +190,15 @@ class SpaceWatch:
 
     async def _keep_publishing(self) -> None:
         while True:
-            delay_s = LOOK_S
-            if self._is_news() and not await change_published(
+            delay_s = MEASURE_INTERVAL_S
+            if self._needs_publishing() and not await change_published(
                 self._context, shortage=self._own, room_bytes=self._room.room_bytes
             ):
                 delay_s = PUBLISH_BACKOFF_S
             await asyncio.sleep(delay_s)
 
-    def _is_news(self) -> bool:
-        """Whether this member has measured something else than the others know."""
+    def _needs_publishing(self) -> bool:
+        """Whether the latest measurement differs enough from the published one to be published."""
         own = self._all_published().get(self._context.replica.node_id)
         if own is None:
             return False
@@ -208,4 +208,4 @@ class SpaceWatch:
         if self._own or not room_bytes:
             return False
         difference = room_bytes - self._published_room(own).left_bytes(self._context.store.written_bytes)
-        return abs(difference) > ROOM_NEWS_SHARE * room_bytes
+        return abs(difference) > REPUBLISH_SHARE * room_bytes

@@ -1,12 +1,12 @@
 """Compares the members' states regularly, to find a difference whatever its cause.
 
-    begun     The leader publishes a comparison. So each member meets it at the same place in the log, and
-              hashes its state as of there, in a small share of its time.
+    begun     The leader publishes a comparison. So each member applies it at the same log index, and
+              hashes its state as of that index, in the background and at a limited rate.
     hashed    Each member publishes that it has begun, and then its hash, in the record that also has its
-              name. The log brings that to all. The next comparison waits until all have done so.
+              name. The log replicates it to all. The next comparison waits until all have done so.
     judged    A majority with one hash is right. A member with another hash marks its state as corrupt and
-    exits, and its next start rebuilds the state. If there is no majority, and the members that are still
-              hashing cannot make one, nobody can tell which state is right, and all report that.
+              exits, and its next start rebuilds the state. If there is no majority, and the members that are
+              still hashing cannot make one, nobody can tell which state is right, and all report that.
 
 A member that runs release c576c7b keeps these records, but hashes nothing.
 """
@@ -27,15 +27,15 @@ from kvstore.tasks.publication import change_published
 
 logger = logging.getLogger(__name__)
 
-LOOK_S: Final = 5.0
-"""Between two looks at what the others have published."""
+POLL_INTERVAL_S: Final = 5.0
+"""The interval between checks of what the other members have published."""
 
 
 class StateComparison:
-    """One member's part."""
+    """Runs this member's part of the comparisons: hashing, publishing and judging."""
 
     def __init__(self, context: ApiContext, period_s: float) -> None:
-        """`period_s`: from the end of a comparison to the next."""
+        """`period_s` is the time from the end of one comparison to the start of the next."""
         self._context = context
         self._store = context.store
         self._replica = context.replica
@@ -52,13 +52,13 @@ class StateComparison:
     async def run(self) -> None:
         """Take part until cancelled. This member must have published its name, which has also removed what it
         published about its state before it was started."""
-        # A form without a comparison: it can take part, and has not yet. See `_is_due`.
+        # A hash form without a comparison number means: able to take part, but has not yet. See `_is_due`.
         await change_published(self._context, hash_form=FORM)
         self._store.on_comparison = self._begin
         self._ended_s = self._now_s()
         try:
             while True:
-                await asyncio.sleep(min(LOOK_S, self._period_s))
+                await asyncio.sleep(min(POLL_INTERVAL_S, self._period_s))
                 if self._answering is not None and self._answering.done():
                     self._answering.result()
                     self._answering = None
@@ -122,7 +122,7 @@ class StateComparison:
         while True:  # the next comparison waits for this
             if await change_published(self._context, **answer):
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _judge(self) -> None:
         published = self._store.published_members()

@@ -181,9 +181,9 @@ async def test_the_others_know_how_much_room_a_small_disk_has(
     small = SpaceWatch(ApiContext(member.store, replica), LIMITS, lambda: Space(LIMITS.reserve_bytes + 5000))
     await publish_member(small._context, "n5", ())
     await small.look()
-    assert small._is_news()
+    assert small._needs_publishing()
     assert await change_published(small._context, room_bytes=5000)
-    assert not small._is_news()
+    assert not small._needs_publishing()
 
     replica.node_id = own
     monkeypatch.setattr(replica, "status", lambda: LocalStatus(connected=frozenset({OTHER})))
@@ -197,7 +197,7 @@ async def test_the_others_know_how_much_room_a_small_disk_has(
         await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(1000)))
     replica.node_id = OTHER
     await small.look()
-    assert small._is_news()  # the others think that there is less
+    assert small._needs_publishing()  # the others think that there is less
 
 
 async def test_a_disk_that_cannot_be_measured_changes_nothing(
