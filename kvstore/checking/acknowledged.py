@@ -35,7 +35,7 @@ from kvstore.checking.history import (
 from kvstore.checking.revision_checker import Violation
 
 VIOLATIONS_MAX: Final = 100
-"""A store that lost its disk lost everything, and nobody reads a million lines about that."""
+"""The limit for reported violations. A store that lost its disk would otherwise yield one for every write."""
 
 Fate = Literal["taken", "possible", "refused", "not-taken"]
 
@@ -136,7 +136,7 @@ class _Check:
                 writers.count += fate in ("taken", "possible")
 
     def _note_part(self, operation: Operation, op: object, result: Result) -> None:
-        """Note what an acknowledged put or delete did."""
+        """Record what an acknowledged put or delete did."""
         if isinstance(op, Put):
             self._note_values(operation, (op,), "taken")
             self._note_last(op.key, _Last(operation.revision, operation, op.value, op.lease))
@@ -221,10 +221,10 @@ class _Check:
     ) -> Violation:
         by_fate = writers.by_fate if writers is not None else {}
         if "refused" in by_fate:
-            text = f"{who} a value of {data_text(kv.key)} whose write was refused for certain"
+            text = f"{who} a value of {data_text(kv.key)} whose write was definitely refused"
             return Violation("refused-but-applied", text, (by_fate["refused"], *readers))
         if "not-taken" in by_fate:
-            text = f"{who} a value of {data_text(kv.key)} that stands in the branch that was not taken"
+            text = f"{who} a value of {data_text(kv.key)} from the branch that was not taken"
             return Violation("wrong-branch", text, (by_fate["not-taken"], *readers))
         text = f"{who} a value of {data_text(kv.key)} at revision {kv.mod_revision} that nobody wrote"
         return Violation("phantom", text, readers)

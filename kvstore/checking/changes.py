@@ -1,11 +1,11 @@
-"""Checks what clients were told about changes, leases and locks, against all changes of the store in order.
+"""Checks the changes, leases and locks that clients observed against the store's complete change log.
 
-A watch of every key from the beginning is enough to know the whole past, and proves itself: revisions have
-no gap, and each put tells how often its key was written before. So an event that is missing, comes twice or
-in a wrong order contradicts the others.
+A watch of every key from the beginning yields the whole history, and is self-checking: revisions have no
+gaps, and each put carries the version of its key. So an event that is missing, duplicated or out of order
+contradicts the others.
 
-Everything else is compared with that past: other watches, reads, acknowledged writes, the keys of leases that
-ended, and who was the first to ask for a lock.
+Everything else is compared with that history: other watches, reads, acknowledged writes, the keys of leases
+that ended, and who was the first to ask for a lock.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ class Change(NamedTuple):
 
 
 class Past:
-    """The keys of a store at one revision after the other."""
+    """The keys of a store, replayed revision by revision."""
 
     def __init__(self, revision: int = 1, leased: bytes = b"\xff") -> None:
-        """`leased`: a prefix of keys that only the end of their lease deletes."""
+        """`leased` is the prefix of keys that are deleted only when their lease ends."""
         self.revision = revision
         self.keys: dict[bytes, Change] = {}
         self._leased = leased
         self._ended: set[int] = set()
 
     def follow(self, changes: Sequence[Change]) -> Iterator[str]:
-        """Take over the changes of the next revision, and yield what is wrong with them."""
+        """Apply the changes of the next revision, and yield what is wrong with them."""
         revision = changes[0].revision
         if revision != self.revision + 1:
             yield f"revision {revision} came after {self.revision}"
@@ -66,7 +66,7 @@ class Past:
         self.keys[change.key] = change
 
     def _leases_ended(self, revision: int, old: Sequence[Change]) -> Iterator[str]:
-        """Check that leases whose keys are gone took all of them along."""
+        """Check that a lease that ended at this revision deleted all of its keys."""
         ended = {one.lease for one in old if one.key.startswith(self._leased) and one.key not in self.keys}
         if not ended:
             return
@@ -76,27 +76,27 @@ class Past:
                 yield f"{change.key!r} outlived the end of its lease at revision {revision}"
 
     def first(self, name: bytes) -> Change | None:
-        """Return the oldest key below `name`: who has this lock, or is elected."""
+        """Return the oldest key below `name`: the holder of that lock, or the elected leader."""
         candidates = (change for key, change in self.keys.items() if key.startswith(name + b"/"))
         return min(candidates, key=lambda change: change.create_revision, default=None)
 
 
 def by_revision(changes: Sequence[Change]) -> Iterator[list[Change]]:
-    """Yield the changes of one revision after the other."""
+    """Yield the changes grouped by revision."""
     for _, group in groupby(changes, key=lambda change: change.revision):
         yield list(group)
 
 
-def difference(told: Sequence[Change], expected: Sequence[Change]) -> str | None:
-    """Return the first difference between what a watch was told and what happened, or None."""
-    for position, (one, other) in enumerate(zip_longest(told, expected)):
+def difference(received: Sequence[Change], expected: Sequence[Change]) -> str | None:
+    """Return the first difference between what a watch received and what happened, or None."""
+    for position, (one, other) in enumerate(zip_longest(received, expected)):
         if one == other:
             continue
-        if one is not None and one in told[:position]:
+        if one is not None and one in received[:position]:
             return f"{_named(one)} came twice"
         if other is None:
             return f"{_named(one)} never happened"
-        if other not in told[position:]:
+        if other not in received[position:]:
             return f"{_named(other)} is lost"
         return f"{_named(one)} came before {_named(other)}"
     return None

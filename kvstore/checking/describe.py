@@ -92,7 +92,7 @@ def result_text(result: Result) -> str:
 
 
 def change_text(change: Change) -> str:
-    """Return a change that a watch was told."""
+    """Describe a change that a watch received."""
     if change.value is None:
         return f"the delete of {data_text(change.key)} at revision {change.revision}"
     return f"the put of {data_text(change.key)} = {data_text(change.value)} at revision {change.revision}"

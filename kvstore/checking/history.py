@@ -3,12 +3,12 @@
 The rules are those of etcd's robustness tests and of Jepsen:
 
 * A client process has one request outstanding at a time.
-* A write that met an error is `info`: it may have been applied, may be applied later, or never. It is
+* A write that got an error is `info`: it may have been applied, may be applied later, or never. It is
   `fail` only if the server itself proved that nothing was done. If an unknown write counted as failed, a
   checker would accept a store that loses or doubles writes.
 * A write is `ok` if its error says that it is done, and at which revision, and its answer is known
   anyway: that of a put that does not ask for the previous value. Otherwise it is `info`.
-* A read that met an error proves nothing, and is dropped.
+* A read that got an error proves nothing, and is dropped.
 * Written values are unique, so that a value in the store identifies the write that put it there.
 
 Requests and results here are plain values, not protobuf messages: the checkers must not know how a
@@ -104,7 +104,7 @@ class Watch:
     key: bytes
     range_end: bytes
     start_revision: int
-    """The first revision of which it must be told."""
+    """The first revision that the watch must receive."""
 
 
 LeaseRequest: TypeAlias = Grant | Renew | Revoke
@@ -142,7 +142,7 @@ class LeaseResult:
 
 @dataclass(frozen=True, slots=True)
 class Events:
-    """What a watch was told at a time."""
+    """The events in one reply to a watch."""
 
     changes: tuple[Change, ...]
 
@@ -171,7 +171,7 @@ class Operation:
     error: str = ""
     """The error message. An acknowledged write may have one as well, if it is done but not as requested."""
     gave_up_ns: int | None = None
-    """When the caller of a call with unknown outcome stopped waiting. This is for pictures only, and says
+    """When the caller of a call with unknown outcome stopped waiting. This is for the timeline only, and says
     nothing about the effect."""
     line: int = field(default=0, compare=False)
     """The line of the call in its file; 0 if it comes from no file."""
@@ -201,7 +201,7 @@ def is_final_read(operation: Operation) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """An event in the cluster, for pictures: a fault, or a new leader."""
+    """An event in the cluster, for the timeline: a fault, or a new leader."""
 
     at_ns: int
     text: str
@@ -219,7 +219,8 @@ class History:
     initial: dict[bytes, Kv] = field(default_factory=dict)
     """The content of the store when the run began."""
     replies: list[Operation] = field(default_factory=list)
-    """What watches were told, in order. Each reply has the form of a call, with the id of its watch."""
+    """The replies that watches received, in order. Each reply has the form of a call, with the id of its
+    watch."""
 
     def count(self, outcome: Outcome) -> int:
         return sum(operation.outcome == outcome for operation in self.operations)
@@ -285,7 +286,7 @@ def may_be_stale(request: Request) -> bool:
 
 
 def leases_of(request: Request) -> set[int]:
-    """Return the leases that keys get by `request`."""
+    """Return the leases to which `request` attaches keys."""
     ops = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
     return {op.lease for op in ops if isinstance(op, Put) and op.lease}
 

@@ -89,7 +89,7 @@ class HistoryWriter:
             self._write(event)
 
     def told(self, reply: Operation) -> None:
-        """Record what a watch was told (`History.replies`)."""
+        """Record a reply that a watch received (`History.replies`)."""
         if reply.id not in self._watches:
             self._watches.add(reply.id)
             self._write(_watch_event(reply))
@@ -195,7 +195,7 @@ def _change_shape(change: Change) -> dict[str, Any]:
 
 
 def _clean(text: str) -> str:
-    """An error's text may hold what a server sent, which may be no text."""
+    """Make text encodable as UTF-8. An error message may contain arbitrary bytes from a server."""
     return text.encode("utf-8", "backslashreplace").decode()
 
 
@@ -276,7 +276,7 @@ def _result_shape(result: Result) -> dict[str, Any]:
 def read_history(file: BinaryIO, name: str, *, progress: Callable[[int], None] | None = None) -> History:
     """Read a whole history. Raises HistoryUnreadable, OSError.
 
-    `name` is what errors call the file; `progress` is told the number of lines now and then.
+    `name` is what errors call the file; `progress` is called periodically with the number of lines read.
     """
     reader = _Reader(name)
     try:
@@ -361,7 +361,7 @@ class _Reader:
         elif kind == "initial":
             kv = _kv(fields.object("kv"))
             if self._by_id:
-                raise Fault("type", "what was there before the run stands before the first call")
+                raise Fault("type", "initial keys must come before the first call")
             if self._history.initial.setdefault(kv.key, kv) is not kv:
                 raise Fault("kv.key", "is there twice")
         else:

@@ -1,5 +1,5 @@
-"""Draws a checked history as a timeline: a lane for each client and each watch, with the calls of each fault
-marked."""
+"""Draws a checked history as a timeline: a lane for each client and each watch, with the calls of each
+violation marked."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.checking.timeline import Fault, Kind, Lane, Moment, Note, Span, Tim
 from kvstore.checking.verdict import Report
 
 OPERATIONS_DRAWN_MAX: Final = 200_000
-"""A page with this many calls has about 40 MB. If there are more, only those around the first fault are
+"""A page with this many calls has about 40 MB. If there are more, only those around the first violation are
 drawn."""
 SHORT_TEXTS_FROM: Final = 20_000
 SHORT_CHARACTERS: Final = 120
@@ -114,8 +114,8 @@ def _end_ns(operation: Operation) -> int:
 
 
 def _lanes(operations: Sequence[Operation]) -> tuple[list[Lane], dict[int, int]]:
-    """Return the lanes, and the lane of each client. After an unknown outcome clients take a new number. So
-    a client that begins when another has ended continues its lane; otherwise a long run would have
+    """Return the lanes, and the lane of each client. After an unknown outcome a client takes a new process
+    id. So a client that begins when another has ended continues its lane; otherwise a long run would have
     thousands of lanes."""
     first: dict[int, int] = {}
     last: dict[int, int] = {}

@@ -10,7 +10,7 @@ NUMBER_MAX: Final = 2**63 - 1
 
 
 class Fault(ValueError):
-    """A field is wrong. The caller knows the line."""
+    """A field is invalid. The caller adds the line number."""
 
     def __init__(self, field: str, text: str) -> None:
         super().__init__(text)

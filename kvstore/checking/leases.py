@@ -1,8 +1,8 @@
-"""Checks that no lease ended before its time, and that all its keys ended with it.
+"""Checks that no lease expired early, and that all its keys were deleted with it.
 
 A lease lives for its time to live after each renewal. That is counted from when its client sent the renewal,
 since the store began to count later. Clients learn of an end when a renewal finds no lease, or when a watch
-is told of a delete that nobody asked for.
+receives a delete that nobody asked for.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ def lease_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[O
 
 
 def key_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Operation]:
-    """Return the same as a delete of each key, for those who look at each key alone."""
+    """Like `lease_ends`, but with a delete for each leased key, for checkers that examine each key
+    separately."""
     begin_ns = min((one.call_ns for one in operations), default=0)
     leased = [(kv.key, begin_ns) for kv in initial if kv.lease]
     for operation in operations:
@@ -66,20 +67,20 @@ def key_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Ope
 
 
 class _End(NamedTuple):
-    """What shows that a lease is over."""
+    """Evidence that a lease has ended."""
 
     lease: int
-    told: Operation
+    evidence: Operation
     revision: int
     """The keys were deleted at this revision or before; 0 if nobody knows."""
     left: tuple[bytes, Operation] | None = None
-    """A key that was not deleted then, and who told that it had the lease."""
+    """A key that was not deleted then, and the reply that showed it with the lease."""
 
 
 def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) -> list[Violation]:
     """Return what is wrong: lease-ended-early, outlived-lease."""
     renewals: dict[int, list[tuple[int, Operation]]] = defaultdict(list)
-    """By lease: until when it lives, and the answer that says so."""
+    """By lease: its earliest expiry, and the response that promised it."""
     granted: Counter[int] = Counter()
     revoked_ns: dict[int, int] = {}
     ends: list[_End] = []
@@ -97,26 +98,26 @@ def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) 
                 renewals[result.lease].append((until_ns, operation))
             else:
                 ends.append(_End(result.lease, operation, 0))
-    ends += _deleted_alone(operations, replies)
-    # If an id was granted twice, nobody knows which of the leases an end is of.
+    ends += _ends_seen_by_watches(operations, replies)
+    # If an id was granted twice, an end cannot be attributed to either lease.
     ends = [end for end in ends if granted[end.lease] <= 1]
     violations: list[Violation] = []
     for end in ends:
-        told_ns = end.told.return_ns or 0
-        until_ns, renewal = max(renewals[end.lease], key=lambda one: one[0], default=(0, end.told))
-        if told_ns < until_ns and revoked_ns.get(end.lease, until_ns) > told_ns:
-            early_s = (until_ns - told_ns) / SECOND_NS
+        observed_ns = end.evidence.return_ns or 0
+        until_ns, renewal = max(renewals[end.lease], key=lambda one: one[0], default=(0, end.evidence))
+        if observed_ns < until_ns and revoked_ns.get(end.lease, until_ns) > observed_ns:
+            early_s = (until_ns - observed_ns) / SECOND_NS
             text = f"the lease {end.lease} ended at least {early_s:.3f} s early"
-            violations.append(Violation("lease-ended-early", text, (renewal, end.told)))
+            violations.append(Violation("lease-ended-early", text, (renewal, end.evidence)))
         if end.left is not None:
             key, put = end.left
             text = f"{data_text(key)} is still there after the end of its lease {end.lease}"
-            violations.append(Violation("outlived-lease", text, (put, end.told)))
+            violations.append(Violation("outlived-lease", text, (put, end.evidence)))
     return violations + list(_outlived(operations, ends))
 
 
-def _deleted_alone(operations: Sequence[Operation], replies: Sequence[Operation]) -> Iterator[_End]:
-    """Yield the ends that watches were told of: deletes of keys with a lease that no call can have made."""
+def _ends_seen_by_watches(operations: Sequence[Operation], replies: Sequence[Operation]) -> Iterator[_End]:
+    """Yield the lease ends that watches observed: deletes of leased keys that no call can have made."""
     writers = {one.revision for one in operations if one.outcome == "ok" and one.is_applied_write}
     unknown = [(one, op) for one in operations if one.outcome == "info" for op in _deletes(one.request)]
     for own in by_watch(replies):
@@ -150,4 +151,4 @@ def _outlived(operations: Sequence[Operation], ends: Sequence[_End]) -> Iterator
         for kv in kvs_of(operation.result):
             if kv.lease in over and operation.revision >= over[kv.lease].revision:
                 text = f"{data_text(kv.key)} has the lease {kv.lease}, which was over"
-                yield Violation("outlived-lease", text, (over[kv.lease].told, operation))
+                yield Violation("outlived-lease", text, (over[kv.lease].evidence, operation))

@@ -107,7 +107,7 @@ def check_linearizable(
 
 
 def _violation(key: bytes, calls: Sequence[_Call], total: int) -> Violation:
-    """`calls`: the first of them that nothing explains, in the order of their calls."""
+    """Return the violation for a key. `calls` is the shortest non-linearizable prefix, in call order."""
     shown = [call.operation for call in calls[-CALLS_SHOWN:]]
     last = max((call for call in calls if call.return_ns is not None), key=lambda call: call.return_ns or 0)
     text = (
@@ -120,7 +120,7 @@ def _violation(key: bytes, calls: Sequence[_Call], total: int) -> Violation:
 
 
 def _shortest(calls: Sequence[_Call], steps_max: int, value: Value) -> Sequence[_Call]:
-    """Return the shortest beginning of a wrong history that is wrong: what people want to look at.
+    """Return the shortest prefix of a non-linearizable history that is itself not linearizable.
 
     At an instant, calls that have not returned may take effect or not. What is wrong then stays wrong, so the
     instant is found by bisection.
@@ -227,7 +227,7 @@ def _values_only(result: Result) -> object:
 
 
 def _walk_list(calls: Sequence[_Call]) -> _Node:
-    # At the same time a call comes before a return. So the two overlap, which allows more orders.
+    # On equal timestamps a call sorts before a return. So the two overlap, which allows more orders.
     events: list[tuple[int, int, _Node]] = []
     for i, call in enumerate(calls):
         returned = _Node(None, 1 << i, None) if call.return_ns is not None else None
@@ -305,7 +305,7 @@ def _free(head: _Node, value: Value) -> _Node | None:
 
 
 def _is_new(seen: dict[tuple[int, Value], list[int]], done: int, unknown: int, value: Value) -> bool:
-    """Note a state of the search; return False if it cannot lead further than one seen before.
+    """Memoize a state of the search; return False if a state seen before subsumes it.
 
     Having used *fewer* unknown calls for the same answered ones and the same value leaves every option
     open that using more does, since no unknown call must ever be used.

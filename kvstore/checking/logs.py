@@ -154,8 +154,8 @@ def resolve(
 def _resolve_group(
     group: Sequence[Operation], logged: int, pending: int, resolution: Resolution, has_acknowledged: bool
 ) -> None:
-    """Decide over the calls with one and the same request, which is `logged` times in the logs.
-    `has_acknowledged`: all that was acknowledged must be there."""
+    """Resolve the calls that have the same request, which is `logged` times in the logs. With
+    `has_acknowledged`, every acknowledged write must be in them."""
     acknowledged = [one for one in group if one.outcome == "ok"]
     unknown = [one for one in group if one.outcome == "info"]
     refused = [one for one in group if one.outcome == "fail"]
@@ -163,7 +163,7 @@ def _resolve_group(
     needed = [one for one in acknowledged if one.is_applied_write]
     if logged > len(acknowledged) + len(unknown):
         if refused and logged <= len(group):
-            text = "was refused for certain, and is in the log"
+            text = "was definitely refused, but is in the log"
             resolution.violations.append(Violation("refused-but-applied", text, tuple(refused)))
         else:
             text = f"called {len(acknowledged) + len(unknown)} times, and is in the log {logged} times"
@@ -192,19 +192,19 @@ def _agreed(logs: Sequence[NodeLog]) -> int:
 
 
 def _merge(logs: Sequence[NodeLog], agreed: int) -> tuple[dict[int, LogEntry], list[Violation]]:
-    """Put together what is committed, from logs of which each may begin late.
+    """Merge the committed entries of the logs, each of which may have been compacted.
 
-    A log is believed up to what its own member noted as committed, and, by the log matching property, up to
-    the last entry that it shares with a log that is believed; what follows may be replaced.
+    A log is trusted up to its own member's commit index, and, by the log matching property, up to
+    the last entry that it shares with a trusted log; what follows may be replaced.
     """
     committed: dict[int, LogEntry] = {}
     witness: dict[int, str] = {}
     violations: list[Violation] = []
     for log in sorted(logs, key=lambda log: -log.commit_index):
         shared = (e.index for e in log.entries if e.index in committed and committed[e.index].term == e.term)
-        believed_to = max(log.commit_index, agreed, *shared, 0)
+        trusted_to = max(log.commit_index, agreed, *shared, 0)
         for entry in log.entries:
-            if entry.index > believed_to:
+            if entry.index > trusted_to:
                 break
             other = committed.setdefault(entry.index, entry)
             if other is entry:
@@ -224,7 +224,7 @@ def records_of(
     """Return what each revision changed, from a replay of the logs; None if they cannot be replayed.
 
     Only for a history that began with an empty store, as the log does. It is a witness for the revision
-    checker, which holds it against every answer.
+    checker, which verifies it against every answer.
     """
     if not resolution.is_complete or first_revision != 1 or initial:
         return None

@@ -202,12 +202,13 @@ class _Search:
     furthest: tuple[int, Violation] | None = None
     tried: int = 0
     values: set[bytes] | None = None
-    """All that somebody wrote, once it is asked for."""
+    """Every value that was written, computed on first use."""
     by_value: dict[bytes, list[Operation]] = field(default_factory=lambda: defaultdict(list))
     """The unknown writes by what they would write."""
     without_value: list[Operation] = field(default_factory=list)
     pinned: dict[int, Operation] = field(default_factory=dict)
-    """The unknown write of a revision, where a reply tells: it shows the value with its mod_revision."""
+    """The unknown write that made a revision, where a reply reveals it by showing its value with its
+    mod_revision."""
     looked_at: int = 0
     replayed: int = 0
     revisions: list[int] = field(default_factory=list)
@@ -240,9 +241,9 @@ class _Search:
                 failure = self._step(revision, state)
                 self.replayed += 1
                 if self.replayed > last + REPLAYED_MAX:
-                    raise Undecided(f"{REPLAYED_MAX} revisions replayed to try fillings of gaps")
+                    raise Undecided(f"{REPLAYED_MAX} revisions replayed while backtracking over gaps")
             elif failure.kind == "phantom":
-                return failure  # no filling brings a value that nobody writes
+                return failure  # no choice for a gap explains a value that nobody writes
             else:
                 if self.furthest is None or revision >= self.furthest[0]:
                     self.furthest = (revision, failure)
@@ -280,7 +281,7 @@ class _Search:
         return self._write(writer, revision, state) or self._read_at(revision, state)
 
     def _next_choice(self) -> _Choice | None:
-        """Move to the next filling not yet tried: of the last gap first, then of those before it."""
+        """Backtrack to the next untried candidate: of the last gap first, then of those before it."""
         while self.choices:
             choice = self.choices[-1]
             if choice.chosen is not None:
@@ -290,7 +291,7 @@ class _Search:
             if choice.candidates:
                 self.tried += 1
                 if self.tried > CHOICES_MAX:
-                    raise Undecided(f"{CHOICES_MAX} fillings of gaps tried")
+                    raise Undecided(f"{CHOICES_MAX} ways to fill the gaps tried")
                 choice.chosen = choice.candidates.pop(0)
                 self.used.add(choice.chosen.id)
                 return choice
@@ -318,7 +319,7 @@ class _Search:
         return sorted(earliest.values(), key=lambda operation: -operation.call_ns)
 
     def _pin(self) -> None:
-        """Take from the replies which unknown write made a revision. A value that only one call writes can
+        """Infer from the replies which unknown write made a revision. A value that only one call writes can
         have come from it alone; were it made elsewhere, that reply would be wrong anyway."""
         if not self.unknown:
             return
@@ -339,8 +340,8 @@ class _Search:
         self.used.update(writer.id for writer in self.pinned.values())
 
     def _fitting(self, revision: int) -> Sequence[Operation]:
-        """Return the unknown writes that may have left the record of `revision`. Without this, a run with
-        many of them would be tried in the square of their number."""
+        """Return the unknown writes that may have left the record of `revision`. Without this, the search
+        would be quadratic in their number."""
         record = self.records.get(revision)
         if record is None:
             return self.unknown
@@ -355,7 +356,7 @@ class _Search:
     def _unexplained(self, revision: int) -> Violation:
         record = self.records.get(revision)
         what = f", which changed {', '.join(map(data_text, sorted(record)))}," if record else ""
-        text = f"revision {revision}{what} was made by no call of this history that it could be"
+        text = f"revision {revision}{what} is explained by no call of this history"
         return Violation("gap", text, self._around(revision))
 
     def _around(self, revision: int) -> tuple[Operation, ...]:

@@ -1,14 +1,13 @@
-"""Draws what happened over time as one HTML file that needs nothing else: lanes, spans, faults marked.
+"""Renders a timeline as a self-contained HTML file, with lanes, spans and marked faults.
 
-Knows nothing of histories (history_timeline.py makes one of these of them), so whoever has things that
-happened in lanes can use it:
+It is independent of histories (history_timeline.py converts them), so it can draw any events in lanes:
 
     lanes = [Lane("leader", is_band=True), Lane("client 1")]
     spans = [Span(0, 0, 900, "band0", "n1, term 2"), Span(1, 100, 350, "ok", "#1 put", "k = v\\nrevision 2")]
     path.write_text(render(Timeline("A run", Verdict("correct", "good"), lanes=lanes, spans=spans)))
 
 Every text may come from anybody: it is escaped in the page, and the script uses it as text only. The page may
-load nothing and run nothing but its own script, which its policy names by hash.
+load nothing and run nothing but its own script, which its Content-Security-Policy names by hash.
 """
 
 from __future__ import annotations
@@ -183,7 +182,7 @@ def _notes(notes: Sequence[Note]) -> str:
 
 
 def _data(timeline: Timeline) -> str:
-    """Return the data block. Times are from the beginning of the run on, in nanoseconds."""
+    """Return the data block. Times are nanoseconds since the start of the run."""
     origin_ns = min((span.start_ns for span in timeline.spans), default=0)
     end_ns = max((span.end_ns for span in timeline.spans), default=1)
     order = sorted(range(len(timeline.spans)), key=lambda i: timeline.spans[i][:2])

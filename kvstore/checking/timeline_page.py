@@ -247,7 +247,7 @@ SCRIPT: Final = r"""
     drawFaultNames(pen, y0);
   }
 
-  // Where something is missing there is nothing to mark: the time itself is.
+  // A missing call has no span to mark, so its period is shaded instead.
   function drawMissing(pen) {
     for (const {between} of faults) {
       if (!between || between[1] < from || between[0] > to) continue;

@@ -73,7 +73,7 @@ class Report:
 
     @property
     def violations(self) -> list[Violation]:
-        """Each fault once, even if two checks found it."""
+        """Each violation once, even if two checks found it."""
         found: dict[object, Violation] = {}
         for check in self.checks:
             for violation in check.violations:
@@ -83,7 +83,7 @@ class Report:
 
     @property
     def hint(self) -> str:
-        """An explanation for the first fault other than the store; "" if there is none."""
+        """A possible cause of the first violation other than a bug in the store; "" if there is none."""
         if not self.violations or self.violations[0].kind not in ("gap", "phantom"):
             return ""
         return (
@@ -102,7 +102,7 @@ def check_history(
 ) -> Report:
     """Check a history against all evidence. Raises ValueError if the history breaks its own rules."""
     evidence = evidence or Evidence()
-    tell = progress or (lambda _: None)
+    announce = progress or (lambda _: None)
     check_processes(history.operations)
     report = Report(history)
     if not history.count("ok"):
@@ -113,7 +113,7 @@ def check_history(
     ]
     records: Mapping[int, Mapping[bytes, bytes | None]] | None = None
     if evidence.logs:
-        tell("looking for each write in the logs")
+        announce("looking for each write in the logs")
         report.resolution = resolve(
             [one for one in operations if not leases_of(one.request)],  # the logs' readers leave those out
             evidence.logs,
@@ -122,25 +122,25 @@ def check_history(
             is_from_empty=history.first_revision == 1 and not history.initial,
         )
         operations = report.resolution.apply(operations)
-        records = _believable(
+        records = _if_consistent(
             records_of(report.resolution, history.first_revision, history.initial), operations
         )
         report.checks.append(_logs_check(history, report.resolution, evidence))
     known = replace(history, operations=list(operations))
-    tell("following the revisions")
+    announce("following the revisions")
     with_states = [
         *operations,
         *lease_ends(operations, history.initial.values()),
         *_reads(operations, evidence.states, history.initial.values()),
     ]
     report.checks.append(_revisions_check(known, with_states, records))
-    tell("looking for every acknowledged write")
+    announce("looking for every acknowledged write")
     found = check_acknowledged(known, evidence.states)
     what = "every value shown, and what is there at the end" if evidence.states else "every value shown"
     report.checks.append(_check("acknowledged", what, found))
     report.checks += _watch_and_lease_checks(history)
     if with_wgl:
-        report.checks.append(_linearizability_check(known, steps_max, tell))
+        report.checks.append(_linearizability_check(known, steps_max, announce))
     if len(evidence.states) > 1:
         what = f"what {len(evidence.states)} members hold"
         report.checks.append(_check("equal states", what, check_states(evidence.states)))
@@ -210,21 +210,21 @@ def _revisions_check(
     return _check("revisions", text, violations)
 
 
-def _linearizability_check(history: History, steps_max: int, tell: Progress) -> Check:
-    def told(number: int, count: int) -> None:
-        tell(f"searching an order: key {number + 1} of {count}")
+def _linearizability_check(history: History, steps_max: int, announce: Progress) -> Check:
+    def on_key(number: int, count: int) -> None:
+        announce(f"searching for an order: key {number + 1} of {count}")
 
     try:
         found = check_linearizable(
             [*history.operations, *key_ends(history.operations, history.initial.values())],
             initial=history.initial,
             steps_max=steps_max,
-            progress=told,
+            progress=on_key,
         )
     except Undecided as error:
         return Check("search", "not decided", str(error))
     except ValueError as error:
-        return Check("search", "not decided", f"a call cannot be told apart by keys: {error}")
+        return Check("search", "not decided", f"a call cannot be split into single keys: {error}")
     return _check("search", "an order for each key, by times and values alone", found)
 
 
@@ -239,8 +239,8 @@ def _hashes_check(hashes: Sequence[NodeHash]) -> Check:
 def _reads(
     operations: Sequence[Operation], states: Sequence[State], initial: Iterable[Kv]
 ) -> Iterator[Operation]:
-    """Return the states as reads of everything, which the replay must give as well. If the history does not
-    tell which keys have leases, these do not count."""
+    """Return the final states as reads of all keys, which the replay must reproduce too. If the history has
+    no leases, the leases of these keys are ignored."""
     has_leases = any(kv.lease for kv in initial) or any(leases_of(one.request) for one in operations)
     times = [one.call_ns for one in operations]
     times += [one.return_ns for one in operations if one.return_ns is not None]
@@ -261,7 +261,7 @@ def _reads(
         )
 
 
-def _believable(
+def _if_consistent(
     records: Mapping[int, Mapping[bytes, bytes | None]] | None, operations: Sequence[Operation]
 ) -> Mapping[int, Mapping[bytes, bytes | None]] | None:
     """Return the replay of the logs if it agrees with each acknowledged put. If not, something is wrong, and

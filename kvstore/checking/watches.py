@@ -1,7 +1,7 @@
-"""Checks what watches were told: every change of their keys, in order and once, and each revision as a whole.
+"""Checks that watches received every change of their keys, in order and once, and each revision as a whole.
 
-What happened is known from the acknowledged writes and from all watches together. Each fault names the two
-answers that contradict each other.
+What happened is known from the acknowledged writes and from all watches together. Each violation names the
+two answers that contradict each other.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ def by_watch(replies: Iterable[Operation]) -> list[list[Operation]]:
 def check_watches(
     replies: Sequence[Operation], operations: Sequence[Operation], written: set[bytes]
 ) -> list[Violation]:
-    """Return what is wrong, at most one fault of each watch and kind: event-order, doubled-event,
+    """Return what is wrong, at most one violation of each watch and kind: event-order, doubled-event,
     divided-revision, wrong-event, phantom, lost-event. `written`: all values that anybody wrote."""
     known = _Known(operations)
     violations: list[Violation] = []
     in_order: list[list[Operation]] = []
     for own in by_watch(replies):
-        found = next(_disorder(own), None) or next(_untrue(own, known, written), None)
+        found = next(_order_violations(own), None) or next(_contradictions(own, known, written), None)
         if found is not None:
             violations.append(found)
         else:
@@ -59,14 +59,14 @@ def check_watches(
     return violations
 
 
-def _disorder(own: Sequence[Operation]) -> Iterator[Violation]:
+def _order_violations(own: Sequence[Operation]) -> Iterator[Violation]:
     """Yield what is wrong with the replies of one watch alone."""
-    told: dict[tuple[int, bytes], Operation] = {}
+    received: dict[tuple[int, bytes], Operation] = {}
     newest = own[0]
     revision = 0
     for reply in own:
         for change in changes_of(reply):
-            before = told.setdefault((change.revision, change.key), reply)
+            before = received.setdefault((change.revision, change.key), reply)
             if before is not reply:
                 yield Violation("doubled-event", f"{change_text(change)} came twice", (before, reply))
             if change.revision < revision:
@@ -78,8 +78,8 @@ def _disorder(own: Sequence[Operation]) -> Iterator[Violation]:
             newest, revision = reply, change.revision
 
 
-def _untrue(own: Sequence[Operation], known: _Known, written: set[bytes]) -> Iterator[Violation]:
-    """Note what a watch was told, and yield what contradicts the others."""
+def _contradictions(own: Sequence[Operation], known: _Known, written: set[bytes]) -> Iterator[Violation]:
+    """Record the events that a watch received, and yield those that contradict other evidence."""
     for reply in own:
         for change in changes_of(reply):
             other = known.contradiction(change, reply)
@@ -97,12 +97,12 @@ class _Fact(NamedTuple):
 
 
 class _Known:
-    """All changes that somebody was told of."""
+    """All changes that are known from acknowledged writes and from watches."""
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         self._by_key: dict[bytes, dict[int, _Fact]] = defaultdict(dict)
         self._whole: dict[int, tuple[Operation, frozenset[bytes]]] = {}
-        """By revision: its write and its keys, if the answer tells them all."""
+        """By revision: its write and its keys, if the response shows them all."""
         for operation in operations:
             if operation.outcome == "ok" and operation.is_applied_write and operation.result is not None:
                 effects, is_whole = _effects(operation.request, operation.result)
@@ -112,7 +112,8 @@ class _Known:
                     self._whole[operation.revision] = operation, frozenset(effects)
 
     def contradiction(self, change: Change, reply: Operation) -> Operation | None:
-        """Return who was told something else; note the change if nobody was."""
+        """Return the operation that contradicts `change`. If there is none, record the change and return
+        None."""
         if change.revision in self._whole:
             writer, keys = self._whole[change.revision]
             if change.key not in keys:
@@ -121,15 +122,15 @@ class _Known:
         return fact.source if fact.value != change.value else None
 
     def first_missing(self, own: Sequence[Operation]) -> Violation | None:
-        """Return the first change that a watch was not told of, although it was told of later ones."""
+        """Return the first change that a watch missed, although it received later ones."""
         watch = own[0].request
         assert isinstance(watch, Watch)
-        told = {(change.revision, change.key) for reply in own for change in changes_of(reply)}
+        received = {(change.revision, change.key) for reply in own for change in changes_of(reply)}
         missing = [
             (revision, key)
             for key in self._keys(watch)
             for revision in self._by_key[key]
-            if watch.start_revision <= revision <= own[-1].revision and (revision, key) not in told
+            if watch.start_revision <= revision <= own[-1].revision and (revision, key) not in received
         ]
         if not missing:
             return None
@@ -148,7 +149,7 @@ class _Known:
 
 
 def _effects(request: Request, result: Result) -> tuple[dict[bytes, bytes | None], bool]:
-    """Return the changes that the answer to a write tells, and whether these are all."""
+    """Return the changes that the answer to a write shows, and whether these are all."""
     if isinstance(request, Put):
         return {request.key: request.value}, True
     if isinstance(request, Delete):

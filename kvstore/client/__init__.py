@@ -8,8 +8,8 @@
 
     client          the requests, one method each
     sync            the same methods for programs without an event loop
-    sync_lock       a lock for them, which tells when it is lost
-    loop_thread     the event loop that all these run on
+    sync_lock       a lock for blocking code, which can be polled for loss
+    loop_thread     the event loop thread behind the blocking client
     operations      what a request or a transaction does, as values
     results         what it returns
     errors          what a failed call means: whether to retry it, and whether a write was applied
@@ -19,7 +19,7 @@
     service         services that are registered, and found by name
     failover        which endpoint gets a request, and when it is retried
     connection      one endpoint
-    arguments, endpoints    what callers pass, checked
+    arguments, endpoints    validation of what callers pass
 
 A new kind of request gets a module of its own, which sends it by `Failover`, and a method in `client` and in
 `sync`.

@@ -1,4 +1,4 @@
-"""Arguments of the client as a request needs them. Every error names the argument."""
+"""Validates the client's arguments, and converts them for requests. Every error names the argument."""
 
 from __future__ import annotations
 

@@ -621,7 +621,7 @@ class Client:
             async for response in pieces:
                 yield response.data
 
-    # Inside
+    # Helpers
 
     async def _range(self, operation: Range, timeout_s: float | None) -> results.RangeResult:
         metadata = () if operation.serializable else wire.REQUIRE_LEADER
@@ -643,6 +643,6 @@ class Client:
         response, trailers = await self._calls.write(method, request, timeout_s, metadata)
         report = acks.report_from(trailers)
         if ack is not None and report is None:
-            # etcd accepts the write and ignores the metadata. The caller must not mistake that for a yes.
+            # etcd accepts the write and ignores the metadata. The caller must not assume it was acked.
             raise AppliedWithFault(_NO_ACKS_TEXT, code="OK")
         return response, report

@@ -30,7 +30,7 @@ _RECONNECT_BACKOFF_MS_MAX = 500
 
 _KEEPALIVE_INTERVAL_MS = 10_000
 _KEEPALIVE_TIMEOUT_MS = 5_000
-"""etcd cuts clients that ping more often than every 5 s (its --grpc-keepalive-min-time)."""
+"""etcd disconnects clients that ping more often than every 5 s (its --grpc-keepalive-min-time)."""
 
 _MESSAGE_BYTES_MAX = 2**31 - 1
 """As in etcd's Go client, the server alone decides how much a read may return, and which requests are too
@@ -82,7 +82,7 @@ ACK_SET: Final = Method("/quorumlogpb.Ack/Set", ack_pb2.AckSetResponse, True)
 ACK_SET_LABELS: Final = Method("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsResponse, True)
 ACK_GET: Final = Method("/quorumlogpb.Ack/Get", ack_pb2.AckGetResponse, False)
 CONFIRM_WRITE: Final = Method("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteResponse, False)
-# No writes: these requests are safe to retry.
+# Not writes: these requests are safe to retry.
 MOVE_LEADER: Final = Method("/etcdserverpb.Maintenance/MoveLeader", rpc_pb2.MoveLeaderResponse, False)
 DEFRAGMENT: Final = Method("/etcdserverpb.Maintenance/Defragment", rpc_pb2.DefragmentResponse, False)
 STATUS: Final = Method("/etcdserverpb.Maintenance/Status", rpc_pb2.StatusResponse, False)
@@ -93,7 +93,7 @@ LEASE_TIME_TO_LIVE: Final = Method(
     "/etcdserverpb.Lease/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveResponse, False
 )
 LEASE_LEASES: Final = Method("/etcdserverpb.Lease/LeaseLeases", rpc_pb2.LeaseLeasesResponse, False)
-# A stream in each direction, which ends with the requests: one renewal is like a call with one answer.
+# A stream in each direction, which ends with the requests: one renewal works like a unary call.
 LEASE_KEEP_ALIVE: Final = Method("/etcdserverpb.Lease/LeaseKeepAlive", rpc_pb2.LeaseKeepAliveResponse, False)
 WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False)
 SNAPSHOT: Final = Method("/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotResponse, False)
@@ -231,7 +231,8 @@ class Connection:
         metadata: Metadata = (),
         more: AsyncIterator[Message] | None = None,
     ) -> AsyncGenerator[Response, None]:
-        """Send a request whose responses never end, and yield them. Meanwhile send `more`, as it comes.
+        """Open an endless response stream with `request`, and yield the responses. Meanwhile send the further
+        requests that `more` yields.
 
         Raises ClientError when the stream ends, and if the first response does not come within `first_s`.
         The caller must close the generator.
@@ -246,7 +247,7 @@ class Connection:
         sending = None
 
         async def send(messages: AsyncIterator[Message]) -> None:
-            with suppress(ngrpc.AioRpcError, asyncio.InvalidStateError):  # reading tells why it has ended
+            with suppress(ngrpc.AioRpcError, asyncio.InvalidStateError):  # the read reports the cause
                 async for message in messages:
                     await call.write(message)
 
@@ -305,7 +306,7 @@ class Connection:
         )
 
     async def close(self) -> None:
-        """Close the connection, and end every call under way."""
+        """Close the connection, and cancel every call in flight."""
         await self._channel.close(None)
 
 

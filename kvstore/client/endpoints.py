@@ -30,9 +30,9 @@ def check_endpoints(endpoints: Iterable[str], *, prefers_tls: bool = False) -> t
 
 def parse_endpoint(text: str, *, prefers_tls: bool = False) -> str:
     """Return `text` ("host:port", "[::1]:port" or either after "http://" or "https://") as "host:port", or as
-    "https://host:port" for TLS. `prefers_tls`: what has no scheme is meant so.
+    "https://host:port" for TLS. With `prefers_tls`, an endpoint without a scheme uses TLS.
 
-    Raises ValueError with a sentence that says what is wrong. No look-up is made here.
+    Raises ValueError with a sentence that says what is wrong. No DNS lookup is made here.
     """
     stripped = plain(text)
     scheme, separator, rest = stripped.partition("://")

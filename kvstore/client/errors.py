@@ -217,12 +217,12 @@ def _classify_write(code: str, message: str) -> type[ClientError]:
 
 def _is_by_server(code: str, message: str) -> bool:
     """Whether a gRPC server has refused the request, and no proxy."""
-    if code == "UNIMPLEMENTED":  # every gRPC server has words of its own for a missing method
+    if code == "UNIMPLEMENTED":  # every gRPC server has its own message for a missing method
         return not any(part in message for part in _NOT_GRPC)
     return message.startswith("etcdserver: ")
 
 
 def _is_transient(code: str, message: str) -> bool:
     if code == "RESOURCE_EXHAUSTED" and not message.startswith("etcdserver:"):
-        return True  # gRPC's own word for too much at a time
+        return True  # gRPC's own status for overload
     return code == "UNAVAILABLE" or message in _REFUSED_BEFORE_PROPOSAL

@@ -1,11 +1,12 @@
 """Which endpoint gets a request, and when it is retried.
 
 A *read* moves on to the next endpoint when one fails, or is silent for `connect_timeout_s`. The client keeps
-waiting for the silent one as well, and takes the first answer. So a slow read is not cut short, and a paused
-member costs two seconds once. A *write* goes to one endpoint at a time. It moves on only if it certainly was
-not applied: no connection was made, or the server said so. Anything else is OutcomeUnknown, and the caller
-decides. If servers answer that they cannot serve now, for example during an election, the client retries with
-exponential backoff until the timeout. If it cannot connect to any endpoint, the call fails at once.
+waiting for the silent one as well, and takes the first answer (a hedged request). So a slow read is not cut
+short, and a paused member costs two seconds once. A *write* goes to one endpoint at a time. It moves on only
+if it certainly was not applied: no connection was made, or the server said so. Anything else is
+OutcomeUnknown, and the caller decides. If servers answer that they cannot serve now, for example during an
+election, the client retries with exponential backoff until the timeout. If it cannot connect to any endpoint,
+the call fails at once.
 
 A *subscription* ends only when its caller wants that: see `subscribe`.
 """
@@ -37,7 +38,8 @@ _ATTEMPT_TIMEOUT_S = 1.0
 then, so it is done soon after an outage."""
 
 WRITES_SOON_MAX = 1000
-"""Writes that go on in the background. They end leases that are lost: the rest end by themselves."""
+"""The limit for writes that are retried in the background. They revoke lost leases; beyond the limit, such
+leases simply expire."""
 
 Response = TypeVar("Response", bound=Message)
 Item = TypeVar("Item")
@@ -192,8 +194,8 @@ class Failover:
         timeout_s: float | None = None,
         more: Callable[[Connection], AsyncIterator[Message]] | None = None,
     ) -> AsyncGenerator[Response | None, None]:
-        """Yield the responses to a request for all that will happen, and None when their stream ends. Then
-        resume at another endpoint with what `next_request` returns, for as long as it takes. `timeout_s`
+        """Yield the responses of an endless stream, such as a watch, and None whenever the stream breaks.
+        Then resume at another endpoint with what `next_request` returns, for as long as it takes. `timeout_s`
         applies until the first response. `more` makes further requests for each stream."""
         deadline = self._deadline(timeout_s)
         has_begun = False

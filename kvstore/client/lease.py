@@ -32,8 +32,8 @@ member does not cost the lease."""
 RETRY_BACKOFF_S: Final = 0.2
 """The backoff after a failed renewal."""
 
-_SLEEPING_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""It goes on while the machine sleeps. The clocks of event loops stand still then."""
+_BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""A clock that keeps running while the machine is suspended. The clocks of event loops do not."""
 
 SLEEP_S_MIN: Final = 0.01
 """A smaller difference between the clocks is only the time between reading them, not a suspend."""
@@ -47,7 +47,7 @@ def slept_s() -> float:
     """Return how long the machine has been suspended since it booted."""
     while True:
         now_s = time.monotonic()
-        found_s = time.clock_gettime(_SLEEPING_CLOCK) - now_s
+        found_s = time.clock_gettime(_BOOT_CLOCK) - now_s
         if time.monotonic() - now_s < SLEEP_S_MIN / 2:  # otherwise the process was paused in between
             return found_s
 
@@ -94,7 +94,7 @@ class Lease:
         return self._left_s() > 0
 
     def _left_s(self) -> float:
-        end_s = self._life.when()
+        end_s = self._expiry.when()
         assert end_s is not None
         asleep_s = slept_s() - self._slept_s
         return max(0.0, end_s - self._now_s() - (asleep_s if asleep_s > SLEEP_S_MIN else 0.0))
@@ -106,8 +106,8 @@ class Lease:
         request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
         response, _ = await self._calls.write(wire.LEASE_GRANT, request)
         self.id, self.ttl_s = response.ID, response.TTL
-        self._life = asyncio.timeout_at(sent_s + self.ttl_s)
-        await self._life.__aenter__()
+        self._expiry = asyncio.timeout_at(sent_s + self.ttl_s)
+        await self._expiry.__aenter__()
         self._renewing = asyncio.create_task(self._renew())
         return self
 
@@ -119,7 +119,7 @@ class Lease:
     ) -> None:
         self._renewing.cancel()
         try:
-            await self._life.__aexit__(exception_type, exception, traceback)
+            await self._expiry.__aexit__(exception_type, exception, traceback)
         except TimeoutError:
             raise LeaseLost(self.id) from exception
         finally:
@@ -128,7 +128,7 @@ class Lease:
 
     async def _renew(self) -> None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=self.id)
-        delay_s = self._left_s() / RENEWALS_PER_TTL  # little, if the servers took long to grant the lease
+        delay_s = self._left_s() / RENEWALS_PER_TTL  # short, if the servers took long to grant the lease
         while self._left_s():
             await asyncio.sleep(delay_s)
             sent_s, sent_slept_s = self._now_s(), slept_s()
@@ -141,26 +141,26 @@ class Lease:
                 delay_s = RETRY_BACKOFF_S
                 continue
             if not response.TTL or not self._left_s():
-                break  # if it comes too late, somebody else may have the lock by now, whatever it says
-            self._life.reschedule(sent_s + response.TTL)
+                break  # a late response does not count: somebody else may have the lock by now
+            self._expiry.reschedule(sent_s + response.TTL)
             self._slept_s = sent_slept_s
             delay_s = self._left_s() / RENEWALS_PER_TTL
-        if not self._life.expired():
-            self._life.reschedule(self._now_s())
+        if not self._expiry.expired():
+            self._expiry.reschedule(self._now_s())
 
     async def _revoke(self) -> None:
-        """End the lease, which nobody needs any more."""
+        """Revoke the lease, which nobody needs any more."""
         if self.is_abandoned:
             return
         request = rpc_pb2.LeaseRevokeRequest(ID=self.id)
-        if self._life.expired():
+        if self._expiry.expired():
             if self.is_revoked_if_lost:
                 self._calls.write_soon(wire.LEASE_REVOKE, request)
             return
         try:
             await self._calls.write(wire.LEASE_REVOKE, request, min(self.ttl_s, REVOKE_S_MAX))
         except RequestRefused:
-            return  # it has ended
+            return  # it no longer exists
         except ClientError as error:
             logger.info("the lease %x is not revoked yet: %s", self.id, error)
             self._calls.write_soon(wire.LEASE_REVOKE, request)

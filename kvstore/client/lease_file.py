@@ -1,8 +1,9 @@
-"""A file that names the lease of a process, so that the next one need not wait for it.
+"""A file that records the lease id of a process, so that its successor need not wait for that lease to
+expire.
 
-After a crash, the servers keep the lease until its time is over: they cannot tell a process that is dead from
-one that is cut off and still works. The kernel of its machine can. It releases the lock on this file when the
-process ends, and not before. So whoever gets the lock may end the lease.
+After a crash, the servers keep the lease until it expires: they cannot tell a dead process from one that is
+partitioned and still working. The kernel of its machine can. It releases the lock on this file when the
+process ends, and not before. So whoever gets the lock may revoke the lease.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ class LeaseFile:
         return self
 
     def read(self) -> int:
-        """Return the lease of the process before; 0 if there is none. Raises ValueError for other files."""
+        """Return the lease id of the previous process; 0 if there is none. Raises ValueError if the file
+        contains something else."""
         text = os.pread(self._descriptor, _BYTES_MAX, 0)
         try:
             return int(text, 16) if text else 0
@@ -50,7 +52,8 @@ class LeaseFile:
         os.pwrite(self._descriptor, b"%x" % lease_id, 0)
 
     def forget(self) -> None:
-        """Let the next process wait: somebody may still rely on the lease."""
+        """Clear the file, so that the next process waits for the lease to expire: somebody may still rely on
+        it."""
         os.ftruncate(self._descriptor, 0)
 
     def __exit__(

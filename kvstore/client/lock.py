@@ -128,7 +128,7 @@ class Lock:
     async def _take(self) -> None:
         async with AsyncExitStack() as stack:
             if self._lease_file is not None:
-                await self._end_former(stack.enter_context(self._lease_file))
+                await self._revoke_previous(stack.enter_context(self._lease_file))
             lease = await stack.enter_async_context(self._lease)
             if self._lease_file is not None:
                 self._lease_file.write(lease.id)
@@ -139,10 +139,10 @@ class Lock:
             await self._wait_for_others()
             self._held = stack.pop_all()
 
-    async def _end_former(self, file: LeaseFile) -> None:
-        """End the lease of the process that used this file before, and is gone."""
+    async def _revoke_previous(self, file: LeaseFile) -> None:
+        """Revoke the lease of the dead process that used this file before."""
         if former := file.read():
-            with suppress(RequestRefused):  # it has ended
+            with suppress(RequestRefused):  # it no longer exists
                 await self._client.lease_revoke(former)
 
     async def __aexit__(
@@ -172,7 +172,7 @@ class Lock:
             self._has_seen_others = True
             awaited: tuple[bytes, ...] = (found.kvs[1].key,)
             if not found.kvs[1].lease:
-                # Whoever has the lock may have put this key, and delete it. Or it stays when he leaves.
+                # The lock's holder may have put this key. It may delete it, or leave it behind on release.
                 await self._check_oldest()
                 awaited = low, end
             with suppress(HistoryCompacted):  # then look again
@@ -184,7 +184,7 @@ class Lock:
                             break
 
     async def _check_oldest(self) -> None:
-        """Raise RequestRefused if the oldest key is nobody's, and so would have the lock forever."""
+        """Raise RequestRefused if the oldest key has no lease, and so would hold the lock forever."""
         found = await self._client.range(
             *prefix_range(self._prefix), sort_target="CREATE", sort_order="ASCEND", limit=1
         )

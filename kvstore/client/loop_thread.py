@@ -33,7 +33,7 @@ class LoopThread:
         self.is_ending = False
         """Whether `stop` was called."""
         self._lock = threading.RLock()
-        """So that nothing begins when the event loop has already ended: nobody would ever hear of it."""
+        """Keeps work from being submitted after the event loop has ended, when it would never complete."""
         self._is_program_ending = False
         self._thread = threading.Thread(target=self._main, name="quorumlog client", daemon=True)
         self._thread.start()
@@ -53,12 +53,12 @@ class LoopThread:
             self._end = asyncio.Event()
             self._begun.set_result(None)
             await self._end.wait()
-            await asyncio.sleep(0)  # until everything that other threads have begun is a task
+            await asyncio.sleep(0)  # until all that other threads have submitted has become a task
             works = [task for task in asyncio.all_tasks() if task.get_coro() in self._works]
             for work in works:
                 work.cancel()
             if works:
-                await asyncio.wait(works)  # who waits for a lock gives up its place
+                await asyncio.wait(works)  # lock waiters leave their queues
 
     @property
     def is_alive(self) -> bool:
@@ -93,13 +93,13 @@ class LoopThread:
             raise
 
     def _stay_if_program_ends(self) -> None:
-        """Wait for the end of the program, if it has come. This is a daemon thread then, and would only print
-        an error."""
+        """Block forever if the interpreter is exiting. The caller is then a daemon thread, which would only
+        print an error."""
         if self._is_program_ending:
             threading.Event().wait()
 
-    def tell(self, event: asyncio.Event) -> None:
-        """Set an event that a coroutine waits for."""
+    def set_event(self, event: asyncio.Event) -> None:
+        """Set an asyncio event from another thread."""
         with suppress(RuntimeError):  # the loop is closed, and nobody waits
             self._loop.call_soon_threadsafe(event.set)
 
@@ -110,12 +110,13 @@ class LoopThread:
             with self._lock:
                 self.is_ending = True
             self._loop.call_soon_threadsafe(self._end.set)
-            if self._thread is not threading.current_thread():  # which collects garbage, too
+            if self._thread is not threading.current_thread():  # a finalizer may call this on that thread
                 self._thread.join()
 
 
-class Inside(Generic[Item]):
-    """Lets a thread be inside `async with` on the thread of a client."""
+class BlockingContext(Generic[Item]):
+    """Lets a blocking thread enter and leave an async context manager that runs on the client's event
+    loop."""
 
     def __init__(
         self,
@@ -123,15 +124,15 @@ class Inside(Generic[Item]):
         context: AbstractAsyncContextManager[Item],
         abandon: Callable[[], None] = lambda: None,
     ) -> None:
-        """`abandon` is called if the context ends while the code inside goes on, because the client
-        closes."""
+        """`abandon` is called if the context ends while the blocking code is still running, because the
+        client closes."""
         self._thread = thread
         self._context = context
         self._abandon = abandon
         self._entered: Future[Item] = Future()
         self._left = asyncio.Event()
         self.is_ending = threading.Event()
-        """Set when the context wants the code inside to end."""
+        """Set when the context is cancelled, so that the blocking code should stop."""
 
     def enter(self) -> Item:
         self._running = self._thread.begin(self._run())
@@ -143,14 +144,14 @@ class Inside(Generic[Item]):
             return self._entered.result()
         except BaseException:
             if self._thread.is_alive:
-                self._thread.tell(self._left)  # in case that it has just been entered
+                self._thread.set_event(self._left)  # in case it has just been entered
                 self._running.cancel()
             raise
 
     def leave(self) -> None:
-        """Raises what the end of `async with` raises."""
+        """Leave the context. Raises whatever its `__aexit__` raises."""
         if self._thread.is_alive:
-            self._thread.tell(self._left)
+            self._thread.set_event(self._left)
             self._thread.result_of(self._running)
 
     async def _run(self) -> None:

@@ -160,7 +160,7 @@ _OPERAND_FIELDS: Final[dict[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """Carries out `success` if every condition in `compare` holds, and otherwise `failure`, atomically in
+    """Executes `success` if every condition in `compare` holds, and otherwise `failure`, atomically in
     one revision.
 
     Build it step by step; each step returns a new value:
@@ -177,11 +177,11 @@ class Txn:
         return Txn(self.compare + compare, self.success, self.failure)
 
     def then(self, *operations: Operation) -> Txn:
-        """Add operations to carry out, in this order, if all conditions hold."""
+        """Add operations to execute, in this order, if all conditions hold."""
         return Txn(self.compare, self.success + operations, self.failure)
 
     def otherwise(self, *operations: Operation) -> Txn:
-        """Add operations to carry out, in this order, if a condition does not hold."""
+        """Add operations to execute, in this order, if a condition does not hold."""
         return Txn(self.compare, self.success, self.failure + operations)
 
     @property

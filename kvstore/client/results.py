@@ -54,7 +54,7 @@ class AckReport(NamedTuple):
     """The number of members besides the leader that are known to have it."""
     needed: int
     state: str
-    """sync, degraded or recovering; off while the cluster demands nothing."""
+    """sync, degraded or recovering; off while the cluster has no ack policy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +151,7 @@ class MemberStatus:
     is_learner: bool
     errors: tuple[str, ...]
     release: str = ""
-    """The version of quorumlog; "" from etcd and from release c576c7b, which do not tell. `version` is
+    """The version of quorumlog; "" from etcd and from release c576c7b, which do not report it. `version` is
     that of etcd's API."""
     unreached: Mapping[int, str] = field(default_factory=dict, hash=False)
     """Other members that get no messages from this one now, by id, each with the reason."""
@@ -169,7 +169,7 @@ class HashKVResult:
     hash: int
     compact_revision: int
     hash_revision: int
-    """The revision that was hashed; 0 from etcd before 3.6, which does not tell."""
+    """The revision that was hashed; 0 from etcd before 3.6, which does not report it."""
 
 
 MembersMessage: TypeAlias = (

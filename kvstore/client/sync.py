@@ -18,7 +18,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from kvstore.client.client import CONNECT_TIMEOUT_S, TIMEOUT_S, Client
 from kvstore.client.lock import Lock
-from kvstore.client.loop_thread import Closed, Inside, LoopThread
+from kvstore.client.loop_thread import BlockingContext, Closed, LoopThread
 from kvstore.client.sync_lock import SyncLock
 
 Arguments = ParamSpec("Arguments")
@@ -90,12 +90,12 @@ def _entering(
     def call(
         client: SyncClient, /, *args: Arguments.args, **arguments: Arguments.kwargs
     ) -> Generator[Item, None, None]:
-        inside = Inside(client._thread(), method(client._client, *args, **arguments))
-        entered = inside.enter()
+        context = BlockingContext(client._thread(), method(client._client, *args, **arguments))
+        entered = context.enter()
         try:
             yield entered
         finally:
-            inside.leave()
+            context.leave()
 
     return call
 
@@ -123,8 +123,8 @@ async def _next(items: AsyncGenerator[Item, None]) -> tuple[Item] | None:
 
 
 def _stop(thread: LoopThread, client: weakref.ref[SyncClient]) -> None:
-    """End the thread of a client that is not closed. Either nobody has the client any more, or the program
-    ends."""
+    """Stop the thread of a client that was not closed, when the client is garbage-collected or the program
+    exits."""
     thread.stop(is_program_ending=client() is not None)
 
 

@@ -14,7 +14,7 @@ from types import TracebackType
 from kvstore.client.errors import ClientError
 from kvstore.client.lease import LeaseLost
 from kvstore.client.lock import Lock
-from kvstore.client.loop_thread import Inside, LoopThread
+from kvstore.client.loop_thread import BlockingContext, LoopThread
 
 
 class SyncLock:
@@ -28,7 +28,7 @@ class SyncLock:
         """`thread` returns the client's event loop thread."""
         self._thread = thread
         self._lock = lock
-        self._inside: Inside[Lock] | None = None
+        self._blocking: BlockingContext[Lock] | None = None
 
     @property
     def key(self) -> bytes:
@@ -44,7 +44,7 @@ class SyncLock:
     @property
     def is_held(self) -> bool:
         """False once the lock is released, or lost because its lease could not be renewed in time."""
-        return self._lock.is_held and self._inside is not None and not self._inside.is_ending.is_set()
+        return self._lock.is_held and self._blocking is not None and not self._blocking.is_ending.is_set()
 
     def check(self) -> None:
         """Raise LeaseLost unless the lock is held. Call this before each step that needs mutual exclusion."""
@@ -53,14 +53,14 @@ class SyncLock:
 
     def sleep(self, seconds: float) -> None:
         """Sleep, and raise LeaseLost as soon as the lock is lost."""
-        if self._inside is not None:
-            self._inside.is_ending.wait(seconds)
+        if self._blocking is not None:
+            self._blocking.is_ending.wait(seconds)
         self.check()
 
     def __enter__(self) -> SyncLock:
-        inside = Inside(self._thread(), self._lock, self._lock.abandon)
-        inside.enter()
-        self._inside = inside
+        blocking = BlockingContext(self._thread(), self._lock, self._lock.abandon)
+        blocking.enter()
+        self._blocking = blocking
         return self
 
     def __exit__(
@@ -70,8 +70,8 @@ class SyncLock:
         traceback: TracebackType | None,
     ) -> None:
         was_held = self.is_held
-        assert self._inside is not None
+        assert self._blocking is not None
         with suppress(ClientError, CancelledError):  # these say again that it is lost, or the client closed
-            self._inside.leave()
+            self._blocking.leave()
         if exception is None and not was_held:
             raise LeaseLost(self._lock.lease_id)

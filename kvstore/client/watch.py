@@ -90,7 +90,7 @@ async def watch(
     gap = _Gap()
 
     def next_request() -> rpc_pb2.WatchRequest:
-        events.clear()  # the rest of a revision that has not arrived as a whole: it comes again
+        events.clear()  # the fragments of an incomplete revision, which is sent again
         return rpc_pb2.WatchRequest(create_request=wanted)
 
     more = gap.ask_progress if tell_stale else None
@@ -112,26 +112,26 @@ async def watch(
             events += map(_event_from, response.events)
             if response.fragment:
                 continue
-            told = tuple(events)
+            received = tuple(events)
             events.clear()
-            last = told[-1].revision if told else response.header.revision
+            last = received[-1].revision if received else response.header.revision
             wanted.start_revision = max(wanted.start_revision, last + 1)
-            for position, event in enumerate(told, 1):
-                has_more = position < len(told) and told[position].revision == event.revision
+            for position, event in enumerate(received, 1):
+                has_more = position < len(received) and received[position].revision == event.revision
                 yield replace(event, has_more=True) if has_more else event
 
 
 class _Gap:
-    """The time from the end of a stream until the next one has told everything."""
+    """The period from the failure of a stream until the next stream has caught up."""
 
     def __init__(self) -> None:
         self.is_open = False
         self._needed = 0
-        """The revision that must have been told at its end."""
+        """The revision that the watch must reach to have caught up."""
 
     async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
-        """While there is a gap, ask how far the watch is. Before that, a linearizable read finds out what was
-        acknowledged, and shows that the member has a majority."""
+        """While there is a gap, send progress requests. Before each, a linearizable read finds the latest
+        acknowledged revision, and shows that the member has a majority."""
         read = rpc_pb2.RangeRequest(key=b"\0", count_only=True)
         while self.is_open:
             with suppress(ClientError):
@@ -141,7 +141,7 @@ class _Gap:
             await asyncio.sleep(PROGRESS_S)
 
     def is_closed_by(self, revision: int) -> bool:
-        """Whether this is the end of the gap: the watch has told everything up to `revision`."""
+        """Close the gap if the watch has caught up by reaching `revision`. Return whether it did."""
         if not self.is_open or not 0 < self._needed <= revision:
             return False
         self.is_open, self._needed = False, 0

@@ -200,7 +200,7 @@ def test_a_writer_that_was_killed_leaves_unknown_outcomes() -> None:
         ),
         pytest.param(
             [HEADER, CALL, {"type": "initial", "kv": {**KV, "key": "", "value": ""}}],
-            "stands before the first call",
+            "must come before the first call",
             id="late initial",
         ),
     ],

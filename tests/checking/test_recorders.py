@@ -18,7 +18,7 @@ from kvstore.checking.history import Delete, History, Operation, Put, PutResult,
 from kvstore.checking.history_file import read_history, save_history
 from kvstore.checking.revision_checker import check_revisions
 from kvstore.client import AppliedWithFault, ClientError, OutcomeUnknown
-from quorumlog_cli.demo.clients import _told, is_told_applied
+from quorumlog_cli.demo.clients import _classify, is_told_applied
 from quorumlog_cli.history.calls import perform
 from tests.checking.histories import A, Scribe
 
@@ -76,7 +76,7 @@ def test_of_the_trials(request_: Request, text: str, applied: str, outcome: str)
     verify(operation, outcome)
     # The demonstrations also show it as applied.
     assert is_told_applied(operation) == (applied == "yes")
-    assert _told(operation, {})[1] == ("unmet" if applied == "yes" else "unknown")
+    assert _classify(operation, {})[1] == ("unmet" if applied == "yes" else "unknown")
 
 
 def record(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:

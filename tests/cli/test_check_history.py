@@ -119,7 +119,7 @@ def test_progress_is_shown_on_terminals_and_then_removed(
     path = save(scribe)
     monkeypatch.setattr(progress, "_REDRAW_INTERVAL_S", 0.0)
     for arguments, told in (
-        ([path, "--wgl"], "searching an order: key 2 of 2"),
+        ([path, "--wgl"], "searching for an order: key 2 of 2"),
         ([path, "--log", "."], "log in ."),
     ):
         terminal = Terminal()

@@ -78,7 +78,7 @@ async def test_a_lease_that_ends_while_it_is_given_up_cancels_nobody(endpoint: s
                     await asyncio.Event().wait()
                 finally:
                     with suppress(RuntimeError):  # nobody watches its time any more
-                        lease._life.reschedule(0)
+                        lease._expiry.reschedule(0)
                     await asyncio.sleep(0.01)
 
             lease._renewing = asyncio.create_task(end_slowly())
@@ -186,7 +186,7 @@ async def test_an_election_tells_who_won(endpoint: str, key: str) -> None:
 
 def lose(lock: Lock) -> None:
     """Let the client of a lock believe that no server has renewed it in time."""
-    lock._lease._life.reschedule(0)
+    lock._lease._expiry.reschedule(0)
 
 
 async def test_nobody_waits_for_the_key_of_a_lost_lock(endpoint: str, key: str) -> None:

@@ -63,7 +63,7 @@ async def test_an_outage_leaves_no_gap(etcd, name):
         async with client.service_register(name, "10.0.0.7:80") as registration:
             before = await client.get(registration.instance.key)
             changes = client.watch(registration.instance.key, start_revision=before.mod_revision + 1)
-            leases[0]._life.reschedule(0)  # as if no server had answered
+            leases[0]._expiry.reschedule(0)  # as if no server had answered
             change = await anext(changes)
             assert change.kind == "PUT" and change.kv.lease == leases[1].id != before.lease
 
