@@ -31,7 +31,7 @@ PROGRESS_SEEDS = 500
 """Seeds between two lines of progress in a log file."""
 
 MINIMISED_MAX = 3
-"""Default number of failures to make smaller. Each takes up to a minute."""
+"""Default number of failures to shrink. Each takes up to a minute."""
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -67,9 +67,9 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--indirect",
         action="store_true",
-        help="with --plant: leave out the invariants that check the very place of the bug",
+        help="with --plant: disable the invariants that check for the bug directly",
     )
-    parser.add_argument("--list-plants", dest="list_bugs", action="store_true", help="name the planted bugs")
+    parser.add_argument("--list-plants", dest="list_bugs", action="store_true", help="list the planted bugs")
     parser.add_argument(
         "--without",
         type=_parts,
@@ -77,18 +77,18 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
         metavar="PART,...",
         help="leave out these parts of a seed's plan",
     )
-    parser.add_argument("--list-parts", action="store_true", help="name the parts of a plan")
+    parser.add_argument("--list-parts", action="store_true", help="list the parts of a plan")
     parser.add_argument(
         "--minimise",
         type=int,
         default=MINIMISED_MAX,
         metavar="N",
-        help=f"failures to make smaller ({MINIMISED_MAX})",
+        help=f"how many failures to shrink ({MINIMISED_MAX})",
     )
     parser.add_argument("--trace", action="store_true", help="with --seed: print every event of the run")
     parser.add_argument("--heartbeats", action="store_true", help="with --trace: heartbeats too")
     parser.add_argument("--json", action="store_true", help="print the summary as one JSON object")
-    parser.add_argument("--each", action="store_true", help="print what each run reached, as JSON lines")
+    parser.add_argument("--each", action="store_true", help="print each run's counters, as JSON lines")
     options = parser.parse_args(arguments)
     if options.trace and options.seed is None:
         parser.error("--trace needs --seed")

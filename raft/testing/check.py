@@ -9,7 +9,8 @@ process.
 
 What `check` cannot find: it calls the machine's methods one at a time, so `flush` and the sinks' methods,
 which a Node calls in threads, never run beside another method. A crash falls between two calls, never into
-one. It leaves what has been handed to the file system, as kill -9 does, and not what a power cut would.
+one. It leaves what has been handed to the file system, as kill -9 does, which may be more than a power cut
+would leave.
 """
 
 from __future__ import annotations
@@ -292,7 +293,7 @@ class UserApplication:
         if not 0 <= index < len(digests):
             raise Violation(
                 "applied_index_is_told",
-                f"node {node_id}: {what} is said to be that of {index}; committed is {len(digests) - 1}",
+                f"node {node_id}: {what} claims index {index}; the commit index is {len(digests) - 1}",
             )
         if (found := state_of(machine, self._answers._digest)) != digests[index]:
             raise Violation(

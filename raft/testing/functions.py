@@ -1,7 +1,7 @@
-"""Names a function, and what it uses, so that another process can find it again, as `check` needs.
+"""Serializes a reference to a function and what it uses, so that the second process of `check` can load it.
 
 The other process imports the function's module and looks it up there. A lambda, or a function within a
-function, has no name of its own in the module: it is recognized by its place in the source.
+function, has no name of its own in the module: it is recognized by its location in the source.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def name(value: Any) -> Named:
         if isinstance(value, FunctionType):
             return {"module": module, **_name_code(value)}
     if isinstance(value, type | FunctionType):
-        raise CannotBeNamed(f"{value.__qualname__} is not at the top of a module")
+        raise CannotBeNamed(f"{value.__qualname__} is not defined at module level")
     if type(value).__module__ in sys.builtin_module_names or not hasattr(value, "__dict__"):
         raise CannotBeNamed(f"it uses an object of type {type(value).__name__}")
     return {"object": name(type(value)), "attributes": name(vars(value))}

@@ -1,4 +1,5 @@
-"""A machine outside of the cluster, which gets the committed log one entry at a time."""
+"""The reference state machine: it runs outside the cluster, and applies the committed log one entry at a
+time."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Clients, faults, checkers and both phases are the same. The seed's profile is changed to fit the contract of a
 Transport: no message arrives twice, and messages from one sender arrive in order. All messages pass through
-the wire format. Besides crashing, nodes are also stopped in the regular way.
+the wire format. Besides crashing, nodes are also stopped gracefully.
 """
 
 from __future__ import annotations

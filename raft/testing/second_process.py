@@ -1,8 +1,8 @@
-"""Applies the committed log of simulated runs once more, in a process of its own.
+"""Replays the committed log of simulated runs in a separate process, to detect nondeterminism.
 
-All nodes of a simulated cluster share one Python process. So they agree about things in which the members of
-a real cluster differ: in which order a set of strings is, what day it is, where objects lie in memory. In the
-second process all of that is different, and every result and state must still be the same.
+All nodes of a simulated cluster share one Python process. So they agree on things that differ between the
+members of a real cluster: the iteration order of a set of strings, the date, and the addresses of objects. In
+the second process all of that is different, and every result and state must still be the same.
 """
 
 from __future__ import annotations

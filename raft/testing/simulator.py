@@ -1,7 +1,7 @@
 """One seed, one run: a cluster with faults, then one without, and checkers that watch both.
 
-Safety phase. Faults strike and clients call as the seed's profile says, for a number of steps. After each
-step the checkers look at what has changed.
+Safety phase. Faults are injected and clients make calls as the seed's profile says, for a number of steps.
+After each step the checkers look at what has changed.
 
 Liveness phase. Faults stop, nodes come up and messages arrive; in some seeds only for a quorum
 (faults/lasting.py). Within LIVENESS_ELECTIONS_MAX election timeouts all healthy members must follow one
@@ -9,9 +9,9 @@ leader and agree on who the members are, and each must have answered a new write
 Within as many again all must have applied the same log. So a cluster that is safe because it does nothing
 fails here.
 
-All randomness comes from one random.Random(seed), from which each part of the world draws a generator of its
-own when it is made. Time is a number, and nothing is iterated in an order that depends on hashes. So on one
-commit a seed is always the same run. `trace_hash`, taken over every step, tells whether two runs were the
+All randomness comes from one random.Random(seed), from which each simulated component draws a generator of
+its own when it is made. Time is a number, and nothing is iterated in an order that depends on hashes. So on
+one commit a seed is always the same run. `trace_hash`, taken over every step, tells whether two runs were the
 same.
 """
 
@@ -239,7 +239,9 @@ class Simulation:
                 deadline = min(deadline + more, begin + CATCH_UP_ELECTIONS_MAX * timeout)
         else:
             elections = (self.clock.now - begin) // timeout
-            raise Violation("liveness", f"{elections} election timeouts in calm: {self._why_unhealthy()}")
+            raise Violation(
+                "liveness", f"{elections} election timeouts after the faults stopped: {self._why_unhealthy()}"
+            )
         self._check_final_states()
 
     def _last_end(self) -> int:
@@ -283,7 +285,7 @@ class Simulation:
         down = [m for m in self._healthy() if m not in self.nodes or not self.nodes[m].up]
         recovering = [m for m in self._healthy() if self.cluster.is_recovering(m)]
         if recovering:
-            return f"nodes {recovering} have not got back what they lost"
+            return f"nodes {recovering} have not recovered their lost data"
         if down:
             return f"nodes {down} are down"
         cores = {node_id: self.nodes[node_id].core for node_id in self._healthy()}
@@ -300,7 +302,7 @@ class Simulation:
                     f"node {node_id} has the members {described(view.effective)}, not {described(membership)}"
                 )
         if membership.is_joint and membership.auto_leave:
-            return f"nobody ends what is joint: {described(membership)}"
+            return f"the joint configuration is never left: {described(membership)}"
         if self.counts["writes_acknowledged"] == self._writes_before_liveness:
             return "no write was acknowledged"
         return next(filter(None, (probe.missing() for probe in self._probes)), "")
@@ -319,7 +321,7 @@ class Simulation:
             if self.clock.now >= deadline:
                 last = len(self.cluster.committed) - 1
                 raise Violation(
-                    "liveness", f"{last} is committed; applied, and the log's end, in calm: {lagging}"
+                    "liveness", f"{last} is committed; (applied, last index) of lagging nodes: {lagging}"
                 )
             self._step()
         for node_id in self._healthy():
@@ -340,14 +342,17 @@ class Simulation:
     def _step(self) -> None:
         self.counts["events"] += 1
         if not self.clock.step():
-            raise AssertionError("nothing is left to happen, not even a tick")
+            raise AssertionError("no event is scheduled, not even a tick")
         if self.cluster.newly_committed:
             self._take_committed()
         if (
             self.faults_stopped
             and self.counts["events"] > self._events_before_liveness + self.liveness_steps_max
         ):
-            raise Violation("liveness", f"{self.liveness_steps_max} steps in calm: {self._why_unhealthy()}")
+            raise Violation(
+                "liveness",
+                f"{self.liveness_steps_max} steps after the faults stopped: {self._why_unhealthy()}",
+            )
 
     def _take_committed(self) -> None:
         entries, self.cluster.newly_committed = self.cluster.newly_committed, []

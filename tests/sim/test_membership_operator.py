@@ -94,7 +94,7 @@ class _NeverLeaves(Raft):
 def test_staying_joint_is_a_finding() -> None:
     bug = CoreBug("stays-joint", _NeverLeaves, frozenset())
     runs = (Simulation(seed, steps=3000, bug=bug, profile=quiet_profile(seed)) for seed in range(4))
-    assert any("nobody ends what is joint" in run.run().detail for run in runs)
+    assert any("the joint configuration is never left" in run.run().detail for run in runs)
 
 
 class _KeepsQuiet(Raft):

@@ -4,7 +4,7 @@ The limits below leave room for unrelated changes that alter a seed's run. They 
 
 With core nodes, seeds 0:300 at 6000 steps: in how many seeds the bug was found, and the median and maximum
 number of seeds until then, counted from each seed of the first half. Direct: with every invariant. Indirect:
-without those that check the very place of the bug, since nobody has written one for the next unknown bug.
+without those that check for the bug directly, since nobody has written one for the next unknown bug.
 
     bug                           direct: found, median, max     indirect: found, median, max
     commit-old-term-by-count      151 of 300      2       9       20 of 300     11      74

@@ -107,7 +107,7 @@ def test_a_machine_that_cannot_be_made_elsewhere() -> None:
     class Local(Machine):
         pass
 
-    with pytest.warns(UserWarning, match=r"could not make the same state machine: .*Local is not at the top"):
+    with pytest.warns(UserWarning, match=r"could not make the same state machine: .*Local is not defined at"):
         check(lambda _: Local(int), lambda _: b"x", seeds=[1], steps=200)
     check(lambda _: Local(int), lambda _: b"x", seeds=[1], steps=200, in_second_process=False)
     ring = Machine(int)
@@ -158,7 +158,7 @@ def test_what_has_no_name() -> None:
         pass
 
     for value in (Local, Local(), partial(Local), lambda: Local):
-        with pytest.raises(CannotBeNamed, match="Local is not at the top of a module"):
+        with pytest.raises(CannotBeNamed, match="Local is not defined at module level"):
             name(value)
     with pytest.raises(CannotBeNamed, match="uses an object of type generator"):
         name(one for one in ())

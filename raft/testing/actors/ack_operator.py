@@ -1,10 +1,11 @@
 """An operator that changes the ack policy (ADR 0015).
 
-It sets policies and labels, possible or not, at any node, and asks members for what they know. In the
-liveness phase it leaves a policy on if everybody is healthy, because the cluster must return to it by itself.
-If somebody stays broken it switches the policy off, as a person would who cannot repair that.
+It sets policies and labels, satisfiable or not, at any node, and queries the members' status. In the
+liveness phase it leaves a policy on if all members are healthy, because the cluster must return to it by
+itself. If a member stays faulty it switches the policy off, as an operator would who cannot repair the
+member.
 
-Drawn last and apart, so that seeds without policies stay the same runs.
+Its settings are drawn last, from a separate generator, so they do not affect seeds without a policy.
 """
 
 from __future__ import annotations

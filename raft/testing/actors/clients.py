@@ -1,4 +1,5 @@
-"""Clients: each has one call open at a time, at a node of its choice, and believes the answers."""
+"""Simulated clients: each has one call in flight at a time, at a node of its choice, and trusts the
+responses."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
-"""An operator that changes the membership, transfers leadership, and starts and ends nodes.
+"""An operator that changes the membership, transfers leadership, and starts and stops nodes.
 
-It asks any node, with the members that this node knows: perhaps a leader that was deposed a while ago, or a
-follower that lags. Its requests make sense or not, are strict or not, and come at any time. The core must
-know whether a change is allowed, and the checkers watch what comes of it.
+It sends requests to any node, based on that node's view of the membership: perhaps a leader that was deposed
+a while ago, or a follower that lags. Its requests may be invalid, may be strict or not, and come at any time.
+The core must decide whether a change is allowed, and the checkers verify the result.
 
-The operator only makes sure that the cluster can recover at the end. It ends a member for good some time
+The operator only makes sure that the cluster can recover at the end. It stops a member permanently some time
 after its removal was committed: from then on no quorum needs it, because every later leader has that entry.
-Until then the member goes on as one that was not told, and disturbs the others. And the operator removes
-nobody whose state is needed by members that have lost theirs.
+Until then the member keeps running unaware of its removal, and disrupts the others. The operator never
+removes a member whose state is needed by members that have lost theirs.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Operator:
 
     def _end_member(self, node_id: NodeId) -> None:
         if node_id in self._world.nodes:
-            self._world.note(node_id, "is no longer a member, and ends for good")
+            self._world.note(node_id, "is no longer a member, and stops permanently")
             self._end(node_id)
 
     def end_non_members(self) -> None:
@@ -228,7 +228,7 @@ class Operator:
 
 def _told(change: MembershipChange) -> str:
     if change.leaves:
-        return "the end of what is joint"
+        return "leaving the joint configuration"
     names = [("voters", change.voters), ("learners", change.learners), ("removal of", change.removes)]
     text = ", ".join(f"{what} {sorted(ids)}" for what, ids in names if ids) or "no change"
     return (

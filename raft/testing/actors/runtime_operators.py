@@ -1,4 +1,4 @@
-"""Operators of clusters of real nodes: each asks through raft.Node, as a user does, and checks the
+"""Operators of clusters of real nodes: each calls raft.Node, as a user does, and checks the
 answers."""
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Checks what raft.Node tells the callers of writes about acknowledgements (ADR 0015).
 
-A caller is told that its write has the acknowledgements that were asked for, that the cluster goes on without
-them, or that they are missing. Each answer is compared with the disks of all members and with the
-configurations that were committed from the write on. What was merely appended does not count.
+A caller is told that its write has the acknowledgements that were asked for, that the policy has degraded, or
+that they are missing. Each answer is compared with the disks of all members and with the configurations that
+were committed from the write on. What was merely appended does not count.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class AckChecker:
             counts["writes_met" if said.is_met else "writes_lifted"] += 1
             self._check_acked(entry, ack_request or AckRequest(), said)
         elif not self._is_met(entry) and not self._is_lifted(entry):
-            raise self._violation(entry, "is acknowledged, and the policy was neither met nor given up")
+            raise self._violation(entry, "is acknowledged, and the policy was neither met nor degraded")
 
     # The facts
 
@@ -86,22 +86,22 @@ class AckChecker:
     def _check_acked(self, entry: Entry, ack_request: AckRequest, said: AckedResult) -> None:
         others = self._others(entry)
         if (said.index, said.term) != (entry.index, entry.term):
-            raise self._violation(entry, f"is said to be entry {said.index} of term {said.term}")
+            raise self._violation(entry, f"is reported as entry {said.index} of term {said.term}")
         if said.acked > len(others):
-            raise self._violation(entry, f"is said to be at {said.acked} members; it is at {sorted(others)}")
+            raise self._violation(entry, f"is reported on {said.acked} members, but is on {sorted(others)}")
         # Without the policy `acked` counts by the policy's stage, which may be the later one.
         got = said.acked if said.is_met else len(others)
         if said.needed < ack_request.replicas or got < ack_request.replicas:
             raise self._violation(entry, f"needed {ack_request.replicas}, and got {got} of {said.needed}")
         if said.is_met and not self._is_met(entry, ack_request):
-            raise self._violation(entry, f"is said to be met by {said.acked} of {said.needed}, and is not")
+            raise self._violation(entry, f"is reported as met by {said.acked} of {said.needed}, and is not")
         if not said.is_met and not self._is_lifted(entry):
-            raise self._violation(entry, "is acknowledged as not met, and nobody has committed to do so")
+            raise self._violation(entry, "is acknowledged as not met, but no committed policy allows that")
 
     def _check_unmet(self, entry: Entry, ack_request: AckRequest, said: PolicyUnmet) -> None:
         others = self._others(entry)
         if said.acked > len(others):
-            raise self._violation(entry, f"is said to be at {said.acked} members; it is at {sorted(others)}")
+            raise self._violation(entry, f"is reported on {said.acked} members, but is on {sorted(others)}")
         asks = ack_request.asks or any(policy.is_on for policy, _ in self._policies(entry))
         if not asks:
             raise self._violation(entry, "is said not to be where nobody wanted it")

@@ -1,16 +1,16 @@
-"""What the checkers know of the whole cluster, and the place from which all invariants are checked.
+"""The checkers' global view of the cluster, from which all invariants are checked.
 
-Each node is seen from outside: what its core says of itself, which appends it asked for, what its disk has
+Each node is seen from outside: what its core reports, which appends it asked for, what its disk has
 confirmed, what it sent, and what it applied. From this the checkers keep copies of their own: of each node's
-log (`log`), of its durable part (`durable`), and of the one committed log. They never believe a node where
-they can know better.
+log (`log`), of its durable part (`durable`), and of the one committed log. They never rely on a node's report
+for anything that they can derive themselves.
 
 Every check costs in proportion to what changed, so that all of them can run after each step. For Log
 Matching, for example, no logs are compared. Instead, `entries` remembers for each (index, term) the entry and
 the term before it. If no log ever holds (index, term) with another content or another predecessor, any two
 logs that share an entry are equal up to it, by induction.
 
-Logs that were cut. What a node has dropped from its log was committed, and its durable state covers it (two
+Compacted logs. What a node has dropped from its log was committed, and its durable state covers it (two
 invariants make sure). So the copies here still begin at index 0, and take what a snapshot replaces from the
 committed log. A node holds an entry if its log has it durably, or was allowed to forget it. A lost state (a
 fault of its own, which no log repairs) does not change what the log has promised.
@@ -114,7 +114,7 @@ class NodeRecord:
     changes: list[Entry] = field(default_factory=list)
     """MEMBERSHIP entries that it asked to store in the current step."""
     has_older_disk: bool = False
-    """Whether it has an older disk, and has not got back what is newer."""
+    """Whether it has an older disk, and has not recovered the newer data."""
     is_recovering: bool = False
     """Whether its disk has lost durable data, and it has not yet noted durably that it has everything
     again."""
@@ -141,7 +141,7 @@ class Cluster:
     """Remembers what all nodes have done, and checks the invariants.
 
     `ignored` names invariants that are not checked. So a test can ask whether a planted bug is also found by
-    its consequences, and not only at its very place.
+    its consequences, and not only where it occurs.
     """
 
     def __init__(self, voters: Iterable[NodeId], ignored: frozenset[str] = frozenset()) -> None:
@@ -288,7 +288,7 @@ class Cluster:
         self._extend_durable_match(record)
 
     def is_recovering(self, node_id: NodeId) -> bool:
-        """Whether the node's disk has lost durable data that it has not got back."""
+        """Whether the node's disk has lost durable data that it has not recovered."""
         return node_id in self.nodes and self.nodes[node_id].is_recovering
 
     def may_lose_data(self, node_id: NodeId) -> bool:

@@ -1,7 +1,7 @@
 """The configurations of a log, read from its entries, and the quorums in them.
 
 Apart from the encoding of MEMBERSHIP entries nothing here comes from the code under test: neither what a core
-says of its members, nor how it counts them.
+reports as its members, nor how it counts them.
 """
 
 from __future__ import annotations
@@ -80,12 +80,12 @@ def quorum_value(membership: Membership, value: Callable[[NodeId], int]) -> int:
 
 
 def described(membership: Membership) -> str:
-    """Return a short form of `membership`: 1 2 3 > 1 2 4, learning 5, removed 6."""
+    """Return a short form of `membership`: 1 2 3 > 1 2 4, learners 5, removed 6."""
     text = _ids(membership.voters)
     if membership.is_joint:
         text = f"{_ids(membership.voters_outgoing)} > {text}" + ("" if membership.auto_leave else " (waits)")
     learners = membership.learners | membership.learners_next
-    text += f", learning {_ids(learners)}" if learners else ""
+    text += f", learners {_ids(learners)}" if learners else ""
     return text + (f", removed {_ids(membership.removed)}" if membership.removed else "")
 
 

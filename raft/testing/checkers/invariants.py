@@ -96,7 +96,7 @@ def state_machine_safety(cluster: Cluster, record: NodeRecord, entry: Entry) -> 
     if entry.index >= len(cluster.committed):
         raise Violation(
             "state_machine_safety",
-            f"node {record.node_id} applies {entry[:2]}, committed is {len(cluster.committed) - 1}",
+            f"node {record.node_id} applies {entry[:2]}, the commit index is {len(cluster.committed) - 1}",
         )
     if cluster.committed[entry.index] != entry:
         raise Violation(
@@ -291,7 +291,7 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
         raise Violation(
             "one_change_at_a_time",
             f"node {record.node_id} appends {described(after)} at {entry[:2]}; {described(before)} at {index}"
-            f" {wrong or 'has removed one of these'}; committed is {record.commit_index}",
+            f" {wrong or 'has removed one of these'}; the commit index is {record.commit_index}",
         )
 
 

@@ -4,14 +4,14 @@ The log gives the order of all writes, so linearizability (Herlihy and Wing, 199
 history is linearizable in the order of the log if and only if
 
 * each acknowledged write is in the log exactly once, and its answer is what the log before it gives;
-* a write never stands at or before the position of an operation that returned before it began;
+* a write is never placed at or before the position of an operation that returned before it began;
 * each read returns the state at some position that is not before the position of any operation
   that returned before it began, and that was committed when the read returned.
 
-A read does not tell its position. The checker takes the first one that fits, which demands least of later
-operations: if any choice is right, this one is. Each write puts a value of its own, so the value that was
-read names the position. An operation without an answer (unknown) stays open forever: it may take effect at
-any later time or never, but not twice. One that was reported as failed must never take effect.
+A read does not report its position. The checker takes the first one that fits, which constrains later
+operations least: if any choice is right, this one is. Each write puts a unique value, so the value that was
+read identifies the position. An operation without an answer (unknown) stays open forever: it may take effect
+at any later time or never, but not twice. One that was reported as failed must never take effect.
 
 This is stricter than a check key by key, because positions are those of the one log, over all keys.
 """
@@ -102,7 +102,7 @@ class AnswerChecker:
         """A write was refused, with the promise that it has no effect and never will."""
         operation.outcome = Outcome.FAILED
         if operation.number in self.positions:
-            detail = f"it was said to have failed and is at {self.positions[operation.number]}"
+            detail = f"it was reported as failed, but is at {self.positions[operation.number]}"
             raise self._violation("failed_write_has_no_effect", operation, detail)
 
     def write_unknown(self, operation: Operation) -> None:
@@ -138,7 +138,7 @@ class AnswerChecker:
             detail = f"it is in the log twice, at {self.positions[write.number]} and {index}"
             raise self._violation("writes_happen_once", operation, detail)
         if operation.outcome is Outcome.FAILED:
-            detail = f"it was said to have failed and is committed at {index}"
+            detail = f"it was reported as failed, but is committed at {index}"
             raise self._violation("failed_write_has_no_effect", operation, detail)
         if index <= operation.floor:
             detail = f"it is at {index}; {operation.floor} was past when it began"

@@ -1,4 +1,4 @@
-"""What goes wrong in a run: each seed draws a profile, and the faults strike as it says.
+"""Fault injection: each seed draws a profile, which determines the faults of its run.
 
 Begin with profile.py. injector.py carries out most of it.
 """

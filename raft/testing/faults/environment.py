@@ -1,9 +1,9 @@
-"""Faults of machines and cables besides crashes, pauses and plain cuts: hanging disks, slow nodes, wrong
+"""Faults of machines and networks besides crashes, pauses and plain cuts: hanging disks, slow nodes, wrong
 clocks, and partitions of unusual shapes.
 
-They are drawn apart from the rest of a profile (profile.py), and after it, so that seeds without them are the
-same runs as before these faults existed. Lengths are in ticks. A tick of a real node is half a virtual second
-here, so a stall of 0.2 to 60 ticks takes 0.1 to 30 s.
+They are drawn separately from the rest of a profile (profile.py), and after it, so they do not affect seeds
+without them. Lengths are in ticks. A tick of a real node is half a virtual second here, so a stall of 0.2 to
+60 ticks takes 0.1 to 30 s.
 """
 
 from __future__ import annotations

@@ -189,7 +189,7 @@ class FaultInjector:
 
     def _end_partition(self) -> None:
         self._heal()
-        self._world.note(0, "all links are mended")
+        self._world.note(0, "all links are healed")
         if self._world.profile.snapshots.unasked_ticks:
             self._send_to_the_deposed()
 

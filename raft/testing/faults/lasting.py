@@ -1,15 +1,15 @@
-"""Faults that last: what stays broken in the liveness phase.
+"""Permanent faults: what stays broken in the liveness phase.
 
-Raft promises progress while a majority is up and linked, and no more. A liveness phase in which everything is
-repaired would test less than that: a cluster that needs its last member would pass. So in some seeds faults
-stop for a quorum only, as in TigerBeetle's simulator. The other nodes stay like this:
+Raft promises progress while a majority is up and connected, and no more. A liveness phase in which everything
+is repaired would test less than that: a cluster that needs its last member would pass. So in some seeds
+faults stop for a quorum only, as in TigerBeetle's simulator. The other nodes stay like this:
 
     down, paused        forever, or as a process that hangs.
-    cut_off             linked to nobody.
-    mute                hears everyone, and nobody hears it.
-    deaf                everyone hears it, and it hears nobody: it keeps asking for votes (trap 24, 25 c).
-    few_links           linked to so few that these and it lack a majority (trap 25 a).
-    slow                has a disk fifty times as slow; but it is linked, and must catch up like everyone.
+    cut_off             isolated from all other nodes.
+    mute                receives messages, but none that it sends arrive.
+    deaf                sends messages, but receives none: it keeps asking for votes (trap 24, 25 c).
+    few_links           connected to too few nodes to form a majority (trap 25 a).
+    slow                has a disk fifty times as slow; but it is connected, and must catch up too.
     stalled             has a disk that never answers, and so must not lead (trap 31). Real nodes only.
 
 Nodes that can still ask for votes are harmless only with pre-vote and with leaders that check their quorum.

@@ -3,11 +3,11 @@ flips. The high-water file stays intact, or this would be another fault (raft/st
 
 Raft survives this at one member at a time, and at the same member again once it has recovered (as in the
 fault atlas of TigerBeetle's simulator): every committed entry is then on the disks of a quorum without that
-member. So the checkers go on to count the member for what it had promised, and for nothing that it gets
+member. So the checkers continue to count the member for what it had promised, and for nothing that it gets
 before it has recovered.
 
-Data is not lost where the members change: a cluster that shrinks to two, one of them recovering, would stand
-still forever. Nor does a node lose what it would refuse to start without: a whole file, or the record that
+Data is not lost where the members change: a cluster that shrinks to two, one of them recovering, would be
+stuck forever. Nor does a node lose what it would refuse to start without: a whole file, or the record that
 says where the log begins.
 """
 

@@ -1,9 +1,9 @@
-"""Shapes of partitions: who does not hear whom.
+"""Partition topologies ("shapes"): which nodes cannot reach which.
 
-Two halves that do not hear each other are the easy case: each member knows all of its half, and one half has
-no majority. Real clusters went down by cuts that every member sees differently: a member linked to only some
-of those that are linked to each other (Cloudflare, 2020-11-02: 6 h 33 min, from one switch; trap 25), a cable
-that carries one way only, a link that comes and goes.
+A complete partition into two halves is the easy case: each member reaches all of its half, and one half has
+no majority. Real outages came from partitions that every member sees differently: a partial partition, in
+which a member reaches only some nodes that all reach each other (Cloudflare, 2020-11-02: 6 h 33 min, from one
+switch; trap 25), an asymmetric link, or a flapping one.
 
 A shape is a list of cut links, each of them one-way. A plan is a shape that changes with time: FoundationDB's
 "swizzle-clog" (clog some members one by one, unclog them in another order) finds what no single cut does.

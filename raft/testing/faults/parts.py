@@ -1,7 +1,7 @@
-"""The parts of a seed's profile, each of which can be switched off: to make a failing run smaller
+"""The parts of a seed's profile, each of which can be switched off: to shrink a failing run
 (runs/minimise.py), or to see whether a part matters (`--without`).
 
-Without a part the rest is drawn as before. It is another run all the same, because the nodes react to other
+Without a part the rest is drawn as before. The run still differs, because the nodes react to different
 events. So a smaller run that fails can only be found by trying.
 """
 

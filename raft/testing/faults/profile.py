@@ -1,8 +1,8 @@
-"""What one seed does to its cluster: swarm testing.
+"""The fault profile of one seed, drawn by swarm testing.
 
 Groce et al., "Swarm Testing" (ISSTA 2012): a run with every fault at a medium rate hides bugs, because faults
-undo each other. A cluster that is cut all the time never commits what a crash could then lose. So each seed
-draws a random subset of the faults, and how hard each one strikes.
+mask each other. A cluster that is partitioned all the time never commits what a crash could then lose. So
+each seed draws a random subset of the faults, and an intensity for each.
 
 Rates are given as the mean interval between two faults, in ticks; 0 switches the fault off.
 """

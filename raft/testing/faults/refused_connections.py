@@ -1,11 +1,11 @@
-"""Transports report refused connections: of processes that are gone, and of some that only seem to be (ADR
+"""Simulated reports of refused connections, both for dead processes and as false positives (ADR
 0013).
 
 When a process ends, each member linked to it may find its port refused: at once, late, or never, as when the
-whole machine is gone. Nobody misses a process that is up again by then. Sometimes a member is told the same
-of a process that is alive, mostly its leader, alone or with others at the same moment.
+whole machine is gone. A process that has restarted by then is not reported. Sometimes a live process, usually
+the leader, is falsely reported to one member, or to several at the same moment.
 
-Drawn apart from the rest of a seed's profile, so that seeds without refusals stay the same runs.
+These faults are drawn separately from the rest of a seed's profile, so they do not affect seeds without them.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Refusals:
         if not node.up or node.paused or network.is_cut(told, node_id) or network.is_cut(node_id, told):
             return False
         world.counts["refusals_told"] += 1
-        world.note(told, "finds nobody listening at node {}", node_id)
+        world.note(told, "is refused a connection by node {}", node_id)
         if node.core.leader == node_id != NO_NODE:
             world.counts["leaders_doubted"] += 1
             leader = world.nodes.get(node_id)

@@ -1,9 +1,10 @@
 """Replaced disks: a node that is down gets an older copy of its disk, or an empty one.
 
-An older copy is complete, so the node itself cannot notice. But all others have met the node at a later
-start, and can tell it; without that nobody could, and the acknowledged data would be lost by the rules. An
-empty disk is there for one life, as when a file system is not mounted; then the node has its own disk again.
-Members that start for the first time in between may take the empty one for the right one.
+An older copy is complete, so the node itself cannot notice. But all others have seen a later start of the
+node, and can tell it. Otherwise the rollback would be undetectable, and Raft would legitimately lose
+acknowledged data. An empty disk lasts for one run of the process, as when a file system is not mounted; then
+the node has its own disk again. Members that start for the first time in between may take the empty one for
+the right one.
 
 As with lost data (lost_data.py) only one member at a time has another disk, and only where the members do not
 change. In a cluster that has grown from one member (grows_from_one in profile.py) it is the first member, and

@@ -1,9 +1,10 @@
-"""A second history of a cluster that has grown: what its first member writes alone, with a disk that knows no
-other member.
+"""A divergent ("second") history of a cluster that has grown: what its first member writes alone, from a disk
+that lists no other member.
 
-Nobody can prevent this as long as the member meets no other. So its answers count for nothing, and only one
-thing is required: when it meets the others it stops, and says why. A second history has its own checkers with
-all invariants. They find a member that joins the others and silently drops what it had committed.
+This cannot be prevented as long as the member has no contact with the others. So its responses are
+disregarded, and only one thing is required: on contact it must stop, and say why. A second history has its
+own checkers with all invariants. They find a member that joins the others and silently drops what it had
+committed.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ crash leaves depends on its moment:
     queued, not written       nothing of it ever happened.
     in the middle of a write  the disk decides which pieces are there; the log's recovery must find a state
                               that some order of the finished operations could have left.
-    synced, not answered      it is there after the restart, and nobody was told.
+    synced, not answered      it is there after the restart, but was not acknowledged.
     answered                  it must be there after the restart.
 
 log_writer.py writes the log, requests.py has the clients' calls, and snapshots.py sends and installs

@@ -1,6 +1,6 @@
 """How the checkers see a real node: its core, log and state machine report what they do.
 
-Each class here is the real one, and tells checkers/cluster.py what it is asked for and what comes of it.
+Each class here is the real one, and tells checkers/cluster.py what it is asked for and what results.
 Whatever the runtime does in between shows in what reaches these classes, and when.
 
 They also end the process between two steps, or in the middle of a write.
@@ -203,7 +203,7 @@ class WatchedMachine:
         if low != record.applied_index or not low < applied_index < len(cluster.committed):
             raise Violation(
                 "state_machine_safety",
-                f"node {node.node_id} at {low} applies through {applied_index}; committed is"
+                f"node {node.node_id} at {low} applies through {applied_index}; the commit index is"
                 f" {len(cluster.committed) - 1}",
             )
         entries = cluster.committed[low + 1 : applied_index + 1]

@@ -1,8 +1,8 @@
 """The log writer of a CoreNode: appends and compactions, one after the other, each in three steps.
 
     asked       nothing of it is on the disk.
-    written     it is synced, and nobody was told. (A compaction: its record is synced, its files are gone.)
-    published   the core reads it, and the replies that waited for it leave.
+    written     synced, but not yet acknowledged. (A compaction: its record is synced, its files are gone.)
+    published   the core reads it, and the replies that waited for it are sent.
 
 Batches are published in the order in which they were written. Between the two steps a compaction may also be
 written, because it needs the writer's thread and not the event loop. An append that replaces the log by a

@@ -1,5 +1,5 @@
-"""What all simulated nodes have in common: the disk, how a life begins and ends, and what the checkers are
-told.
+"""What all simulated nodes have in common: the disk, starting and stopping, and reporting to the checkers. A
+*life* is one run of a node's process, from its start to its crash or stop.
 
 There are two kinds, and all nodes of a cluster are of the same one:
 

@@ -1,4 +1,4 @@
-"""The clients' calls at a CoreNode: who waits for which command or read, and what became of it.
+"""The clients' calls at a CoreNode: the pending writes and reads, and their outcomes.
 
 A write is in one of three states:
 

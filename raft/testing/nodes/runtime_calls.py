@@ -1,4 +1,4 @@
-"""The clients' calls at a RuntimeNode, in one of its lives."""
+"""The clients' calls at a RuntimeNode, during one run of its process."""
 
 from __future__ import annotations
 

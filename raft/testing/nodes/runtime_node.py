@@ -1,9 +1,10 @@
 """A simulated node that runs raft.Node with all of its parts. Only the event loop, the workers, the transport
 and the disk are virtual.
 
-A life begins as a process does, with the data directory and the real start. When that is over, the node is
-`up`. A life ends by a crash from outside, in the middle of a write, between two steps (`maybe_end`), by an
-error of the disk, or by a regular stop (`stop`). Any other end is a finding.
+A life (one run of the process) begins by opening the data directory and running the real startup. After that,
+the node is `up`. A life ends by a crash from outside, in the middle of a write, between two steps
+(`maybe_end`), by an error of the disk, or by a graceful stop (`stop`). Any other exit is reported as a
+violation.
 """
 
 from __future__ import annotations

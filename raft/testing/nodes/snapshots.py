@@ -7,7 +7,8 @@
 
         header, pieces, end | finish | offer | note | commit | restore | mark | publish | note removed
 
-Between any two of them the node may crash (`dies_after`). What each crash leaves:
+Between any two of them the node may crash (`dies_after`). The *note* is installing.json, and the *mark* is
+the log's SNAPSHOT_MARK record. What each crash leaves:
 
     before the note      the old state and the old log. The unfinished state is gone with the process.
     after the note       the same, and a note about a state that is not there. The next start removes it.
@@ -379,7 +380,7 @@ class Receiver:
         node.world.cluster.snapshot_offered(node.node_id, meta)
         is_wanted = node.core.offer_snapshot(meta)
         is_mending = not is_wanted and node.is_lost and meta.index >= node.store.first_index - 1
-        what = "takes" if is_wanted else "mends its state by" if is_mending else "does not want"
+        what = "takes" if is_wanted else "restores its lost state from" if is_mending else "does not want"
         node.world.note(node.node_id, "{} the snapshot at {}", what, meta.index)
         if is_mending:
             self._install_begun = True

@@ -1,6 +1,6 @@
-"""The replicated state machine of the simulator: a few keys with whole numbers as values.
+"""The replicated state machine of the simulator: a few keys with integer values.
 
-Every write has a number of its own, which is also the value that it puts. So a value names the write that
+Every write has a unique number, which is also the value that it puts. So a value identifies the write that
 made it, and a read can be compared with the log without guessing.
 """
 

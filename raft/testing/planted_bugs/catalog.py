@@ -37,7 +37,7 @@ class CoreBug:
     name: str
     raft: type[Raft]
     direct: frozenset[str] = frozenset()
-    """Invariants that check the very place of the bug. Without them the simulator must still find the bug by
+    """Invariants that check for the bug directly. Without them the simulator must still find the bug by
     its consequences, since nobody has written an invariant for the next unknown bug."""
     node: type[CoreNode] = CoreNode
     traps: tuple[int, ...] = ()

@@ -1,7 +1,7 @@
-"""Planted bugs of elections, of reads, and of what keeps a cluster going.
+"""Planted bugs of elections, of reads, and of liveness.
 
-The last five lose nothing and contradict nobody. Only the liveness phase finds them, and four of them only if
-something stays broken in it (faults/lasting.py): otherwise the cluster serves.
+The last five violate no safety property. Only the liveness phase finds them, and four of them only if
+something stays broken in it (faults/lasting.py): otherwise the cluster stays available.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Planted bugs of the runtime, between a correct core and what the users of raft.Node are told.
 
-Each is a Node with one part of a class that makes one mistake.
+Each is a Node in which one component is replaced by a class with one bug.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Counters of what a run has met. They are printed after every range of seeds, because a simulator that finds
-nothing may also have tried nothing."""
+"""Coverage counters: the situations that a run has reached. They are printed after every range of seeds,
+because a simulator that finds nothing may also have tried nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes a failing run smaller: fewer steps, fewer kinds of faults and fewer clients, as long as it fails in
+"""Shrinks a failing run: fewer steps, fewer kinds of faults and fewer clients, as long as it fails in
 the same way.
 
 This is delta debugging (Zeller, Hildebrandt 2002) over the parts of a seed's profile. It tries them one by

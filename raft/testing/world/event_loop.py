@@ -2,15 +2,16 @@
 
 Callbacks run in rounds, as in asyncio's own loop: a round runs what was ready when it began, and what becomes
 ready meanwhile waits for the next one. A round is one action of the clock. Its delay is drawn at random, so
-that inputs gather or do not. Within a round, and among timers of the same time, callbacks run in the order in
-which they were scheduled. So the loop adds nothing to a run that is not in its seed.
+that inputs are sometimes batched and sometimes not. Within a round, and among timers of the same time,
+callbacks run in the order in which they were scheduled. So the loop adds nothing to a run that is not in its
+seed.
 
 A process ends (`kill`) between two rounds or jobs, or in the middle of one. In the middle, the caller of
 `kill` raises PowerCut, and the rest of that callback has no effect. Its tasks are kept as they are, so that
-none of their `finally` blocks runs in a life that is over; `release` lets go of them when the run is over. A
-process that is held (SIGSTOP) continues later with what has become ready.
+none of their `finally` blocks runs after the process has died; `release` lets go of them when the run is
+over. A process that is paused (SIGSTOP) resumes later with what has become ready.
 
-Whatever reaches the loop's exception handler is a finding: the clock action in which it happened raises it.
+Whatever reaches the loop's exception handler fails the run: the clock action in which it happened raises it.
 """
 
 from __future__ import annotations

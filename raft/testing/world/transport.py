@@ -6,9 +6,10 @@ a report, and a node that is gone or a link that is cut is sometimes noticed bef
 link messages keep their order and never arrive twice; the profile of a run of the runtime makes the network
 do so.
 
-A pipe connects two lives of nodes. Its frames travel one by one and in order, each with its own delay, and at
-most INBOX_FRAMES_MAX may wait to be read. A pipe breaks when one end dies, when either direction is cut, or
-by chance at a frame. Each end learns of it some time later, and whatever had not arrived by then is lost.
+A pipe connects two processes, and survives the restart of neither. Its frames travel one by one and in order,
+each with its own delay, and at most INBOX_FRAMES_MAX may wait to be read. A pipe breaks when one end dies,
+when either direction is cut, or by chance at a frame. Each end learns of it some time later, and whatever had
+not arrived by then is lost.
 """
 
 from __future__ import annotations
@@ -187,7 +188,7 @@ class VirtualTransport:
 
     def _end_refused(self, by: NodeId) -> None:
         if self.handler is not None:
-            self.handler.on_fatal(IdentityRefused(f"{by:x} refuses this member: its disk was emptied"))
+            self.handler.on_fatal(IdentityRefused(f"{by:x} refuses this member: its disk was wiped"))
 
     def _exchange_starts(self, other: VirtualTransport) -> None:
         """Exchange what a handshake says about starts (raft/transport/handshake.py). A member is remembered
@@ -260,7 +261,7 @@ class VirtualTransport:
         self.waiting = []
         links = list(self.links)
         for link in links:
-            link.break_("a member stops", self)
+            link.break_("a member is stopping", self)
         tasks = [link.task for link in links if link.task is not None and link.far.transport is self]
         if tasks:
             await asyncio.wait(tasks)
@@ -293,7 +294,7 @@ class VirtualPipe:
             try:
                 await self._wait_room()
             except asyncio.CancelledError:
-                self._link.break_("a send was given up halfway", self.transport)
+                self._link.break_("a send was cancelled halfway", self.transport)
                 raise
             if self.inbox.check_may_send():
                 self._room -= 1
@@ -415,14 +416,14 @@ class VirtualLink:
         """Serve the pipe at the far end."""
         transport = self.far.transport
         if transport.handler is None:
-            self.break_("a member stops", transport)
+            self.break_("a member is stopping", transport)
             return
         name = f"raft pipe from {self.ids[0]:x} to {self.ids[1]:x}"
         self.task = transport.process.loop.create_task(self._serve(transport.handler), name=name)
 
     async def _serve(self, handler: TransportHandler) -> None:
         transport, far = self.far.transport, self.far
-        cause = "it was given up"
+        cause = "it was aborted"
         try:
             transport._greet(self.ids[0])
             await handler.serve_pipe(self.ids[0], far)
@@ -430,7 +431,7 @@ class VirtualLink:
             async with asyncio.timeout(PIPE_END_TIMEOUT_S):
                 await far.inbox.wait_end()
         except (PipeBroken, TimeoutError) as error:
-            cause = str(error) or "it took too long"
+            cause = str(error) or "it timed out"
         except asyncio.CancelledError:
             pass
         except Exception as error:
@@ -468,7 +469,7 @@ class Dial:
         if to not in own._peers:
             cause = "no such member is known"
         elif far is None or far.handler is None or not own._reaches(to):
-            cause = "it is not there"
+            cause = "it is not running"
         elif own.process.node_id in far.removed:
             cause = "it says that this member was removed"
             far._refuse(own.process.node_id)
