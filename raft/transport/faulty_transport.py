@@ -311,7 +311,7 @@ class FaultyTransport:
         if self.is_cut(node_id):
             raise PipeBroken(f"no pipe to {node_id:x}: {CUT}")
         async with self._inner.open_pipe(node_id) as inner:
-            with self.faulty(node_id, inner, cancels_sends=True) as pipe:
+            with self.faulty(node_id, inner, gives_up_sends=True) as pipe:
                 yield pipe
                 # Otherwise the inner pipe would end normally.
                 pipe.check()
@@ -352,7 +352,7 @@ class FaultyTransport:
         self._hidden_handshakes[node_id] = incarnation
 
     @contextmanager
-    def faulty(self, node_id: NodeId, inner: Pipe, *, cancels_sends: bool) -> Iterator[FaultyPipe]:
+    def faulty(self, node_id: NodeId, inner: Pipe, *, gives_up_sends: bool) -> Iterator[FaultyPipe]:
         """Apply the faults of the link to an open pipe. Raises PipeBroken if the link is cut."""
         pipe = FaultyPipe(
             node_id,
@@ -360,7 +360,7 @@ class FaultyTransport:
             partial(self.rule, Link(node_id, Direction.OUT)),
             partial(self.rule, Link(node_id, Direction.IN)),
             self._is_lost,
-            cancels_sends=cancels_sends,
+            gives_up_sends=gives_up_sends,
         )
         self._pipes.add(pipe)
         try:
@@ -451,7 +451,7 @@ class _InboundHandler:
         return self._handler.describe_cluster()
 
     async def serve_pipe(self, node_id: NodeId, pipe: Pipe) -> None:
-        with self._faults.faulty(node_id, pipe, cancels_sends=False) as faulty:
+        with self._faults.faulty(node_id, pipe, gives_up_sends=False) as faulty:
             await self._handler.serve_pipe(node_id, faulty)
             # Otherwise the inner pipe would end normally.
             faulty.check()
@@ -489,9 +489,9 @@ class FaultyPipe:
         inward: Callable[[], LinkRule],
         is_lost: Callable[[LinkRule], bool],
         *,
-        cancels_sends: bool,
+        gives_up_sends: bool,
     ) -> None:
-        """`outward` and `inward` return the current rules. `cancels_sends` says whether a cut of the link
+        """`outward` and `inward` return the current rules. `gives_up_sends` says whether a cut of the link
         may cancel a send. It must not on the side that was dialled: gRPC would then send no status. There a
         waiting send ends with the connection."""
         self.peer = peer
@@ -500,7 +500,7 @@ class FaultyPipe:
         self._outward = outward
         self._inward = inward
         self._is_lost = is_lost
-        self._cancels_sends = cancels_sends
+        self._gives_up_sends = gives_up_sends
         self._cause: str | None = None
         self._late: bytes | None = None
         """A frame that has arrived and is still delayed."""
@@ -514,7 +514,7 @@ class FaultyPipe:
             self.break_(LOST)
         async with self._breakable():
             await asyncio.sleep(rule.delay_ms / 1000)
-        if self._cancels_sends:
+        if self._gives_up_sends:
             async with self._breakable():
                 await self._inner.send(frame)
         else:

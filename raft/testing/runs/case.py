@@ -27,8 +27,8 @@ def planted_bugs(*, runtime: bool) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Everything that decides a run. `indirect`: without the invariants that check the very place of the
-    planted bug. `without`: parts of the seed's profile that are left out (faults/parts.py)."""
+    """Everything that decides a run. `indirect`: without the invariants that check for the planted bug
+    directly. `without`: parts of the seed's profile that are left out (faults/parts.py)."""
 
     seed: int
     steps: int = STEPS
