@@ -8,16 +8,16 @@
 Where to look:
 
     store.py      the state machine: applies committed commands. Read it first
-    state.py      what can be read of the state, and what happens when that fails
+    state.py      reads of the state, and how read failures are handled
     mvcc/         keys with all their versions: layout, reads, puts, txns, deletes, compaction
-    watch/        tells clients of changes
+    watch/        delivers changes to watchers
     storage/      the LevelDB below, and its directory
-    snapshots/    the whole state: sent to another member, or saved in a backup
+    snapshots/    transfers the whole state to another member, or saves it as a backup
     server/       etcd's services, and the gRPC server
-    tasks/        what members do besides: publish themselves, watch the disk, compact, compare states
-    offline/      reads the data of a member that does not run
+    tasks/        background tasks: publish attributes, monitor disk space, compact, compare states
+    offline/      reads the data of a stopped member
     client/       the client library
-    checking/     checks what clients were told
+    checking/     checks recorded client histories for correctness
 
 The names below are imported when they are first used. A program that uses kvstore.client alone must not load
 the server and Raft beneath it, which takes 130 ms.

@@ -1,4 +1,4 @@
-"""What the store puts into the log: one byte that tells the kind of command, then a protobuf message.
+"""The format of the store's log commands: one byte for the kind of command, then a protobuf message.
 
 The message is the client's own request, byte for byte. It is parsed once by the server, to be checked, and
 once on every member, to be applied.
@@ -30,7 +30,7 @@ class CommandKind(IntEnum):
     LEASE = 7
     """quorumlogpb.LeaseCommand"""
     TXNS = 8
-    """quorumlogpb.TxnsRequest: the same for txns that compare and change single keys."""
+    """quorumlogpb.TxnsRequest: a batch of txns that compare and change single keys."""
 
 
 KIND_BYTES = 1

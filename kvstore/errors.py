@@ -1,10 +1,11 @@
-"""What a client is told when something is wrong.
+"""The errors that the API returns to clients.
 
-Codes and texts are part of the API: Go, Node and Patroni compare the text, Python clients the code. So each
-stands here once, as a `Fault`, exactly as etcd 3.5 words it. A few of our own follow at the end.
+Codes and messages are part of the API: Go, Node and Patroni clients compare the message, Python clients the
+code. So each is defined here once, as a `Fault`, exactly as etcd 3.5 words it. A few of our own follow at the
+end.
 
-An `ApiError` also says what etcd leaves open: whether the write was applied, and whether the same call may
-succeed later. "unknown" never becomes "no" (trap 46). The gRPC server sends both in trailers.
+An `ApiError` also says what etcd leaves open: whether the write was applied, and whether a retry may succeed.
+"unknown" never becomes "no" (trap 46). The gRPC server sends both in trailers.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from raft import (
 Applied: TypeAlias = Literal["yes", "no", "unknown"]
 
 Trailers: TypeAlias = tuple[tuple[str, str], ...]
-"""What the client gets in addition to an answer or an error."""
+"""gRPC trailing metadata, sent with a response or an error."""
 
 
 class Code(IntEnum):
@@ -55,7 +56,7 @@ class Code(IntEnum):
 
 
 class ApiError(Exception):
-    """Ends a request. `code` and `message` go to the client as they are."""
+    """Fails a request. `code` and `message` are sent to the client unchanged."""
 
     def __init__(
         self,
@@ -77,8 +78,8 @@ class ApiError(Exception):
 
 
 class Fault(NamedTuple):
-    """A row of the error table. `error()` makes the exception to raise. Exceptions carry a traceback, so none
-    is raised twice."""
+    """An entry of the error table. `error()` creates a new exception each time: exceptions carry a traceback,
+    so an instance must not be raised twice."""
 
     code: Code
     message: str
@@ -89,8 +90,7 @@ class Fault(NamedTuple):
 
 
 def applied_fault(text: str) -> ApiError:
-    """Return the error for a client whose write is applied, while something else that it asked for is
-    missing.
+    """Return the error for a request whose write was applied, but which could not be fully answered.
 
     The code is ABORTED: clients retry a call that is UNAVAILABLE, and they must not retry this write.
     """
@@ -140,10 +140,12 @@ INVALID_AUTH_TOKEN = Fault(Code.UNAUTHENTICATED, "etcdserver: invalid auth token
 # ResourceExhausted
 NO_SPACE = Fault(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
 BACKUP_ENDED = Fault(
-    Code.RESOURCE_EXHAUSTED, "the backup is incomplete: this member's disk is full, and needs what it keeps"
+    Code.RESOURCE_EXHAUSTED,
+    "the backup is incomplete: it was aborted to free space on this member's full disk",
 )
 HASH_ENDED = Fault(
-    Code.RESOURCE_EXHAUSTED, "the state is not hashed: this member's disk is full, and needs what that keeps"
+    Code.RESOURCE_EXHAUSTED,
+    "the state is not hashed: hashing was aborted to free space on this member's full disk",
 )
 TOO_MANY_REQUESTS = Fault(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", retryable=True)
 
@@ -198,22 +200,22 @@ LEADER_TRANSFER_TIMEOUT = Fault(
 
 # Our own: etcd has no text for these.
 INVALID_COMPARE_OPTION = _invalid("invalid compare option")
-"""A comparison or target that this release does not know. etcd takes an unknown comparison for true."""
+"""A comparison or target that this release does not know. etcd treats an unknown comparison as true."""
 RESPONSE_TOO_LARGE = Fault(
     Code.RESOURCE_EXHAUSTED, "etcdserver: response is too large, use limit or a smaller range"
 )
 TOO_MANY_MEMBERS = _precondition("too many members in cluster")
 TOO_MANY_WATCHES = _unavailable("too many watches on this member, use another one")
 ALARM_UNSUPPORTED = Fault(
-    Code.UNIMPLEMENTED, "etcdserver: alarms begin and end by themselves here, and can only be listed"
+    Code.UNIMPLEMENTED, "etcdserver: alarms are raised and cleared automatically, and can only be listed"
 )
-STATE_LOST = _unavailable("this member has lost its state, and waits for that of another")
+STATE_LOST = _unavailable("this member has lost its state, and is waiting for a snapshot from another")
 DISK_FULL = _unavailable(
     "the disk of this member is full: it only serves reads until somebody frees space there"
 )
 STATE_REPLACED = _unavailable("the state was replaced while it was read")
 ACKS_MISSING = _unavailable(
-    "too few members acknowledge, and the ack policy lets in nothing new until they do"
+    "too few members acknowledge, and the ack policy rejects new writes until they do"
 )
 ACKS_IMPOSSIBLE = _precondition("the ack policy asks for more members, or other labels, than there are")
 ACKS_CHANGED = _unavailable("somebody else has changed the ack policy at the same time")
@@ -221,9 +223,9 @@ LEADER_ACK_DENIED = _precondition("x-ack: leader is not allowed here; see serve 
 INVALID_COMMAND = _invalid("the log holds a command that this version does not understand")
 INTERNAL = Fault(Code.INTERNAL, "etcdserver: internal error, see the log of this member")
 UNPARSABLE = Fault(Code.INTERNAL, "grpc: error unmarshalling request")
-"""The text says whose fault it is. The code is what every gRPC server answers here."""
+"""The client is at fault, but INTERNAL is the code that every gRPC server returns in this case."""
 
-# Lines in a member's status. The member answers nevertheless.
+# Entries for the `errors` field of a member's status. The member still responds.
 LOG_STALLED: Final = "log stalled: the disk of this member hangs"
 DISK_LOST: Final = "data directory lost: it was deleted, or its disk is gone"
 RECOVERING: Final = "recovering: this member lost durable data, and has no vote until it has it back"
@@ -243,14 +245,14 @@ REFUSED_CHANGES: Final[dict[ChangeRefusal, Fault]] = {
     ChangeRefusal.ACKS_IMPOSSIBLE: ACKS_IMPOSSIBLE,
     ChangeRefusal.ACKS_CHANGED: ACKS_CHANGED,
 }
-"""The error for each refused change of the membership. All others pass with time: "request timed out"."""
+"""The error for each refused membership change. Other refusals are transient: "request timed out"."""
 
 
 def from_raft(error: RaftError, *, leader_known: bool) -> ApiError:
-    """Return what a client is told for `error` of the log.
+    """Convert a Raft error into the error for the client.
 
-    `leader_known`: whether this member knows a leader now. Without one, "no leader" is more helpful than
-    "request timed out". But if the outcome is unknown, only the latter is true.
+    `leader_known`: whether this member currently knows a leader. Without one, "no leader" is more helpful
+    than "request timed out". But an unknown outcome is always reported as a timeout.
     """
     if isinstance(error, OutcomeUnknown):
         return TIMEOUT.error(applied=error.applied)
@@ -272,5 +274,5 @@ def from_raft(error: RaftError, *, leader_known: bool) -> ApiError:
         return (TIMEOUT if leader_known else NO_LEADER).error(applied=error.applied)
     if error.retryable:
         return TIMEOUT.error(applied=error.applied)
-    # A storage error, or one that is new: this member is ending, another may serve.
+    # A storage error, or an unexpected one: this member is shutting down, but another may serve.
     return SERVER_STOPPED.error(applied=error.applied)

@@ -11,8 +11,8 @@ EVERY_KEY_FROM: Final = b"\0"
 def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
     """Return (key, range_end) of all keys that begin with `prefix`; an empty one means all keys.
 
-    The end is the prefix with its last byte raised by one; bytes 0xff at the end cannot be
-    raised and are dropped, for what follows "a\\xff..." is "b".
+    The end is the prefix with its last byte incremented. Trailing 0xff bytes cannot be incremented and are
+    dropped, so the end for "a\\xff" is "b".
     """
     if not prefix:
         return b"\0", EVERY_KEY_FROM

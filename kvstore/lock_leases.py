@@ -15,9 +15,9 @@ from typing import Final
 _RANDOM_BITS: Final = 40
 
 LOCK_LEASES: Final = range(0x716C6F << _RANDOM_BITS, 0x716C70 << _RANDOM_BITS)
-"""Their ids. Servers choose smaller ones for all other leases."""
+"""The ids of such leases. Servers choose smaller ones for all other leases."""
 
 
 def new_lock_lease() -> int:
-    """Return an id that nobody has used."""
+    """Return a new random lock lease id."""
     return LOCK_LEASES.start + random.getrandbits(_RANDOM_BITS)

@@ -13,22 +13,22 @@ from typing import Final
 
 _ACTIVE_IN_LINES: Final = (
     r"\x00-\x08\x0b-\x1f\x7f-\x9f"  # control characters, except for tab and line feed
-    r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # the direction of writing
-    r"\u2028\u2029\ufeff\ufff9-\ufffb"  # breaks of lines and paragraphs, and marks that nobody sees
-    r"\ud800-\udfff"  # no characters at all
+    r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # bidirectional text controls
+    r"\u2028\u2029\ufeff\ufff9-\ufffb"  # line and paragraph separators, and invisible marks
+    r"\ud800-\udfff"  # surrogates
 )
-# Not compiled yet: that takes longer than many commands have, and few texts need it.
+# Compiled on first use: compiling would slow the start of every command, and few strings need escaping.
 _IN_LINES: Final = f"[{_ACTIVE_IN_LINES}]"
 _IN_A_LINE: Final = rf"[\t\n{_ACTIVE_IN_LINES}]"
 
 
 def printable(text: str) -> str:
-    """Return `text` as one line in which every active character is escaped."""
+    """Return `text` as one line, with control characters and other unsafe characters escaped."""
     return text if text.isprintable() else re.sub(_IN_A_LINE, _escaped, text)
 
 
 def printable_lines(text: str) -> str:
-    """Do the same, but keep line feeds and tabs."""
+    """Like `printable`, but keep line feeds and tabs."""
     return text if text.isprintable() else re.sub(_IN_LINES, _escaped, text)
 
 

@@ -1,11 +1,11 @@
-"""How services are registered: the keys and values, which programs in any language can write and read.
+"""The keys and values of the service registry, which programs in any language can write and read.
 
     services/pay/10.0.0.7:8080      {"Op": 0, "Addr": "10.0.0.7:8080", "Metadata": {"zone": "a"}}
 
-etcd's package for Go (client/v3/naming) has values of this form, so gRPC resolves such a service, too.
+etcd's Go package client/v3/naming uses the same format, so its gRPC resolver can resolve these services.
 
-Each key has the lease of whoever registered the address last. So an address is never there twice: a service
-that starts again before its old lease is over takes the key over, and the end of that lease deletes nothing.
+Each key is attached to the lease of whoever registered the address last, so an address is never listed twice.
+A service that restarts before its old lease expires takes the key over, and the expiry deletes nothing.
 """
 
 from __future__ import annotations
@@ -64,12 +64,12 @@ def check_name(name: str) -> None:
 
 
 def prefix_of(name: str) -> bytes:
-    """Return the beginning of the keys of a service."""
+    """Return the key prefix of a service."""
     return PREFIX + name.encode() + b"/"
 
 
 def instances_from(items: Iterable[tuple[bytes, bytes]]) -> tuple[ServiceInstance, ...]:
-    """Return what these keys and values say, by name and address, and each address of a service once."""
+    """Parse keys and values into instances, sorted by name and address, without duplicates."""
     found = {}
     for key, value in items:
         instance = _instance_from(key, value)
@@ -81,7 +81,7 @@ def instances_from(items: Iterable[tuple[bytes, bytes]]) -> tuple[ServiceInstanc
 
 
 def _instance_from(key: bytes, value: bytes) -> ServiceInstance | None:
-    """Return None for what others have stored below the prefix."""
+    """Parse one registration. Return None for unrelated data that is stored under the prefix."""
     name = key.removeprefix(PREFIX).partition(b"/")[0].decode(errors="replace")
     try:
         fields = json.loads(value)

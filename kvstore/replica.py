@@ -1,6 +1,6 @@
 """What the store's API needs of the log: a protocol that `raft.Node` implements.
 
-The services use nothing else, so they also run on a stand-in, or on another log.
+The services use nothing else, so they also run on a test double, or on another log.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ class ReplicaStatus(Protocol):
 
     @property
     def is_log_stalled(self) -> bool:
-        """Whether the disk of this member hangs."""
+        """Whether this member's log writes are stalled on its disk."""
         ...
 
     @property
     def is_recovering(self) -> bool:
-        """Whether this member lost durable data, and has no vote until it has it back."""
+        """Whether this member lost durable data, and cannot vote until it has recovered that data."""
         ...
 
     @property
@@ -59,18 +59,17 @@ class ReplicaStatus(Protocol):
 
     @property
     def log_sync_s(self) -> float:
-        """The shortest of the last syncs of this member's log."""
+        """The shortest duration among the recent syncs of this member's log."""
         ...
 
     @property
     def member_delays_s(self) -> Mapping[int, float]:
-        """At the leader, for each other member: the shortest of the last times until it had a write on its
-        disk."""
+        """On the leader, for each other member: the shortest recent delay until it had persisted a write."""
         ...
 
     @property
     def unreached(self) -> Mapping[int, str]:
-        """Members that get no messages from this one now, each with the reason."""
+        """The members that this one currently cannot reach, each with the reason."""
         ...
 
 
@@ -101,7 +100,7 @@ class Replica(Protocol):
 
     @property
     def leader(self) -> int:
-        """Id of the leader known here; 0 if there is none. Every request asks for it, so it must be cheap."""
+        """Id of the known leader; 0 if there is none. Read for every request, so it must be cheap."""
         ...
 
     @property
@@ -109,8 +108,9 @@ class Replica(Protocol):
 
     @property
     def quiet_s(self) -> float:
-        """At the leader: a time that ended with its election. No write that was proposed in it had been
-        answered by then, if a read barrier since the election has ended in the same term."""
+        """On the leader: the length of a period that ended with its election. No write proposed in that
+        period had been answered by the election, provided that a read barrier has since completed in the same
+        term."""
         ...
 
     @property
@@ -125,7 +125,7 @@ class Replica(Protocol):
 
     @property
     def removed_members(self) -> tuple[int, ...]:
-        """The ids of former members. Together with the present ids, this is never the same twice."""
+        """The ids of former members. Together with the current ids, they identify the membership."""
         ...
 
     @property
@@ -142,9 +142,9 @@ class Replica(Protocol):
     def ack_stats(self) -> AckStats: ...
 
     async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
-        """Have `command` committed and applied; return the state machine's result.
+        """Propose `command`, wait until it is committed and applied, and return the result.
 
-        Raises the result if it is an exception, and RaftError if the command did not get that far in time.
+        Raises the result if it is an exception, and RaftError if the command was not applied in time.
         """
         ...
 
@@ -161,8 +161,8 @@ class Replica(Protocol):
     def propose_acked_nowait(
         self, command: bytes, /, *, timeout_s: float, ack: AckRequest | None = None
     ) -> asyncio.Future[AckedResult]:
-        """Like `propose_acked`, without a task for the caller. May also raise at once. Cancelling the future
-        withdraws a command that no log has yet."""
+        """Like `propose_acked`, but return a future, so the caller needs no task. May also raise
+        synchronously. Cancelling the future withdraws a command that is not yet in any log."""
         ...
 
     async def propose_leader_acked(self, command: bytes, /, *, timeout_s: float) -> LeaderAck:
@@ -171,19 +171,19 @@ class Replica(Protocol):
         ...
 
     async def confirm_write(self, term: int, index: int, *, timeout_s: float) -> WriteFate:
-        """Return what became of the write at this place in the log."""
+        """Return the outcome of the write at this term and index."""
         ...
 
     async def read_barrier(self, *, timeout_s: float) -> None:
-        """Return when the state here includes everything that was committed before the call."""
+        """Wait until the local state includes everything that was committed before the call."""
         ...
 
     def status(self) -> ReplicaStatus:
-        """Return a consistent copy of details, for those who ask for the status."""
+        """Return a consistent snapshot of this member's status."""
         ...
 
-    # Changes of the membership. Any member may be asked. Each returns when it is committed, applied here, and
-    # completed. Raises ChangeRefused if nothing was changed; RaftError.
+    # Membership changes. Any member may be asked. Each returns when the change is committed, applied locally,
+    # and complete. Each raises ChangeRefused if nothing was changed, or another RaftError.
 
     async def add_member(
         self, node_id: int, peer_urls: tuple[str, ...], *, is_learner: bool, is_strict: bool, timeout_s: float
@@ -213,14 +213,14 @@ class Replica(Protocol):
         ...
 
     async def transfer_leadership(self, target: int, *, timeout_s: float) -> None:
-        """Hand leadership over to another voter. Raises NotLeader if this member does not lead,
-        TransferFailed if it still does afterwards."""
+        """Transfer leadership to another voter. Raises NotLeader if this member is not the leader, and
+        TransferFailed if it still is afterwards."""
         ...
 
 
 async def propose_own(replica: Replica, kind: CommandKind, request: Message, *, timeout_s: float) -> object:
-    """Propose a command that no client has asked for, as `Replica.propose` does. Being applied is enough for
-    it: acknowledgements do not matter."""
+    """Propose an internal command, as `Replica.propose` does. It succeeds once it is applied, even if the ack
+    policy was not met."""
     try:
         command = encode_command(kind, request.SerializeToString(deterministic=True))
         return await replica.propose(command, timeout_s=timeout_s)

@@ -1,9 +1,9 @@
 """Cooperative time slicing of long work on the event loop.
 
-No turn of the loop may take over 20 ms, since it also sends heartbeats. So work that walks over many keys is
-a generator that yields None (a *yield point*) after about `SLICE_BYTES` of work. The same generator serves
-two callers: `run_sliced` drives a read and lets the loop run in between; `run_at_once` drives what must not
-be interrupted.
+No iteration of the loop may take over 20 ms, since the loop also sends heartbeats. So work that scans many
+keys is a generator that yields None (a *yield point*) after each *slice* of about `SLICE_BYTES`. The same
+generator serves two callers: `run_sliced` drives a read and lets the loop run in between; `run_at_once`
+drives work that must not be interrupted.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ records of the usual size, well under a millisecond."""
 
 RECORD_COST_BYTES = 128
 
-TURN_SECONDS = 0.002
-"""How long a sliced read keeps the loop before it lets others run."""
+QUANTUM_SECONDS = 0.002
+"""How long a sliced read runs before it yields to the event loop."""
 
 SHORT_SECONDS = 0.02
-"""A read that has worked for longer is a long one. Between its turns the loop is left alone for as long as
-they took, so all long reads together take half of the time. Other requests need ten or more rounds of the
-loop, and a turn of a read in each round would delay them by as many turns: a put took 30 ms longer while a
-hash ran."""
+"""A read that has run for longer than this is a long read. Long reads sleep between their quanta, so that
+together they use half of the loop's time. Other requests need ten or more iterations of the loop, and a
+quantum in each iteration would delay them by as many quanta: about 30 ms for a put during a hash."""
 
-ROUND_SECONDS = 0.008
-"""About how long all reads together may keep one round of the loop. One turn for each read would be too much:
-a single confirmation releases up to a thousand scans, which would delay heartbeats for two seconds."""
+ITERATION_SECONDS = 0.008
+"""The approximate time budget of all reads in one iteration of the loop. One quantum per read would be too
+much: one read barrier releases up to a thousand scans, which would delay heartbeats for two seconds."""
 
 
 BACKGROUND_SHARE = 0.05
 """Share of the loop's time for work that nobody waits for."""
 
 
-class _Turns:
-    """Shares the rounds of one loop among its reads. A read that finds the round spent waits in a queue, and
-    each later round lets one go. Small reads pass by while there is time."""
+class _ReadScheduler:
+    """Shares each iteration's time budget among the reads of one loop. A read that finds the budget spent
+    waits in a queue, and each later iteration releases one. Short reads bypass the queue while budget is
+    left."""
 
     __slots__ = ("__weakref__", "_is_due", "_spent_s", "_waiting", "long_reads")
 
@@ -58,7 +58,7 @@ class _Turns:
 
     @property
     def is_spent(self) -> bool:
-        return self._spent_s >= ROUND_SECONDS
+        return self._spent_s >= ITERATION_SECONDS
 
     def spend(self, seconds: float) -> None:
         self._spent_s += seconds
@@ -70,29 +70,29 @@ class _Turns:
         self._wake()
         await future
 
-    async def rest(self, turn_s: float) -> None:
-        """Wait after a turn of a long read."""
-        await asyncio.sleep(turn_s * (2 * self.long_reads - 1))
+    async def throttle(self, quantum_s: float) -> None:
+        """Sleep after a quantum of a long read."""
+        await asyncio.sleep(quantum_s * (2 * self.long_reads - 1))
         if self.is_spent:
             await self.wait()
 
     def _wake(self) -> None:
         if not self._is_due:
             self._is_due = True
-            asyncio.get_running_loop().call_soon(self._next_round)
+            asyncio.get_running_loop().call_soon(self._next_iteration)
 
-    def _next_round(self) -> None:
+    def _next_iteration(self) -> None:
         self._spent_s = 0.0
         self._is_due = False
         while self._waiting:
             future = self._waiting.popleft()
-            if not future.done():  # otherwise its caller went away
+            if not future.done():  # otherwise its caller was cancelled
                 future.set_result(None)
                 self._wake()
                 return
 
 
-_turns: WeakKeyDictionary[asyncio.AbstractEventLoop, _Turns] = WeakKeyDictionary()
+_schedulers: WeakKeyDictionary[asyncio.AbstractEventLoop, _ReadScheduler] = WeakKeyDictionary()
 
 
 def run_at_once(work: Sliced[T]) -> T:
@@ -110,7 +110,7 @@ async def run_in_background(work: Sliced[T]) -> T:
     try:
         while True:
             began = perf_counter()
-            while (spent_s := perf_counter() - began) < TURN_SECONDS:
+            while (spent_s := perf_counter() - began) < QUANTUM_SECONDS:
                 next(work)
             await asyncio.sleep(spent_s / BACKGROUND_SHARE)
     except StopIteration as stop:
@@ -121,37 +121,37 @@ async def run_in_background(work: Sliced[T]) -> T:
 
 
 async def run_sliced(work: Sliced[T]) -> T:
-    """Run `work` and let the event loop turn about every `TURN_SECONDS`, however many do so at once. If it
-    takes long, leave the loop alone half of the time."""
+    """Run `work`, yielding to the event loop about every `QUANTUM_SECONDS`. Concurrent reads share a time
+    budget, and long ones are throttled to half of the loop's time."""
     loop = asyncio.get_running_loop()
-    turns = _turns.get(loop)
-    if turns is None:
-        turns = _turns[loop] = _Turns()
+    scheduler = _schedulers.get(loop)
+    if scheduler is None:
+        scheduler = _schedulers[loop] = _ReadScheduler()
     began = worked_s = 0.0
     is_long = False
     try:
-        if turns.is_spent:
-            await turns.wait()
+        if scheduler.is_spent:
+            await scheduler.wait()
         began = perf_counter()
         while True:
             next(work)
             spent_s = perf_counter() - began
-            if spent_s >= TURN_SECONDS:
+            if spent_s >= QUANTUM_SECONDS:
                 began = 0.0
-                turns.spend(spent_s)
+                scheduler.spend(spent_s)
                 worked_s += spent_s
                 if worked_s < SHORT_SECONDS:
-                    await turns.wait()
+                    await scheduler.wait()
                 else:
-                    turns.long_reads += not is_long
+                    scheduler.long_reads += not is_long
                     is_long = True
-                    await turns.rest(spent_s)
+                    await scheduler.throttle(spent_s)
                 began = perf_counter()
     except StopIteration as stop:
         result: T = stop.value
         return result
     finally:
-        turns.long_reads -= is_long
+        scheduler.long_reads -= is_long
         if began:
-            turns.spend(perf_counter() - began)
-        work.close()  # if the caller went away: release the iterators now, not at some garbage collection
+            scheduler.spend(perf_counter() - began)
+        work.close()  # on cancellation, release the iterators now instead of at garbage collection

@@ -1,9 +1,9 @@
-"""The state that a store has open: what can be read of it, and what happens when that fails.
+"""The read side of the store, and how it handles storage failures.
 
-A read
-    The newest version of one key is one LevelDB get. Everything else runs on a view of one moment, in slices
-    between which the loop runs. A read ends on the database on which it began, even if another state takes
-    its place meanwhile.
+Reads
+    Reading the latest version of one key is one LevelDB get. Every other read runs on a point-in-time view,
+    in slices between which the event loop runs. A read finishes on the database on which it started, even if
+    a snapshot replaces the state meanwhile.
 
 When LevelDB's files turn out to be corrupt
     At open: StateCorrupt. While running: the store leaves a marker, raises the failure at every later call,
@@ -56,18 +56,18 @@ from raft import SnapshotSource
 
 logger = logging.getLogger(__name__)
 
-LEARNED_BYTES_MAX = 1 << 30
-"""Newest versions, with their values. To learn the keys of a larger state, a start would read for minutes."""
+KEY_LOADING_BYTES_MAX = 1 << 30
+"""Larger states (latest versions, with values) skip loading the key filter, which would take minutes."""
 
 T = TypeVar("T")
 Part = TypeVar("Part")
 
 
 class State(ABC):
-    """What a Store knows of its state, and reads of it. All that changes the state is in Store."""
+    """The read-only base class of Store. Everything that changes the state is in Store."""
 
     __slots__ = ("__dict__", "__weakref__", "applied_index", "base", "compact_revision", "revision")
-    """What requests read all the time is in slots, which is quicker."""
+    """Attributes on the hot path are slots, which are faster."""
 
     applied_index: int
     revision: int
@@ -75,24 +75,24 @@ class State(ABC):
     compact_revision: int
     """History below this revision is gone; -1 before the first compaction (as in etcd)."""
     base: bytes
-    """The backup that a restored state began from (`mvcc.keys.META_BASE`); empty for any other."""
+    """The backup that this state was restored from (`mvcc.keys.META_BASE`); empty if it was not."""
 
     def __init__(self, path: str, database: Database) -> None:
         self._path = path
         self._use(database)
         self.is_lost = False
-        """The state is not what it must be. Nothing of it may be read or changed: it waits for that of
-        another member."""
+        """Whether the state is missing and the log cannot rebuild it. It may be neither read nor changed
+        until a snapshot from another member replaces it."""
         self._failure: StateError | None = None
         self._closed = False
         self.on_failure: Callable[[StateError], None] | None = None
-        """Called once, on any thread, when the state cannot be used any more. The process must end then."""
+        """Called once, on any thread, when the state becomes unusable. The process must then exit."""
         self._deleted: dict[int, int] = {}
-        """How many keys the last large deletes had, by revision, once their tombstones are written."""
-        self._whole_reads: set[SnapshotView] = set()  # for backups and hashes
+        """Key counts of recent large deletes whose tombstones are all written, by revision."""
+        self._full_scans: set[SnapshotView] = set()  # for backups and hashes
 
     def _use(self, database: Database) -> None:
-        """Let `database` be the state."""
+        """Make `database` the current state."""
         self._database = database
         self._db = database.level_db
         facts = database.facts
@@ -108,42 +108,42 @@ class State(ABC):
         self._delayed: Overlay | None = None
         """The changes of the last groups of commands, if LevelDB does not have them yet."""
         self._written_index = facts.applied_index
-        """The applied index that LevelDB has."""
+        """The applied index as written to LevelDB."""
         self._published: list[bytes] | None = None
-        """What members have published, if that was read since its last change. Tasks ask all the time."""
+        """Cache of the members' published attributes, which background tasks poll; None if invalidated."""
 
     @abstractmethod
     def finish_write(self) -> None:
-        """Let LevelDB have all that is applied. Raises ApiError, StateError."""
+        """Write all applied changes to LevelDB. Raises ApiError, StateError."""
 
     @property
     def events_begin(self) -> int:
-        """The first revision from which on history has all events: the compact revision, or the next one."""
+        """The oldest revision whose events are all retained: the compact revision, or the next one."""
         return events_begin(self._swept, self.compact_revision)
 
     @property
     def written_revision(self) -> int:
-        """Every change up to this revision has its events. Above it those of deferred deletes may be missing
-        for a while (kvstore.mvcc.deletes). `events_after` has them nevertheless."""
+        """The revision up to which all events are written. Above it, the events of deferred deletes may be
+        missing for a while (kvstore.mvcc.deletes), although `events_after` returns them."""
         for tombstone in self._range_tombstones:
             if tombstone.is_unwritten:
                 return tombstone.revision - 1
         return self.revision
 
     def size_bytes(self) -> int:
-        """Return what the state takes on disk."""
+        """Return the size of the state on disk."""
         return self._database.size_bytes()
 
     @property
     def is_swept(self) -> bool:
-        """True if nothing is left of what the last compaction removes."""
+        """Whether all history that the last compaction discards has been physically removed."""
         return self._swept >= swept_end(self.compact_revision)
 
     # -- reads --------------------------------------------------------------------------------------------
 
     def get_nowait(self, key: bytes) -> bytes | None:
         """Return header and value of a key's newest version (see kvstore.mvcc.keys), or None."""
-        if self._failure is not None or self._closed or self.is_lost:  # in place: most requests come here
+        if self._failure is not None or self._closed or self.is_lost:  # inlined: this is the hot path
             self._check_usable()
         record = LATEST + key
         delayed = {} if self._delayed is None else self._delayed.pending
@@ -159,7 +159,7 @@ class State(ABC):
     async def range(self, request: RangeRequest, share: AnswerShare | None = None) -> RangeResult:
         """Answer a range, as of now or as of request.revision. Raises ApiError.
 
-        `share`: what the answer takes of the memory for all answers.
+        `share`: the response's share of the memory budget for responses.
         """
         return await self.read(lambda view: range_over(view, request, self._pages, share))
 
@@ -196,17 +196,17 @@ class State(ABC):
     async def events_after(
         self, after: int, is_wanted: Callable[[bytes], object]
     ) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Return the next events above the revision `after` (`r` records, see kvstore.mvcc.keys) whose key
-        `is_wanted`, and the revision up to which these are all. Raises ApiError: COMPACTED if history no
-        longer has them all; RevisionTooLarge."""
+        """Return the next events after revision `after` (`r` records, see kvstore.mvcc.keys) whose keys
+        satisfy `is_wanted`, and the revision up to which the list is complete. Raises ApiError (COMPACTED if
+        some of the events are no longer retained) or RevisionTooLarge."""
 
         if after + 1 < self.events_begin:
             raise COMPACTED.error()
         return await self.read(lambda view: events_after(view, after, is_wanted))
 
     def stored_before(self, key: bytes, revision: int) -> bytes | None:
-        """Return header and value of `key` as they were just before `revision`, or None if it was not there,
-        or nobody can say any more."""
+        """Return header and value of `key` just before `revision`, or None if the key did not exist or that
+        version has been removed by compaction."""
         with _Reading(self) as view:
             return lookup(view, key, revision - 1)
 
@@ -216,11 +216,11 @@ class State(ABC):
         return await self.read(lambda view: txn.read_txn(view, request, share))
 
     async def leased_keys(self, lease_id: int) -> list[bytes]:
-        """Return the keys that have a lease, in order. Raises ApiError."""
+        """Return the keys attached to a lease, in order. Raises ApiError."""
         return await self.read(lambda view: leases.keys_of(view, lease_id))
 
     async def deleted(self, delete: DeferredDelete) -> int:
-        """Return how many keys a large delete, the result of a command, has deleted.
+        """Return the number of keys that a deferred delete has deleted.
 
         Raises ApiError, which says that the delete was applied.
         """
@@ -235,12 +235,10 @@ class State(ABC):
             raise STATE_REPLACED.error()
         except (ApiError, StateError) as error:
             why = error.message if isinstance(error, ApiError) else SERVER_STOPPED.message
-            raise applied_fault(
-                f"the keys are deleted, but nobody knows how many there were: {why}"
-            ) from error
+            raise applied_fault(f"the keys are deleted, but their number is unknown: {why}") from error
 
     def published_members(self) -> Mapping[int, PublishRequest]:
-        """Return what members have published, by member id."""
+        """Return the attributes that members have published, by member id."""
         self._check_usable()
         if self._published is None:
             with _Reading(self) as view:
@@ -248,7 +246,7 @@ class State(ABC):
         return {each.member_id: each for each in map(PublishRequest.FromString, self._published)}
 
     async def hash_revisions(self, revision: int) -> tuple[int, int, int]:
-        """Return (hash of the kept changes up to `revision`, revision of the store, compact revision).
+        """Return (hash of the retained history up to `revision`, current revision, compact revision).
         `revision` 0: up to now.
 
         The hash is equal on members that have applied that much and have the same compact revision, however
@@ -260,7 +258,7 @@ class State(ABC):
             if 0 < revision <= view.compact_revision:  # etcd 3.5 refuses the bound too; a read does not
                 raise COMPACTED.error()
             hashing = hash_revisions(view, revision or view.revision)
-            found = yield from self._read_whole(view, hashing, HASH_ENDED)
+            found = yield from self._full_scan(view, hashing, HASH_ENDED)
             return found, view.revision, view.compact_revision
 
         return await self.read(work)
@@ -269,13 +267,13 @@ class State(ABC):
         """Return (hash of all records that members have in common, revision)."""
 
         def work(view: SnapshotView) -> Sliced[tuple[int, int]]:
-            found = yield from self._read_whole(view, hash_all(view), HASH_ENDED)
+            found = yield from self._full_scan(view, hash_all(view), HASH_ENDED)
             return found, view.revision
 
         return await self.read(work)
 
     def hash_in_background(self) -> asyncio.Task[int]:
-        """Begin to hash all records as they are now, in a small share of the loop's time.
+        """Start hashing all records as they are now, in a small share of the loop's time.
 
         The task returns the hash of `hash_all`. It may raise ApiError and StateError.
         """
@@ -284,27 +282,27 @@ class State(ABC):
 
         async def work() -> int:
             with reading:
-                return await run_in_background(self._read_whole(view, hash_all(view), HASH_ENDED))
+                return await run_in_background(self._full_scan(view, hash_all(view), HASH_ENDED))
 
         task = asyncio.create_task(work())
         task.add_done_callback(lambda _: reading.close())  # it may have been cancelled before it began
         return task
 
     async def learn_keys(self) -> None:
-        """Read which keys the state has, in a small share of the loop's time (kvstore.mvcc.known_keys)."""
+        """Load the state's keys into the Bloom filter, in the background (kvstore.mvcc.known_keys)."""
         known = self._database.known_keys
-        if known.is_complete or self._db.approximate_size(LATEST, LATEST_END) > LEARNED_BYTES_MAX:
+        if known.is_complete or self._db.approximate_size(LATEST, LATEST_END) > KEY_LOADING_BYTES_MAX:
             return
         with suppress(ApiError, StateError), _Reading(self) as view:
-            await run_in_background(self._read_whole(view, learn(known, view), HASH_ENDED))
+            await run_in_background(self._full_scan(view, learn(known, view), HASH_ENDED))
 
-    # -- the whole state: backups, and states for other members -------------------------------------------
+    # -- the whole state: backups, and snapshots for other members ----------------------------------------
 
     async def backup(self, cluster_id: int, member_id: int, time_ms: int) -> AsyncGenerator[bytes, None]:
         """Yield the state as it is now, in the format of kvstore.snapshots.backup, piece by piece.
 
-        Each piece, which may be empty, is made in one short step when it is asked for. The caller must let
-        the loop turn in between, and close the generator: until then LevelDB keeps what it shows.
+        Each piece, which may be empty, is produced on demand in one short step. The caller must yield to the
+        event loop between pieces, and close the generator: until then it pins LevelDB's tables.
         """
         with _Reading(self) as view:
             header = SnapshotHeader(
@@ -317,20 +315,20 @@ class State(ABC):
                 self.compact_revision,
                 time_ms,
             )
-            for piece in self._read_whole(view, snapshot_pieces(header, backup_records(view)), BACKUP_ENDED):
+            for piece in self._full_scan(view, snapshot_pieces(header, backup_records(view)), BACKUP_ENDED):
                 yield piece
 
     def open_snapshot(self) -> SnapshotSource:
-        """Hold the state as it is now, for another member. Raises ApiError, StateError."""
+        """Open a snapshot of the current state to send to another member. Raises ApiError, StateError."""
         self._check_usable()
         database = self._database
-        return StateSource(self._view(), lambda error: self._not_read(error, database))
+        return StateSource(self._view(), lambda error: self._read_error(error, database))
 
-    def _read_whole(
+    def _full_scan(
         self, view: SnapshotView, work: Generator[Part, None, T], ended: Fault
     ) -> Generator[Part, None, T]:
-        """Do `work`, which reads all of `view`. Raises `ended` once that may keep no space any more."""
-        self._whole_reads.add(view)
+        """Run `work`, a full scan of `view`. Raises `ended` if the scan is aborted to free disk space."""
+        self._full_scans.add(view)
         try:
             while True:
                 try:
@@ -339,21 +337,21 @@ class State(ABC):
                     result: T = stop.value
                     return result
                 yield part
-                if view not in self._whole_reads:
+                if view not in self._full_scans:
                     raise ended.error()
         finally:
-            self._whole_reads.discard(view)
+            self._full_scans.discard(view)
 
-    # -- views of the present state -----------------------------------------------------------------------
+    # -- views of the current state -----------------------------------------------------------------------
 
     async def read(self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
-        """Do `work` on the present state, in slices. Raises ApiError."""
+        """Run `work` on a view of the current state, in slices. Raises ApiError."""
         with _Reading(self) as view:
             return await run_sliced(work(view))
 
     def _view(self) -> SnapshotView:
         self.finish_write()
-        # View and revision are taken in one turn of the loop: apply cannot come between.
+        # View and revision are taken without yielding to the loop, so no apply can come between them.
         return self._database.view(
             self.revision,
             self.compact_revision,
@@ -375,32 +373,33 @@ class State(ABC):
             raise STATE_LOST.error()
 
     def condemn(self, reason: str) -> None:
-        """Never use this state again. The process must end then, and the next start builds another one."""
+        """Mark the state as corrupt. The process must then exit, and the next start rebuilds the state."""
         slot = self._database.slot
         leveldb.mark_corrupt(slot, reason)
         self._fail(StateCorrupt(slot, reason))
 
     def _failed(self, error: Exception, database: Database) -> Exception:
-        """Turn an error of LevelDB in `database` into the end of this store; return what to raise."""
+        """Handle a LevelDB error in `database` and return the exception to raise. The store fails
+        permanently, unless `database` has already been replaced."""
         if database is not self._database:
-            # It was replaced, and the new state can answer the same question.
+            # A snapshot has replaced it, and the client can retry on the new state.
             logger.warning("a state that was replaced could not be read: %s", error)
             return STATE_REPLACED.error()
         slot = database.slot
         if isinstance(error, plyvel.CorruptionError):
             leveldb.mark_corrupt(slot, str(error))
             return self._fail(StateCorrupt(slot, str(error)))
-        # After a failed write or read nobody knows what is on disk. That is no proof of corruption, so there
-        # is no marker: the next start drops LevelDB's log and replays ours, which is right after a failed
-        # write.
+        # After an I/O error the contents of the disk are unknown. That is no proof of corruption, so no
+        # marker is written: the next start discards LevelDB's WAL and replays the Raft log, which recovers
+        # from a failed write.
         return self._fail(state_failed(slot, error))
 
-    def _not_read(self, error: Exception, database: Database) -> Exception:
+    def _read_error(self, error: Exception, database: Database) -> Exception:
         """Return what to raise for an `error` in the middle of a read of `database`."""
         if isinstance(error, plyvel.Error):
             return self._failed(error, database)
         if isinstance(error, RuntimeError) and self._closed:
-            return SERVER_STOPPED.error()  # plyvel's answer on a closed database: under way at shutdown
+            return SERVER_STOPPED.error()  # plyvel raises this if the database is closed during a read
         return error
 
     def _fail(self, failure: StateError) -> StateError:
@@ -413,9 +412,9 @@ class State(ABC):
 
 
 class _Reading:
-    """Holds the state as it is now while the code inside `with _Reading(state) as view:` reads it. An error
-    of LevelDB ends the store, or tells that another state has taken the place of this one. Raises ApiError,
-    StateError.
+    """A context manager that opens a view of the current state: `with _Reading(state) as view:`. A LevelDB
+    error inside the block fails the store, or becomes STATE_REPLACED if a snapshot has replaced the state.
+    Raises ApiError, StateError.
 
     `contextmanager` would add a quarter to the time of a small read.
     """
@@ -435,6 +434,6 @@ class _Reading:
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         self._view.close()
         if error is not None and isinstance(error, (plyvel.Error, RuntimeError)):
-            told = self._state._not_read(error, self._database)
-            if told is not error:
-                raise told from error
+            translated = self._state._read_error(error, self._database)
+            if translated is not error:
+                raise translated from error

@@ -1,7 +1,7 @@
 """Validates and classifies requests by their content alone, before anything is proposed or read.
 
 A txn is checked as a whole, both branches and all children, since nothing of it may be applied if any part is
-invalid. The order of the checks is etcd's: it decides which of two faults the client is told.
+invalid. The order of the checks is etcd's: it decides which of two errors the client gets.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _COMPARE_TARGETS = frozenset(Compare.CompareTarget.values())
 def check_range(request: RangeRequest) -> None:
     if not request.key:
         raise KEY_NOT_PROVIDED.error()
-    # etcd 3.5 takes an unknown order as it comes, or panics; 3.6 has this text.
+    # etcd 3.5 accepts an unknown order, or panics; 3.6 returns this error.
     if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
         raise INVALID_SORT_OPTION.error()
 
@@ -60,7 +60,7 @@ def check_put(request: PutRequest) -> None:
 
 def is_plain_put(request: PutRequest) -> bool:
     """True if `request` has a key and a value, and asks for nothing else. Such a put is valid, and
-    may be in a command with others."""
+    may be batched with others."""
     return bool(request.key) and not (
         request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
     )
@@ -86,7 +86,7 @@ def check_txn(request: TxnRequest, ops_max: int) -> None:
 
 
 def _check_ops_in_all(request: TxnRequest, left: int) -> int:
-    """Return what `request` leaves of `left`."""
+    """Subtract the comparisons and ops of `request` from the budget `left`, and return the rest."""
     left -= len(request.compare) + len(request.success) + len(request.failure)
     if left < 0:
         raise TOO_MANY_OPS.error()
@@ -114,7 +114,7 @@ def _check_ops(request: TxnRequest, ops_max: int) -> None:
 def is_known(compare: Compare) -> bool:
     """Whether this release understands the comparison.
 
-    etcd takes an unknown result for true. But refusing is better than writing on a condition that is not
+    etcd treats an unknown comparison as true. Refusing it is safer than writing on a condition that is not
     understood.
     """
     return compare.result in _COMPARE_RESULTS and compare.target in _COMPARE_TARGETS
@@ -137,7 +137,7 @@ def _check_op(op: RequestOp, ops_max: int) -> None:
 def _check_intervals(ops: Sequence[RequestOp]) -> tuple[set[bytes], IntervalSet]:
     """Return the keys put and the intervals deleted by `ops`; refuse a key that is changed twice.
 
-    This follows etcd step by step. What etcd lets pass must pass here too, since somebody relies on it: a
+    This follows etcd step by step. What etcd accepts must be accepted here too, since clients rely on it: a
     child's put that a *later* sibling's delete covers, and a delete with the open end "\0".
     """
     deletes = IntervalSet()
@@ -173,8 +173,8 @@ def _refuse_changed_twice(keys: Iterable[bytes], puts: set[bytes], deletes: Inte
 class IntervalSet:
     """A union of intervals [start, stop) of keys, kept disjoint and sorted.
 
-    A request of 1.5 MiB can hold thousands of nested puts and deletes. Comparing each with each would hold
-    the event loop for seconds.
+    A request of 1.5 MiB can hold thousands of nested puts and deletes. Comparing all pairs would block the
+    event loop for seconds.
     """
 
     __slots__ = ("_starts", "_stops")
@@ -205,7 +205,7 @@ class IntervalSet:
 
 
 def is_read_only(request: TxnRequest) -> bool:
-    """True if no branch of `request`, children included, can write: then it needs no place in the log."""
+    """True if no branch of `request`, children included, can write, so it needs no log entry."""
     return all(
         op.HasField("request_range") or (op.HasField("request_txn") and is_read_only(op.request_txn))
         for branch in (request.success, request.failure)

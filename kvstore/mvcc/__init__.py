@@ -1,11 +1,11 @@
-"""What the store keeps and how it is read and changed: every key with all its versions, as in etcd.
+"""Multi-version concurrency control: every key with all its versions, as in etcd.
 
-Read keys.py first: it shows how the records lie in LevelDB. view.py is what reads and commands see of them.
+Read keys.py first: it shows the layout of the records in LevelDB. view.py is how reads and commands see them.
 
-    reading     ranges.py answers a range, history.py finds versions of the past
+    reading     ranges.py serves Range, history.py finds past versions
     writing     txn.py has Put and Txn, deletes.py has DeleteRange
-    removing    compaction.py tells which versions a compaction makes superfluous
-    telling     change_feed.py, for parts of this process; hashing.py, to compare members
+    removing    compaction.py removes the versions that a compaction discards
+    observing   change_feed.py notifies subscribers in this process; hashing.py compares members
 
-Nothing here opens a file or knows the network: the LevelDB is given.
+Nothing here opens a file or uses the network: the caller passes in the LevelDB.
 """

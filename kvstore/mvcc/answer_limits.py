@@ -16,15 +16,15 @@ from kvstore.errors import TOO_MANY_REQUESTS
 MIB: Final = 1024 * 1024
 
 ANSWERS_BYTES_MAX: Final = 640 * MIB
-"""Keys and values: enough for the largest possible answer and a few others beside it. While an answer is
-joined to one message it takes twice its size."""
+"""The budget for keys and values: enough for the largest possible response and a few others. A response takes
+twice its size while it is joined into one message."""
 
 SMALL_BYTES: Final = 256 * 1024
-"""What an answer may take without being counted."""
+"""Responses up to this size are not counted."""
 
 
 class AnswerMemory:
-    """The memory for the answers of one member."""
+    """The memory that all responses of one member have reserved."""
 
     __slots__ = ("taken_bytes",)
 
@@ -33,7 +33,7 @@ class AnswerMemory:
 
 
 class AnswerShare:
-    """What one answer takes of the memory for all."""
+    """One response's reservation in `AnswerMemory`."""
 
     __slots__ = ("_memory", "_size_bytes", "_taken_bytes", "_when_sent")
 
@@ -45,7 +45,7 @@ class AnswerShare:
         self._taken_bytes = 0
 
     def grow(self, size_bytes: int) -> None:
-        """Take `size_bytes` more. Raises TOO_MANY_REQUESTS if not enough is left."""
+        """Reserve `size_bytes` more. Raises TOO_MANY_REQUESTS if the budget is exhausted."""
         self._size_bytes += size_bytes
         if self._size_bytes <= SMALL_BYTES:
             return
@@ -53,10 +53,10 @@ class AnswerShare:
         if memory.taken_bytes + wanted > ANSWERS_BYTES_MAX:
             raise TOO_MANY_REQUESTS.error()
         if not self._taken_bytes:
-            self._when_sent(self._give_back)
+            self._when_sent(self._release)
         memory.taken_bytes += wanted
         self._taken_bytes += wanted
 
-    def _give_back(self) -> None:
+    def _release(self) -> None:
         self._memory.taken_bytes -= self._taken_bytes
         self._taken_bytes = 0

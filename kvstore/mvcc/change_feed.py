@@ -1,13 +1,13 @@
-"""Tells parts of this process what was applied, as it happens: in order, complete, each change once.
+"""Delivers applied changes to subscribers in this process: in order, without gaps, and exactly once.
 
     store.feed.follow(prefix, receive)      the changes of keys that begin with `prefix`
     store.feed.follow_groups(receive)       everything, as the store wrote it: for watches (kvstore.watch)
 
-Nobody has to report a change: whatever a command writes with `Overlay.change` is in the feed.
+Every change that a command writes with `Overlay.change` appears in the feed automatically.
 
-A follower is called on the loop's thread, right after a group of commands became the state, so whatever it
-reads then is at least as new as what it was told. It must be quick and must not raise. While there is no
-follower, a group costs one comparison.
+A subscriber is called on the loop's thread, right after a group of commands was applied, so anything it reads
+then is at least as new as the changes it received. It must be quick and must not raise. Without subscribers,
+the feed costs one comparison per group.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class KeyChange(NamedTuple, Generic[AnyStr]):
 
 
 class AppliedGroup(NamedTuple):
-    """Commands that became part of the state together."""
+    """A group of commands that were applied together."""
 
     after: int
     """The revision before them."""
@@ -62,26 +62,26 @@ class AppliedGroup(NamedTuple):
 
 
 Receiver: TypeAlias = Callable[[Sequence[KeyChange[AnyStr]] | None], None]
-"""Takes changes in order. None stands for changes below the prefix that cannot be listed: a large delete, or
-a switch to another state. The follower must read everything again."""
+"""Receives changes in order. None stands for changes under the prefix that cannot be listed: a large delete,
+or an installed snapshot. The subscriber must then reread everything."""
 
 GroupReceiver: TypeAlias = Callable[[AppliedGroup | None], None]
-"""Takes all groups in order. None: another state has taken the place of the one that was followed."""
+"""Receives all groups in order. None means that a snapshot has replaced the state."""
 
 
 class Feed:
-    """The followers of one store."""
+    """The subscribers of one store."""
 
     def __init__(self) -> None:
-        self.followers: list[GroupReceiver] = []
+        self.subscribers: list[GroupReceiver] = []
 
     def follow(
         self, prefix: AnyStr, receive: Receiver[AnyStr], ignored: Sequence[AnyStr] = ()
     ) -> Callable[[], None]:
-        """Tell `receive` of all changes of keys that begin with `prefix`, but with none of the prefixes
-        `ignored`. Call the result to end that.
+        """Subscribe `receive` to changes of keys that begin with `prefix`, but with none of the prefixes
+        `ignored`. Return a function that unsubscribes.
 
-        If `prefix` is a text, the keys are texts too, and those that are not ASCII are left out.
+        If `prefix` is a str, the keys are too, and non-ASCII keys are left out.
         """
         as_text, wanted, unwanted = isinstance(prefix, str), _bytes(prefix), tuple(map(_bytes, ignored))
         start, stop = request_span(*prefix_range(wanted)).latest()
@@ -96,13 +96,13 @@ class Feed:
         return self.follow_groups(select)
 
     def follow_groups(self, receive: GroupReceiver) -> Callable[[], None]:
-        """Tell `receive` of all groups. Call the result to end that."""
-        self.followers.append(receive)
-        return lambda: self.followers.remove(receive)
+        """Subscribe `receive` to all groups. Return a function that unsubscribes."""
+        self.subscribers.append(receive)
+        return lambda: self.subscribers.remove(receive)
 
     def publish(self, group: AppliedGroup | None) -> None:
-        """Report a group that was applied, or that another state has taken the place of this one."""
-        for receive in tuple(self.followers):
+        """Deliver an applied group to all subscribers, or None if a snapshot has replaced the state."""
+        for receive in tuple(self.subscribers):
             receive(group)
 
 

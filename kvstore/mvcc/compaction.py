@@ -1,26 +1,26 @@
 """Removes old history from the disk after a compaction: which records, and in what order.
 
 A compaction has two parts. The command in the log raises the compact revision C, at once and on every member
-alike: from then on nothing below C can be read. The records go later, on each member at its own pace. This
-file is the second part.
+alike: from then on nothing below C can be read. The records are removed later, on each member at its own
+pace. This module implements that second part, the *sweep*.
 
 After a finished compaction at C each key still has its newest version <= C, unless that is a tombstone, and
-everything above C (etcd's rule). Seen from the other side, each event at a revision <= C makes at most two
-others superfluous, whatever C is:
+everything above C (etcd's rule). Equivalently, each event at a revision <= C supersedes at most two versions,
+whatever C is:
 
     a put that is not the key's first     the version just before it
     a delete                              the version just before it, and its own tombstone
 
-So one pass over the events in their order, up to C, removes exactly what must go. Nothing is looked at twice,
-and a live key that nobody writes costs a compaction nothing. (etcd walks all keys each time.) `swept` tells
-how far the pass has come. It is written in the same batch as the removals, so
+So one pass over the events in order, up to C, removes exactly the superseded versions. No event is visited
+twice, and a live key that is never written costs a compaction nothing. (etcd walks all keys each time.)
+`swept` is the cursor of the pass. It is written in the same batch as the removals, so
 
     a crash                    leaves a pass that resumes from where its batches reached the disk
     a compaction at a higher C in the middle of a pass only moves the end of the pass
 
-A read at R >= C never misses what is gone: whatever an event <= C removes is hidden by that event. But a
-watch from C on would miss the deletes at C itself (etcd #18089). So a pass that removed any of them leaves a
-mark (`events_begin`).
+A read at R >= C is unaffected: whatever an event <= C removes is shadowed by that event. But a watch from C
+would miss the deletes at C itself (etcd #18089). So the cursor also records whether the pass has removed any
+of them (`events_begin`).
 """
 
 from __future__ import annotations
@@ -53,27 +53,27 @@ NOTHING_SWEPT = pack_revision(0, 0)
 
 class SweptSlice(NamedTuple):
     swept: bytes
-    """The revision, packed, up to which everything is done."""
+    """The sweep cursor: the packed revision up to which the sweep is done."""
     events: int
     removed: list[tuple[bytes, int]]
-    """Records with about their size: for a replaced version, the size of the one that replaced it."""
+    """The removed records with their approximate sizes: for a replaced version, that of its successor."""
     written_bytes: int = 0
-    """The size of written key tombstones. A log does not replay them, so they do not count towards a
-    flush."""
+    """The size of the key tombstones written. Log replay does not rewrite them, so they do not count towards
+    the flush threshold."""
 
 
 def swept_end(compact_revision: int) -> bytes:
-    """Return what `swept` is at least when nothing is left to do for this compact revision."""
+    """Return the lowest cursor at which the sweep for this compact revision is finished."""
     return NOTHING_SWEPT if compact_revision <= 0 else pack_revision(compact_revision, SUB_MAX - 1)
 
 
 def swept_whole(compact_revision: int) -> bytes:
-    """Return what `swept` is if in addition all events of that revision itself are still there."""
+    """Return the cursor of a finished sweep that has kept all events of the compact revision itself."""
     return NOTHING_SWEPT if compact_revision <= 0 else pack_revision(compact_revision, SUB_MAX)
 
 
 def events_begin(swept: bytes, compact_revision: int) -> int:
-    """Return the first revision from which on history has all events."""
+    """Return the oldest revision whose events are all retained."""
     has_begun = compact_revision > 0 and swept >= pack_revision(compact_revision, 0)
     return compact_revision + (has_begun and swept < swept_whole(compact_revision))
 
@@ -81,10 +81,8 @@ def events_begin(swept: bytes, compact_revision: int) -> int:
 def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b"") -> SweptSlice:
     """Remove the next few superseded records in one atomic batch, with the progress in it.
 
-    `through`: the revision, packed, after which events are still missing; empty if there is none.
-
-    To be called from the thread that applies: a write between the reads here and the batch would be
-    overlooked.
+    `through`: the packed revision after which key tombstones are still unwritten; empty if none are.
+    Call this from the applying thread: a write between the reads here and the batch would be overlooked.
     """
     superseded: list[tuple[bytes, int]] = []
     events = read_bytes = 0
@@ -123,7 +121,7 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
 
 
 def _superseded_by(index: Any, record: bytes, event: bytes) -> list[tuple[bytes, int]]:
-    """Return the records that the event at `record` makes superfluous. `index`: a raw iterator."""
+    """Return the records that the event at `record` supersedes. `index`: a raw iterator."""
     flags, _ = unpack_event_head(event)
     is_tombstone = flags == EVENT_TOMBSTONE
     key = key_of_event(event)

@@ -1,34 +1,34 @@
-"""DeleteRange: deletes of one key, of a few, and of a million at once.
+"""DeleteRange: deletes of one key, of a few, or of a million at once.
 
-A delete writes for each key a tombstone (the records `r` and `k`) and removes the newest version (`c`). A
-large delete does not fit into one batch or one turn of the event loop, and nobody may ever see half of it. So
-one batch sets the new revision, the applied index and a range tombstone (kvstore.mvcc.range_tombstones). What
-comes before that batch and what after it depends on who waits for the answer:
+For each key, a delete writes a tombstone (the `r` and `k` records) and removes the latest version (`c`). A
+large delete does not fit into one batch or one iteration of the event loop, but must appear atomic. So one
+batch, the *switch*, writes the new revision, the applied index and a range tombstone
+(kvstore.mvcc.range_tombstones). Which work comes before the switch depends on what the response needs:
 
-    in a txn, or with prev_kv: the answer depends on every key, so the log waits
-      1  count        what is alive in the range, in slices; whatever may fail fails here
-      2  tombstones   in slices, at a revision that is not reached yet: nobody reads above the present one
+    in a txn, or with prev_kv: the response depends on every key, so later commands wait
+      1  count        the live keys in the range, in slices; only this step can fail
+      2  tombstones   in slices, at the next revision, which readers cannot see yet
       3  switch       the batch
-      4  removal      of the deleted records, in slices, in the background; at last of the range tombstone
+      4  removal      of the deleted records, in slices, in the background; finally of the range tombstone
 
-    any other delete is deferred: the log goes on at once
-      1  search       for a few living keys, to tell a large delete from a small one
-      2  switch       the batch; the range tombstone says that its key tombstones are unwritten
-      3  tombstones   in slices, in the background; the member that was asked counts them for its answer
+    any other delete is deferred: later commands are applied without waiting
+      1  search       for a few live keys, to tell a large delete from a small one
+      2  switch       the batch; the range tombstone records that its key tombstones are unwritten
+      3  tombstones   in slices, in the background; the member that got the request counts them to respond
       4  removal      as above
 
-The end of a lease with many keys is deferred too. Its range tombstone spares all keys without this lease, and
-the work goes by the records that name the keys of the lease (kvstore.mvcc.leases).
+Revoking a lease with many keys is deferred too. Its range tombstone covers only the keys attached to that
+lease, which are found through the lease's key index (kvstore.mvcc.leases).
 
-A crash before the switch leaves at most tombstones above the revision. The log brings the same command again,
-and with it the same tombstones at the same places: the command begins on a state without anything pending
-(`Store.apply_sliced`), so numbers do not depend on how commands were grouped. After the switch the delete is
-done. Reads of `c` go by the range tombstones until the removal is over, reads of history by the unwritten
-ones, and the background work resumes where it was.
+A crash before the switch leaves at most some tombstones above the current revision. Replaying the command
+writes the same tombstones at the same sub-revisions: it starts with an empty overlay (`Store.apply_sliced`),
+so the numbering does not depend on how commands were grouped. After the switch the delete has taken effect.
+Reads of `c` check the range tombstones until the removal is finished, historical reads check those with
+unwritten key tombstones, and after a crash the background work resumes where it stopped.
 
-The index of history tells which keys a deferred delete has deleted: those alive just below its revision.
-Newest versions do not tell, since they go on changing. So compacted history is removed only up to the first
-key tombstone that is unwritten: that leaves each key's version that was alive then.
+The history index determines which keys a deferred delete has deleted: those that were live just below its
+revision. The latest versions cannot be used for this, since they keep changing. So compacted history is swept
+only up to the first unwritten key tombstone, which preserves the version of each key that was live then.
 
 Tombstones take up to twice the space of the keys, and a compaction that covers the delete removes them again,
 with the versions before them. So
@@ -71,32 +71,32 @@ from kvstore.mvcc.keys import (
     tombstone_event,
     unpack_header,
 )
-from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted, is_name_needed, overlapping
+from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted, is_lease_index_needed, overlapping
 from kvstore.mvcc.ranges import ITEM_BYTES, Budget, fill_kv
 from kvstore.mvcc.view import Overlay, SnapshotView, View
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, DeleteRangeResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
 LARGE_DELETE_KEYS = 512
-"""A delete of more keys than this uses a range tombstone. The same on every member: never a setting."""
+"""A delete of more keys than this uses a range tombstone. Not configurable: all members must agree on it."""
 
 SEARCHED_BYTES_MAX = 1024 * 1024
-"""So does a delete of values of more than this, however few: they are not all read."""
+"""A delete of more bytes than this also uses one, however few the keys, to avoid reading all values."""
 
 SLICE_KEYS_MAX = 128
 """Keys in a slice, two records each."""
 SLICE_BYTES_MAX = 256 * 1024
 
 TOMBSTONE_BYTES = 48
-"""What the two records of a key tombstone take besides the key."""
+"""The overhead of the two records of a key tombstone, besides the key."""
 
 EVENTS_WALKED_MAX = 4096
-"""Events since the newest range tombstone over a range. If there are more, the range itself is searched,
-deleted records included."""
+"""How many events since the newest range tombstone are scanned to find the live keys under it. If there are
+more, the range itself is scanned, deleted records included."""
 
 
 class DeferredDelete(NamedTuple):
-    """The result of a large delete that took effect. `Store.deleted` tells how many keys it has deleted."""
+    """The result of a large delete that took effect. `Store.deleted` returns its key count."""
 
     revision: int
 
@@ -112,7 +112,7 @@ def delete(state: Overlay, request: DeleteRangeRequest) -> Sliced[DeleteRangeRes
         yield from delete_range(state, request, response)
         return response
     start, stop = span.latest()
-    found = yield from _few_living(state, start, stop)
+    found = yield from _few_live(state, start, stop)
     if found is None:
         revision = state.base_revision + 1
         state.delete_range(RangeTombstone(start, stop, revision, 0, is_deferred=True, unwritten_from=start))
@@ -130,9 +130,9 @@ def delete_range(
     response: DeleteRangeResponse,
     budget: Budget | None = None,
 ) -> Sliced[None]:
-    """Apply a delete of one key or of a range and write the answer, which tells how many keys there were.
+    """Apply a delete of one key or of a range, and fill in `response`.
 
-    Raises RESPONSE_TOO_LARGE, and then has changed nothing.
+    Raises RESPONSE_TOO_LARGE, in which case nothing has changed.
     """
     span = request_span(request.key, request.range_end)
     keys: list[bytes] = []
@@ -173,7 +173,7 @@ def delete_range(
 
 
 def delete_keys(state: Overlay, keys: Iterable[bytes]) -> None:
-    """Delete keys that are alive, one by one."""
+    """Delete live keys one by one."""
     revision = state.base_revision + 1
     for key in keys:
         stored = state.get(LATEST + key)
@@ -184,7 +184,7 @@ def delete_keys(state: Overlay, keys: Iterable[bytes]) -> None:
 
 
 def delete_leased(state: Overlay, lease_id: int, first: bytes) -> None:
-    """Delete all keys with a lease, of which `first` is the first, as the only change of a revision. None of
+    """Delete all keys attached to a lease, starting at `first`, as the only change of a revision. None of
     them may be pending."""
     names = leased_meta(lease_id)
     last = state.last(names, names[:-1] + b"0")  # "0" follows "/"
@@ -208,18 +208,18 @@ def _delete_many(state: Overlay, span: Span, count: int) -> None:
     own = [record[1:] for record in pending if state.pending[record] is not None]
     delete_keys(state, own)
     rest = count - len(own)
-    if rest:  # without a key tombstone of its own it would have the same name as the next one
+    if rest:  # without any key tombstone, its record key would collide with that of the next one
         revision = state.base_revision + 1
         state.delete_range(RangeTombstone(start, stop, revision, state.sub, rest, frozenset(pending)))
         state.sub += rest
 
 
-def _few_living(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] | None]:
-    """Return the `c` records in [start, stop) that are alive, or None if they are many."""
+def _few_live(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] | None]:
+    """Return the live `c` records in [start, stop), or None if there are too many for a small delete."""
     assert not state.pending, "what is pending is not in the history"
     found: list[bytes] = []
     size = worked = 0
-    for item in _living(state, start, stop):
+    for item in _live_records(state, start, stop):
         if item is None:
             yield
             continue
@@ -235,11 +235,11 @@ def _few_living(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes]
     return found
 
 
-def _living(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[bytes, int] | None]:
-    """Yield the living `c` records in [start, stop) in order, and the size of each; None at yield points.
+def _live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[bytes, int] | None]:
+    """Yield the live `c` records in [start, stop) in order, and the size of each; None at yield points.
 
-    A range that was deleted just before may hold a million deleted records. What lives among them is newer,
-    so the events since then tell it.
+    A range that was just deleted may still hold a million deleted records. Any live key among them was
+    written after that delete, so it is found in the events since then instead.
     """
     overlaps = overlapping(state.range_tombstones, start, stop)
     deferred = [each for each in overlaps if each.is_deferred and not each.lease_id]
@@ -266,7 +266,7 @@ def _written_since(
     state: Overlay, deleted: RangeTombstone, start: bytes, stop: bytes
 ) -> Sliced[list[bytes] | None]:
     """Return, as `c` records in order, the keys in [start, stop) that were written since `deleted`; None if
-    there is too much to look through."""
+    there are too many events to scan."""
     written: set[bytes] = set()
     read_bytes = 0
     events = state.items(*_events_between(deleted.revision, state.base_revision))
@@ -304,7 +304,7 @@ def tombstones_bytes(view: View, key: bytes, range_end: bytes) -> Sliced[int]:
 def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTombstone]) -> Sliced[int]:
     """Write all key tombstones of a delete that is not deferred, ahead of its revision; return their bytes.
 
-    `earlier`: what was deleted before it.
+    `earlier`: the range tombstones that precede it.
     """
     earlier = overlapping(earlier, deleted.start, deleted.stop)
     sub = deleted.sub
@@ -417,7 +417,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     older = [each for each in overlaps if each.revision < deleted.revision]
     count = deleted.count
     if not since and not older:
-        # Everything that lies there was alive then.
+        # Every record in the range was live just before the delete.
         return count + (yield from count_all(view.keys(start, deleted.stop)))
     for record, stored in view.items(start, deleted.stop):
         is_older = unpack_header(stored)[1] < deleted.revision
@@ -426,7 +426,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
         if worked >= SLICE_BYTES:
             worked = 0
             yield
-    # These were not counted yet: either a newer version lies there, or none.
+    # These keys were not counted yet: their `c` record is newer than the delete, or missing.
     for passed, key in enumerate(since, 1):
         count += version_at(view, key, deleted.revision - 1) is not None
         if passed % SLICE_KEYS_MAX == 0:
@@ -440,7 +440,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
 def remove_deleted_slice(
     db: Any, deleted: RangeTombstone, later: Sequence[RangeTombstone]
 ) -> tuple[RangeTombstone | None, list[tuple[bytes, int]]]:
-    """Remove the next few records that `deleted` covers, and at last the range tombstone itself.
+    """Remove the next few records that `deleted` covers, and finally the range tombstone itself.
 
     `later`: the range tombstones that follow it. Returns what is left of `deleted`, and the removed records
     with their sizes.
@@ -474,8 +474,8 @@ def remove_deleted_slice(
 def _remove_leased_slice(
     db: Any, deleted: RangeTombstone, later: Sequence[RangeTombstone]
 ) -> tuple[RangeTombstone | None, list[tuple[bytes, int]]]:
-    """Do the same for the keys of a lease, and remove what names them, unless the end of a `later` lease with
-    the same id still needs it."""
+    """Like `remove_deleted_slice`, for the keys of a lease. Also removes their entries in the lease's key
+    index, unless the revocation of a `later` lease with the same id still needs them."""
     removed: list[tuple[bytes, int]] = []
     rest: RangeTombstone | None = None
     batch = db.write_batch()
@@ -492,7 +492,7 @@ def _remove_leased_slice(
                 batch.delete(record)
                 removed.append((record, len(record) + len(stored)))
             is_left = lease_id != deleted.lease_id or revision < deleted.revision
-            if is_left and not is_name_needed(later, deleted.lease_id, record):
+            if is_left and not is_lease_index_needed(later, deleted.lease_id, record):
                 batch.delete(name)
                 removed.append((name, len(name)))
             if passed >= SLICE_KEYS_MAX:

@@ -1,7 +1,7 @@
-"""Checksums of the state, by which members are compared. Only equality means anything: etcd's own values
+"""Checksums of the state, used to compare members. They are comparable only with each other: etcd's values
 depend on its file format and cannot be reproduced here.
 
-Members remove compacted history each at its own pace. So the hash covers what a finished removal leaves
+Each member removes compacted history at its own pace. So the hash covers only what a finished sweep retains
 (kvstore.mvcc.compaction), whether or not the rest is still there, and the tombstones of large deletes,
 written or not (kvstore.mvcc.history). Two members that have applied the same log have the same hash at every
 moment.
@@ -36,8 +36,8 @@ from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
 FORM = 1
-"""The form of `hash_all`. Raise it with any change that gives equal states another hash: members compare only
-hashes of one form."""
+"""The version of the `hash_all` algorithm. Increment it with any change that alters the hash of a given
+state: members compare only hashes of the same version."""
 
 SUPERSEDED_COST_BYTES = 16 * RECORD_COST_BYTES
 """The cost of finding out whether an event is superseded: one or two reads."""
@@ -57,7 +57,7 @@ def hash_all(view: SnapshotView) -> Sliced[int]:
     apply."""
     found = yield from _hash(view.latest(LATEST, LATEST_END), 0)
     found = yield from _hash(view.items(META_MEMBER, META_MEMBER[:-1] + b"\xff"), found)
-    # Not which keys each lease has: those records may be left over, and the keys tell it.
+    # The leases' key index is left out: it may have stale entries, and each key records its lease anyway.
     found = yield from _hash(view.items(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), found)  # "0" follows "/"
     found = yield from _hash_index(view, found)
     return (yield from _hash_events(view, view.revision, found))
@@ -79,8 +79,8 @@ def _hash(items: Iterator[tuple[bytes, bytes] | None], found: int) -> Sliced[int
 
 
 def _hash_index(view: SnapshotView, found: int) -> Sliced[int]:
-    """Continue with the `k` records that are kept. Of two neighbours of one key the later one tells whether
-    the earlier is superseded."""
+    """Extend the CRC `found` with the retained `k` records. Whether a version is superseded depends on the
+    next version of the same key."""
     bound = pack_revision(max(view.compact_revision, 0) + 1, 0)
     end = pack_revision(view.revision + 1, 0)
     last = b""
@@ -108,7 +108,7 @@ def _hash_index(view: SnapshotView, found: int) -> Sliced[int]:
 
 
 def _hash_events(view: SnapshotView, revision: int, found: int) -> Sliced[int]:
-    """Continue with the `r` records up to `revision` that are kept."""
+    """Extend the CRC `found` with the retained `r` records up to `revision`."""
     bound = b"" if view.is_swept else EVENT + pack_revision(view.compact_revision + 1, 0)
     worked = 0
     for item in event_records(view, revision):

@@ -5,9 +5,9 @@ then they are missing among the records, and its range tombstone stands for them
 no difference:
 
     at a revision             `alive_at` and `lookup` ignore a version that the range tombstone deletes
-    the records themselves    `index_records` and `event_records` yield the tombstones where they will lie
+    the records themselves    `index_records` and `event_records` yield the tombstones as if already written
 
-The second costs a walk over the keys whose tombstones are unwritten, once for each of the two families.
+    The latter costs a scan of the keys whose tombstones are unwritten, once for each of the two families.
 """
 
 from __future__ import annotations
@@ -50,23 +50,23 @@ VERSIONS_CHUNK = 256
 """Records of the index that Python walks between two yield points: half a millisecond."""
 
 LEASED_CHUNK = 32
-"""Keys of a lease, each of which takes three reads."""
+"""Keys of a lease handled between two yield points. Each takes three reads."""
 
 EVENTS_BYTES = 1024 * 1024
-"""How much `events_after` reads before it ends with the next revision."""
+"""After reading this much, `events_after` stops at the next revision boundary."""
 
 FOUND_BYTES_MAX = 64 * 1024 * 1024
 """How much `events_after` returns at most: a few hundred thousand deletes."""
 
 COUNT_CHUNK = 1024
-"""Records that are only counted."""
+"""Records counted between two yield points."""
 
 
 class Version(NamedTuple):
     """A key that has history, and its newest version at or below a revision."""
 
     prefix: bytes
-    """What its `k` records begin with."""
+    """The common prefix of its `k` records."""
     record: bytes
     """The `k` record of the version; empty if none is that old."""
     flag: bytes
@@ -166,8 +166,9 @@ def stored_at(view: View, index_record: bytes, key: bytes) -> bytes:
 
 
 def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Version | None, None, None]:
-    """Yield every key that had the lease of `deleted`, from its first unwritten tombstone on, in order. It is
-    a put if the key still had the lease just before that. None at yield points."""
+    """Yield, in order, every key in the key index of the lease of `deleted`, from the first unwritten
+    tombstone on. The version is a put if the key was still attached just before the delete. None at yield
+    points."""
     revision = deleted.revision - 1
     names = leased_meta(deleted.lease_id)
     start, stop = (names + bound[len(LATEST) :] for bound in (deleted.unwritten_from, deleted.stop))
@@ -193,8 +194,8 @@ def event_records(view: View, revision: int, after: int = 0) -> Iterator[Record 
             break
         if deleted.revision <= after:
             continue
-        # A release up to c5f6273 that was killed may have written tombstones ahead at these places: skip
-        # them.
+        # Skip tombstones that a release up to c5f6273 may have written ahead at these sub-revisions before it
+        # crashed.
         yield from view.items(start, EVENT + pack_revision(deleted.revision, deleted.sub + deleted.count))
         for tombstone in _unwritten(view, deleted):
             if tombstone is None:
@@ -218,8 +219,8 @@ class RevisionTooLarge(Exception):
 def events_after(
     view: View, after: int, is_wanted: Callable[[bytes], object]
 ) -> Sliced[tuple[list[Record], int]]:
-    """Return the next `r` records above the revision `after` whose key `is_wanted`, and the revision up to
-    which these are all. No revision is divided. Raises RevisionTooLarge."""
+    """Return the next `r` records after revision `after` whose keys satisfy `is_wanted`, and the revision up
+    to which the list is complete. A revision is never split. Raises RevisionTooLarge."""
     found: list[Record] = []
     read_bytes = worked = found_bytes = 0
     main = b""
@@ -255,8 +256,8 @@ def index_records(view: View) -> Iterator[Record | None]:
 
 
 def _unwritten(view: View, deleted: RangeTombstone) -> Iterator[tuple[bytes, bytes] | None]:
-    """Yield the unwritten key tombstones of a range tombstone: what the `k` records of the key begin with,
-    and the tombstone's revision, packed."""
+    """Yield the unwritten key tombstones of a range tombstone, each as the key's index prefix and the
+    tombstone's packed revision."""
     sub = deleted.sub + deleted.count
     for prefix in _deleted_by(view, deleted):
         if prefix is None:
@@ -267,7 +268,7 @@ def _unwritten(view: View, deleted: RangeTombstone) -> Iterator[tuple[bytes, byt
 
 
 def _deleted_by(view: View, deleted: RangeTombstone) -> Iterator[bytes | None]:
-    """Yield the beginnings of the `k` records of the keys whose tombstones are unwritten."""
+    """Yield the index prefixes of the keys whose tombstones are unwritten."""
     if deleted.lease_id:
         for version in versions_with_lease(view, deleted):
             if version is None or version.is_put:
@@ -302,7 +303,7 @@ def _merged(records: Iterator[Record | None], more: Iterator[Record | None]) -> 
 
 
 def count_all(records: Iterator[object]) -> Sliced[int]:
-    """Return how many there are."""
+    """Count `records`, in slices."""
     count = 0
     while True:
         chunk = len(list(islice(records, COUNT_CHUNK)))

@@ -1,11 +1,11 @@
-r"""How the state lies in LevelDB: four families of records, distinguished by the first byte.
+r"""The layout of the state in LevelDB: four families of records, distinguished by the first byte.
 
     c | key                      the newest live version: header, value. Reading it takes one get.
                                  A deleted key has none.
-    r | main | sub               what happened at that revision: flags, key, header, value.
+    r | main | sub               the event at that revision: flags, key, header, value.
     k | escaped key | main | sub index of r by key: empty for a put, one byte for a tombstone.
-    m | name                     meta data: position, format, how far compacted history is removed, range
-                                 tombstones, leases, what members published, which backup the state began
+    m | name                     metadata: applied position, format, sweep cursor, range tombstones, leases,
+                                 the members' published attributes, the backup that the state was restored
                                  from.
 
 main and sub are 8 bytes each, big endian, so that byte order is the order of revisions. A read at an old
@@ -44,15 +44,15 @@ from index 1 would look complete."""
 META_LEASE_CLOCK = META + b"lease-clock"
 META_LEASE = META + b"lease/"
 META_LEASED = META + b"leased/"
-"""Which keys a lease has, see kvstore.mvcc.leases."""
+"""The prefix of the index from leases to their attached keys; see kvstore.mvcc.leases."""
 
 FORMAT = 2
-"""Stored under META_FORMAT; raised when the layout changes.
+"""Stored under META_FORMAT; incremented when the layout changes.
 
     1   no range tombstone is deferred (kvstore.mvcc.deletes)
 """
 FORMATS_READ = (1, FORMAT)
-"""Opening a state of format 1 makes it one of format 2: nothing else in it must change."""
+"""Opening a state of format 1 upgrades it to format 2, which changes only the format record."""
 FORMAT_WITH_LEASES = 3
 """The format in the header of a backup with leases. Releases that do not know leases refuse to restore it."""
 
@@ -97,7 +97,7 @@ NO_COMPACTION = -1
 
 
 class Span(NamedTuple):
-    """The keys that a request means: [start, stop), one key, or all from a key on."""
+    """The keys that a request addresses: a half-open range, one key, or all from a key on."""
 
     key: bytes
     end: bytes | None
@@ -127,7 +127,7 @@ def request_span(key: bytes, range_end: bytes) -> Span:
 
 
 def index_prefix(key: bytes) -> bytes:
-    """Return what all `k` records of `key` begin with."""
+    """Return the common prefix of all `k` records of `key`."""
     return INDEX + key.replace(b"\x00", b"\x00\xff") + INDEX_TERMINATOR
 
 
@@ -184,8 +184,8 @@ def lease_meta(lease_id: int) -> bytes:
 
 
 def leased_meta(lease_id: int, key: bytes = b"") -> bytes:
-    """Return the record that says that `key` has this lease; without a key, what all of that lease begin
-    with."""
+    """Return the index record that attaches `key` to a lease; without `key`, the prefix of all such records
+    of the lease."""
     return META_LEASED + LEASE_ID.pack(lease_id) + b"/" + key
 
 

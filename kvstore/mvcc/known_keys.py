@@ -1,17 +1,17 @@
-"""An in-memory filter of the keys in a state, and a cache of a few values, to spare reads of LevelDB.
+"""An in-memory filter of the keys in a state, and a small value cache, to avoid LevelDB reads.
 
-LevelDB counts the reads that miss in a table. After a few hundred, it merges that table with all
-below it. Each put of a new key would be such a read, so LevelDB would rewrite a large part of the state after
-each flush.
+LevelDB counts the reads that miss in a table. After a few hundred, it compacts that table into the next level
+(a seek compaction). Each put of a new key would be such a read, so LevelDB would rewrite a large part of the
+state after each flush.
 
-This is a Bloom filter. It may take a missing key for a known one, and then LevelDB answers. It never misses a
-key, or the members' states would differ: each write of the store is added, and until the keys that the state
-had before are read as well (`learn`), every key may be there.
+This is a Bloom filter. After a false positive, LevelDB is read. A false negative would make the members'
+states diverge, so every write is added, and until the existing keys are loaded as well (`learn`), any key
+counts as possibly present.
 
-It also keeps the records that were last read or written: up to 4,096 of at most 2 KiB, then it is cleared. A
-txn compares a key and then changes it, and a distributed transaction does so again a moment later. An old
-value would let the members' states differ, too. So whoever changes a `c` record in LevelDB calls
-`note_write`, or else `forget_values`. What is still in a delayed batch is not known here.
+The cache holds the records that were last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
+A txn compares a key and then changes it, and a distributed transaction does so again a moment later. A stale
+value would also make the states diverge. So any code that changes a `c` record in LevelDB must call
+`note_write` or `forget_values`. Changes that are still in a delayed batch are not reflected here.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from kvstore.slices import Sliced
 
 WORDS_MIN: Final = 1 << 17
 WORDS_MAX: Final = 1 << 23
-"""64 MiB. With 5 million keys, one missing key in 150 is taken for a known one, and with more keys more."""
-LEARNED_AT_ONCE: Final = 256
+"""64 MiB. With 5 million keys the false positive rate is 1 in 150, and it rises with more keys."""
+LOADED_AT_ONCE: Final = 256
 """Keys that `learn` adds between two yield points."""
 
 
 class _Uncompiled:
-    """Knows no keys. In Python, a filter would take as long as LevelDB."""
+    """The fallback without compiled code: always reads LevelDB, since a Python filter would be no faster."""
 
     is_complete = False
 
@@ -50,7 +50,7 @@ class _Uncompiled:
 
 
 def known_keys(*, is_complete: bool) -> KnownKeys:
-    """Begin to know the keys of a state. `is_complete`: it has none yet."""
+    """Create the filter for a state. `is_complete`: the state is empty, so no keys need loading."""
     if compiled is None:
         return _Uncompiled()
     known: KnownKeys = compiled.KnownKeys(WORDS_MIN, WORDS_MAX, is_complete=is_complete)
@@ -58,9 +58,10 @@ def known_keys(*, is_complete: bool) -> KnownKeys:
 
 
 def learn(known: KnownKeys, view: SnapshotView) -> Sliced[None]:
-    """Add all records of `view`, in slices. It must have been made after `known`."""
+    """Add all keys of `view` to the filter, in slices. `view` must have been opened after `known` was
+    created."""
     for number, record in enumerate(view.keys(LATEST, LATEST_END), 1):
         known.add(record)
-        if number % LEARNED_AT_ONCE == 0:
+        if number % LOADED_AT_ONCE == 0:
             yield
     known.is_complete = True

@@ -12,22 +12,22 @@ from itertools import islice
 from kvstore.mvcc.keys import LEASE_ID, META_LEASE, META_LEASE_CLOCK, META_NUMBER
 from kvstore.mvcc.leases import Lease
 
-UNUSED_ENDS_MAX = 1024
-"""The heap may have this many ends of revoked leases before it is cleared."""
+STALE_ENTRIES_MAX = 1024
+"""How many entries the heap may hold, beyond two per lease, before it is rebuilt."""
 
 
 class LeaseTable:
     def __init__(self) -> None:
         self.clock_ms = 0
-        """What the clock of the leases shows."""
+        """The current value of the lease clock."""
         self._leases: dict[int, Lease] = {}
-        self._ends: list[tuple[int, int]] = []
-        """A heap of ends, each with its lease. A renewed lease stays where it was, so a renewal costs nothing
-        here. Its new end comes in when the old one is reached."""
+        self._expiries: list[tuple[int, int]] = []
+        """A heap of (expiry time, lease id). A renewal does not touch the heap: the new expiry time is pushed
+        when the old one is reached."""
         self._queued: dict[int, int] = {}
-        """For each lease, the end in `_ends` that counts."""
-        self._over: dict[int, None] = {}
-        """Leases whose time is over, the first one first."""
+        """For each lease, the expiry time of its valid heap entry. Other entries are stale."""
+        self._expired: dict[int, None] = {}
+        """The expired leases, in order of expiry."""
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -40,25 +40,25 @@ class LeaseTable:
         return sorted(self._leases, key=lambda lease_id: (self._leases[lease_id].end_ms, lease_id))
 
     def take(self, record: bytes, value: bytes | None) -> None:
-        """Take over a record of the state: the clock, or a lease. `value`: None if it is deleted."""
+        """Update the table from a record of the lease clock or of a lease. `value`: None if it is deleted."""
         if record == META_LEASE_CLOCK:
             self.clock_ms = 0 if value is None else META_NUMBER.unpack(value)[0]
             return
         (lease_id,) = LEASE_ID.unpack_from(record, len(META_LEASE))
-        self._over.pop(lease_id, None)
+        self._expired.pop(lease_id, None)
         if value is None:
             self._leases.pop(lease_id, None)
-            if len(self._ends) > 2 * len(self._leases) + UNUSED_ENDS_MAX:
-                self._clear_ends()
+            if len(self._expiries) > 2 * len(self._leases) + STALE_ENTRIES_MAX:
+                self._rebuild_heap()
             return
         lease = self._leases[lease_id] = Lease.unpacked(value)
         if lease_id not in self._queued or lease.end_ms < self._queued[lease_id]:
             self._queue(lease_id, lease.end_ms)
 
     def over(self, count_max: int) -> list[int]:
-        """Return leases whose time is over, at most `count_max`."""
-        while self._ends and self._ends[0][0] <= self.clock_ms:
-            end_ms, lease_id = heappop(self._ends)
+        """Return at most `count_max` expired leases."""
+        while self._expiries and self._expiries[0][0] <= self.clock_ms:
+            end_ms, lease_id = heappop(self._expiries)
             if self._queued.get(lease_id) != end_ms:
                 continue
             del self._queued[lease_id]
@@ -66,18 +66,20 @@ class LeaseTable:
             if lease is None:
                 continue
             if lease.end_ms <= self.clock_ms:
-                self._over[lease_id] = None
+                self._expired[lease_id] = None
             else:
                 self._queue(lease_id, lease.end_ms)
-        return list(islice(self._over, count_max))
+        return list(islice(self._expired, count_max))
 
-    def _clear_ends(self) -> None:
+    def _rebuild_heap(self) -> None:
         self._queued = {
-            lease_id: lease.end_ms for lease_id, lease in self._leases.items() if lease_id not in self._over
+            lease_id: lease.end_ms
+            for lease_id, lease in self._leases.items()
+            if lease_id not in self._expired
         }
-        self._ends = [(end_ms, lease_id) for lease_id, end_ms in self._queued.items()]
-        heapify(self._ends)
+        self._expiries = [(end_ms, lease_id) for lease_id, end_ms in self._queued.items()]
+        heapify(self._expiries)
 
     def _queue(self, lease_id: int, end_ms: int) -> None:
         self._queued[lease_id] = end_ms
-        heappush(self._ends, (end_ms, lease_id))
+        heappush(self._expiries, (end_ms, lease_id))

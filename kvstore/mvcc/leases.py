@@ -1,4 +1,4 @@
-"""Leases: keys that live as long as somebody renews them.
+"""Leases: keys that expire unless a client keeps renewing their lease.
 
 A lease lives at least for its time to live (TTL) after each renewal. Then its keys are deleted, all in one
 revision. Everything about leases is in the log, so every member knows the same, and a new leader continues
@@ -9,26 +9,27 @@ where the last one stopped. The commands:
     expire                  revokes leases, except those that have not expired at this point in the log
 
 Time
-    The lease clock is a number in the state. A leader measures how long the clock has shown its
-    present value, and proposes the next one (kvstore.tasks.lease_expiry). The command names the value from
-    which it continues, and is void if another one came first. So the clock never runs faster than real time,
-    whoever proposes.
+    The lease clock is a number in the state. A leader measures how long the clock has had its current value,
+    and proposes the next one (kvstore.tasks.lease_expiry). The command is a compare-and-swap: it names the
+    value that it advances from, and has no effect if another came first. So the clock never runs faster than
+    real time, whoever proposes.
 
-    It moves by at most `ADVANCE_MS_MAX` at once. So it stands still while there is no leader, no majority, or
-    a process or disk that hangs: clients could not renew their leases in that time either.
+    It advances by at most `ADVANCE_MS_MAX` at a time. So it stops while there is no leader or no majority, or
+    while a process or disk hangs: clients could not renew their leases during that time either.
 
-When a lease ends
-    A renewal lies between two values of the clock, and nobody knows how much of the time between them it has
-    missed. So its lease gets all of that in addition: it ends at clock + `ADVANCE_MS_MAX` + TTL, which is
-    never early. As long as it is not revoked it can be renewed, even if its time is over.
+Expiry
+    A renewal happens at an unknown time between two advances of the clock. So the lease is credited with the
+    whole interval: it expires at clock + `ADVANCE_MS_MAX` + TTL, which is never early. An expired lease can
+    still be renewed until it is revoked.
 
 The keys of a lease
-    Each key names its lease in its header. To find the keys there are records of the kind `leased`. They may
-    name keys that have left the lease since, as after a large delete. So whoever reads them asks the key.
+    Each key has its lease id in its header. The `leased` records are an index from leases to keys. It may
+    have stale entries for keys that are no longer attached, for example after a large delete. So readers of
+    the index check each key's header.
 
-    A lease may have a million keys. Then its end is a range tombstone, and the rest of the work follows in
-    the background (kvstore.mvcc.deletes). Meanwhile a lease with the same id may be granted: the revisions of
-    the keys tell which of the two they have.
+    A lease may have a million keys. Revoking such a lease writes a range tombstone, and the rest of the work
+    follows in the background (kvstore.mvcc.deletes). Meanwhile a lease with the same id may be granted: a
+    key's revision shows which of the two it is attached to.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.slices import Sliced
 
 ADVANCE_MS_MAX: Final = 600
-"""The same on every member: never a setting."""
+"""The largest step of the lease clock. Not configurable: all members must agree on it."""
 
 TTL_S_MAX: Final = 9_000_000_000
 """As in etcd."""
@@ -71,26 +72,26 @@ LEASE_BYTES: Final = _LEASE.size
 class Lease(NamedTuple):
     ttl_s: int
     end_ms: int
-    """The end of the lease, by the clock of the leases."""
+    """The expiry time, on the lease clock."""
 
     def packed(self) -> bytes:
         return _LEASE.pack(*self)
 
     @classmethod
     def unpacked(cls, data: bytes) -> Lease:
-        """Return what `packed` was made of. Raises struct.error for anything else."""
+        """The inverse of `packed`. Raises struct.error for invalid data."""
         return cls(*_LEASE.unpack(data))
 
     @classmethod
     def begun(cls, ttl_s: int, clock_ms: int) -> Lease:
-        """Return a lease that is granted or renewed while the clock shows `clock_ms`, or later."""
+        """Return a lease that is granted or renewed when the lease clock is at `clock_ms`."""
         return cls(ttl_s, clock_ms + ADVANCE_MS_MAX + ttl_s * 1000)
 
     def is_over(self, clock_ms: int) -> bool:
         return self.end_ms <= clock_ms
 
     def left_ms(self, clock_ms: int) -> int:
-        """Return what is certainly left of its time."""
+        """Return the remaining time that is guaranteed."""
         return max(self.end_ms - ADVANCE_MS_MAX - clock_ms, 0)
 
 
@@ -103,7 +104,7 @@ class Renewed(NamedTuple):
 
 
 class LeaseCounts:
-    """What has happened to leases since this process began. For its metrics only."""
+    """Lease counters since this process started, for metrics only."""
 
     def __init__(self) -> None:
         self.granted = 0
@@ -114,8 +115,8 @@ class LeaseCounts:
         self.granted_s = 0
         """The sum of the times to live with which leases were granted."""
         self.granted_by_ttl = [0] * (TTL_EXPONENT_MAX + 2)
-        """Number n counts the leases with up to 2**n s, and more than half of that. The last number counts
-        all longer ones."""
+        """A histogram of TTLs: bucket n counts those in (2**(n-1), 2**n] s, and the last bucket all longer
+        ones."""
 
     def grant(self, ttl_s: int) -> None:
         self.granted += 1
@@ -155,24 +156,24 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
 
 
 def clock_ms(view: View) -> int:
-    """Return what the clock of the leases shows."""
+    """Return the current value of the lease clock."""
     shown = view.get(META_LEASE_CLOCK)
     return 0 if shown is None else int(META_NUMBER.unpack(shown)[0])
 
 
 def deletes_many(view: View, command: LeaseCommand) -> bool:
-    """Whether a command may end a lease with more keys than are deleted one by one."""
+    """Whether a command may revoke a lease with so many keys that it needs a range tombstone."""
     ended = [command.revoke] if command.revoke else command.expire.ids
     return any(
-        next(islice(_named(view, lease_id), deletes.LARGE_DELETE_KEYS, None), None) is not None
+        next(islice(_indexed_keys(view, lease_id), deletes.LARGE_DELETE_KEYS, None), None) is not None
         for lease_id in ended
     )
 
 
 def keys_of(view: View, lease_id: int) -> Sliced[list[bytes]]:
-    """Return the keys that have this lease, in order."""
+    """Return the keys attached to this lease, in order."""
     keys: list[bytes] = []
-    for passed, key in enumerate(_named(view, lease_id), 1):
+    for passed, key in enumerate(_indexed_keys(view, lease_id), 1):
         if has_lease(view, key, lease_id):
             keys.append(key)
         if passed % KEYS_AT_ONCE == 0:
@@ -180,8 +181,8 @@ def keys_of(view: View, lease_id: int) -> Sliced[list[bytes]]:
     return keys
 
 
-def _named(view: View, lease_id: int) -> Iterator[bytes]:
-    """Yield the keys that have this lease, or had it, in order."""
+def _indexed_keys(view: View, lease_id: int) -> Iterator[bytes]:
+    """Yield the keys in this lease's index, in order, including stale entries."""
     names = leased_meta(lease_id)
     return (name[len(names) :] for name in view.keys(names, names[:-1] + b"0"))  # "0" follows "/"
 
@@ -222,7 +223,7 @@ def _write(state: Overlay, lease_id: int, ttl_s: int) -> None:
 def _end(state: Overlay, lease_id: int) -> Sliced[None]:
     """Delete a lease and its keys. If there are many, the rest of the work follows in the background."""
     keys: list[bytes] = []
-    for passed, key in enumerate(_named(state, lease_id), 1):
+    for passed, key in enumerate(_indexed_keys(state, lease_id), 1):
         if not has_lease(state, key, lease_id):
             state.leave_lease(lease_id, key)
         elif len(keys) < deletes.LARGE_DELETE_KEYS:

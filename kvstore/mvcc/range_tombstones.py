@@ -1,9 +1,9 @@
 """A range tombstone deletes the newest versions of all keys in a range at once, or of those with a certain
 lease, by a single record.
 
-It says that the `c` records of the range with an older revision are deleted, although they still lie in
-LevelDB. Every read of newest versions asks the range tombstones there are. kvstore.mvcc.deletes tells when
-one is made and when it goes.
+It marks the `c` records of the range with an older revision as deleted, although they are still in LevelDB.
+Every read of latest versions checks all range tombstones. kvstore.mvcc.deletes explains when one is created
+and removed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvstore.mvcc.keys import (
 )
 
 RANGE_TOMBSTONES_MAX = 64
-"""With so many, the next command that may delete a range waits for the background work: every read asks them
+"""At this many, the next command that may delete a range waits for the sweeper, since every read checks them
 all."""
 
 _LENGTH = Struct(">I")
@@ -48,8 +48,8 @@ class RangeTombstone(NamedTuple):
     excluded: frozenset[bytes] = frozenset()
     """Records in the range that the same command had written before, and so has deleted one by one."""
     is_deferred: bool = False
-    """It was a command of its own and the only change of its revision. Whatever lives in the range is
-    newer."""
+    """Whether its key tombstones are written in the background. Such a delete is the only change of its
+    revision, so any live key that it covers was written later."""
     unwritten_from: bytes = b""
     """Of a deferred delete: the `c` record of the first key whose tombstone may be unwritten; empty if all
     are written."""
@@ -82,7 +82,7 @@ class RangeTombstone(NamedTuple):
 
 
 def unpack_range_tombstone(record: bytes, value: bytes) -> RangeTombstone:
-    """Return what `meta` was made of, as far as it is kept. Raises struct.error for anything else."""
+    """The inverse of `meta`, for the fields that are persisted. Raises struct.error for invalid data."""
     revision, sub = unpack_revision(record, len(META_RANGE_TOMBSTONE))
     (size,) = _LENGTH.unpack_from(value)
     at = _LENGTH.size
@@ -113,7 +113,7 @@ def unpack_range_tombstone(record: bytes, value: bytes) -> RangeTombstone:
 
 
 def is_deleted(tombstones: Sequence[RangeTombstone], record: bytes, stored: bytes) -> bool:
-    """Tell whether a `c` record that lies in LevelDB is deleted by one of `tombstones`."""
+    """Return whether a `c` record in LevelDB is deleted by one of `tombstones`."""
     _, mod, _, lease_id = unpack_header(stored)
     return any(
         each.start <= record < each.stop and mod < each.revision and each.lease_id in (0, lease_id)
@@ -137,19 +137,19 @@ def is_deleted_since(
     )
 
 
-def is_name_needed(tombstones: Sequence[RangeTombstone], lease_id: int, record: bytes) -> bool:
-    """Tell whether one of `tombstones` still needs the record that says that a key had this lease. `record`:
-    the key, as a `c` record."""
+def is_lease_index_needed(tombstones: Sequence[RangeTombstone], lease_id: int, record: bytes) -> bool:
+    """Return whether one of `tombstones` still needs a key's entry in this lease's index. `record`: the key,
+    as a `c` record."""
     return any(each.lease_id == lease_id and each.start <= record < each.stop for each in tombstones)
 
 
 def overlapping(tombstones: Sequence[RangeTombstone], start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
-    """Return those that delete anything in [start, stop)."""
+    """Return the tombstones that overlap [start, stop)."""
     return [each for each in tombstones if each.start < stop and start < each.stop] if tombstones else ()
 
 
 def overlapping_unwritten(
     tombstones: Sequence[RangeTombstone], start: bytes, stop: bytes
 ) -> Sequence[RangeTombstone]:
-    """Return those of them whose key tombstones are not all written."""
+    """Return the tombstones that overlap [start, stop) and still have unwritten key tombstones."""
     return [each for each in overlapping(tombstones, start, stop) if each.is_unwritten] if tombstones else ()

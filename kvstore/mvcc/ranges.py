@@ -3,8 +3,8 @@
 The rules are those of etcd 3.5, including its quirks, since clients rely on them:
 
 * `count` is the number of keys in the range, regardless of `limit` and the revision filters.
-* With filters or an explicit order, every key is looked at and the limit cuts afterwards. An order of NONE
-  with a target other than KEY sorts ascending, but the limit has cut before, in key order, to limit + 1.
+* With filters or an explicit order, every key is read and the limit is applied afterwards. An order of NONE
+  with a target other than KEY sorts ascending, but only the first limit + 1 keys in key order.
 * Equal sort values stay in key order, ascending or descending. (etcd leaves their order open.)
 """
 
@@ -36,23 +36,23 @@ Item: TypeAlias = tuple[bytes, bytes]
 """A key, and header and value as stored. With keys_only the value is cut off."""
 
 RESPONSE_BYTES_MAX = 512 * 1024 * 1024
-"""Keys and values in one answer. A protobuf message ends at 2 GiB, and the answer exists three times in
-memory while it is sent. Not a setting: a txn that exceeds it fails, and must fail on every member."""
+"""Keys and values in one response. A protobuf message is limited to 2 GiB, and the response exists three
+times in memory while it is sent. Not configurable: a txn that exceeds it must fail on every member."""
 
 SORT_RUN = 2048
 
 PAGE_COUNTS_MAX = 1024
 PAGE_KEY_BYTES_MAX = 4096
-"""Longer keys are not remembered. There are few."""
+"""Counts for longer keys, which are rare, are not cached."""
 
 ITEM_BYTES = 64
-"""What an item counts in addition to its bytes."""
+"""The overhead that is charged per item, in addition to its bytes."""
 
 
 class Budget:
-    """How much may still be put into one answer. All ranges of a txn share one budget: otherwise a hundred of
-    them, each below the limit, would fill the memory of every member that applies it, and again at each
-    start."""
+    """The remaining size limit of one response. All ranges of a txn share one budget: otherwise a hundred of
+    them, each below the limit, would exhaust the memory of every member that applies the txn, and again at
+    each replay."""
 
     __slots__ = ("_left_bytes", "share")
 
@@ -77,7 +77,7 @@ class RangeResult(NamedTuple):
 
 
 def check_revision(view: View, revision: int) -> None:
-    """Raise what etcd answers to a read at `revision` (<= 0: now)."""
+    """Raise etcd's error if `revision` (<= 0: now) is in the future or compacted."""
     if revision > view.revision:
         raise FUTURE_REVISION.error()
     if 0 < revision < view.compact_revision:
@@ -85,10 +85,10 @@ def check_revision(view: View, revision: int) -> None:
 
 
 class PageCounts:
-    """How many keys follow the pages that were read last, as of their revisions.
+    """A cache of how many keys follow each recently read page, by revision.
 
-    Every answer counts its whole range. Without this, reading a range in pages would count all the rest for
-    each page.
+    Every response includes the count of its whole range. Without this cache, a paginated read would recount
+    the remaining keys for each page.
     """
 
     def __init__(self) -> None:
@@ -111,8 +111,8 @@ def range_over(
 ) -> Sliced[RangeResult]:
     """Answer `request` from `view`. Raises ApiError.
 
-    `share`: what a read takes of the memory for all answers. A read may be refused when that is used up, a
-    command that is being applied may not.
+    `share`: a read's share of the memory budget for responses. A read may be refused when that budget is
+    exhausted, but a command that is being applied may not.
     """
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)

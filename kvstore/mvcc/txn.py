@@ -1,4 +1,4 @@
-"""Put and Txn: what they do to the state.
+"""Applies Put and Txn to the state.
 
 These functions run while a group of commands is applied, on every member, in log order. Their outcome depends
 on the command and the state, and on nothing else. A client's mistake is an ApiError, which is the result of
@@ -6,9 +6,9 @@ the command and changes nothing: a txn checks the branch that it will run before
 
 If one command makes several changes, each has its own sub-revision: 0, 1, 2, ... in order.
 
-There are three implementations, with the same results. Compiled code (kvstore/_apply.pyx) takes ordinary puts
-and txns, which are most of what clients send. `plain_txn` takes the same txns where that is not compiled, and
-`txn` takes every txn.
+There are three implementations, with the same results. Compiled code (kvstore/_apply.pyx) handles plain puts
+and txns, which are most of what clients send. `plain_txn` handles the same txns if the extension is not
+built, and `txn` handles any txn.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ PUTS_AT_ONCE = 64
 """How many puts of a txn are applied between two yield points."""
 
 PUT, DELETED, NOTHING_THERE = range(3)
-"""What became of an op of a plain txn. Compiled code has the same numbers."""
+"""The outcomes of an op in a plain txn. The compiled code uses the same numbers."""
 
 _COMPILED_VERSION = 7
 
 compiled: Any
-"""What kvstore/_apply.pyx has; None where it was not built from these sources."""
+"""The extension module kvstore/_apply.pyx; None if it is not built, or was built from other sources."""
 try:
     compiled = import_module("kvstore._apply")
 except ImportError:
@@ -120,12 +120,12 @@ def put(state: Overlay, request: PutRequest) -> PutResponse | None:
 
 
 class PlainOutcome(NamedTuple):
-    """What became of a plain txn."""
+    """The outcome of a plain txn: one that only compares, puts and deletes single keys."""
 
     before: int
     """The revision before it."""
     became: bytes
-    """Whether its comparisons held, then what became of each op: PUT, DELETED or NOTHING_THERE."""
+    """One byte for whether the comparisons succeeded, then one per op: PUT, DELETED or NOTHING_THERE."""
 
     @property
     def succeeded(self) -> bool:
@@ -155,8 +155,8 @@ class PlainOutcome(NamedTuple):
 
 
 def encode_txn(revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes: Iterable[str]) -> bytes:
-    """Return a serialized TxnRequest that makes changes if these keys have these revisions; 0: if they do not
-    exist."""
+    """Return a serialized TxnRequest that applies `puts` and `deletes` if each key in `revisions` has the
+    given mod revision. Revision 0 requires that the key does not exist."""
     if compiled is not None:
         return compiled.encode_txn(revisions, puts, deletes)  # type: ignore[no-any-return]
     request = TxnRequest()
@@ -178,9 +178,9 @@ def encode_batch(kind: CommandKind, requests: Sequence[bytes]) -> bytes:
 
 
 def compiled_txn(state: Overlay, command: bytes) -> PlainOutcome | None:
-    """Apply a txn by compiled code.
+    """Apply a txn with the compiled fast path.
 
-    Returns None if that code is missing or does not know what `command` asks for. Then nothing has changed.
+    Returns None, with nothing changed, if the extension is missing or does not support `command`.
     """
     before = state.base_revision
     became = None if compiled is None else compiled.txn(state, command)
@@ -206,9 +206,9 @@ def txns(state: Overlay, command: bytes) -> Sequence[PlainOutcome | ApiError]:
 def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:
     """Apply a txn that compares single keys, and then puts and deletes a few.
 
-    Returns None if `request` asks for more, or is invalid. Then nothing has changed, and `txn` must take it.
-    Services that coordinate send such txns. They need no yield points and no rollback, and so half of the
-    time.
+    Returns None, with nothing changed, if `request` is not plain or is invalid. The caller must then use
+    `txn`. Coordination workloads send plain txns, which need no yield points and no rollback, and so take
+    half the time.
     """
     if not is_plain(request):
         return None
@@ -279,7 +279,7 @@ def deletes_range(request: TxnRequest) -> bool:
 
 
 def copies_or_deletes(request: TxnRequest) -> bool:
-    """Whether a txn may write more than is in it: see `extra_bytes`."""
+    """Whether a txn may write more bytes than the request contains: see `extra_bytes`."""
     return any(
         op.request_put.ignore_value
         or op.HasField("request_delete_range")
@@ -290,8 +290,7 @@ def copies_or_deletes(request: TxnRequest) -> bool:
 
 
 def extra_bytes(view: View, request: TxnRequest) -> Sliced[int]:
-    """Return how much a txn writes, at most, besides what is in it: values that it copies, and
-    tombstones."""
+    """Return an upper bound on what a txn writes beyond its own size: copied values, and tombstones."""
     branches = [0, 0]
     for number, branch in enumerate((request.success, request.failure)):
         for op in branch:
@@ -360,7 +359,7 @@ def _holds(view: View, compare: Compare) -> Sliced[bool]:
 
 
 def _holds_for(compare: Compare, stored: bytes | None) -> bool:
-    """Do the same for one key. `stored`: None if it is missing."""
+    """Like `_holds`, for one key. `stored`: None if the key is missing."""
     if stored is None:
         return compare.target != Compare.VALUE and _compare(compare, bytes(HEADER_BYTES))
     return _compare(compare, stored)

@@ -1,14 +1,16 @@
 """Views: one state of the store, as reads and commands see it.
 
-There are two kinds. A `SnapshotView` is the state of one moment: writes go on beside it, and a long scan may
-pause between any two records. An `Overlay` is what commands see: the state in LevelDB, and on top of it the
-changes that will go into LevelDB's next batch.
+There are two kinds. A `SnapshotView` is a point-in-time view: writes continue concurrently, and a long scan
+may pause between any two records. An `Overlay` is what commands see: the state in LevelDB, and on top of it
+the changes that will go into LevelDB's next batch.
 
-No view takes a LevelDB snapshot, and nothing else may. (LevelDB 1.22 loses deletions; the fix, its commit
-13e3c4e, is in no release.) A merge that runs while a snapshot is open keeps two versions of a key, perhaps in
-two neighbouring tables. A later merge may take only the newer one, a deletion, and drop it: the key is back.
-An iterator also shows the moment in which it was made, and merges know nothing of it. LevelDB keeps the
-tables of that moment, and what it had in memory, until the iterator is closed.
+No view takes a LevelDB snapshot, and no other code may, because LevelDB 1.22 then loses deletions. (The fix,
+its commit 13e3c4e, is in no release.) A LevelDB compaction that runs while a snapshot is open keeps two
+versions of a key, perhaps in two adjacent tables. A later one may take only the newer version, a deletion,
+and drop it, which resurrects the key.
+
+Views use iterators instead. An iterator is also a point-in-time view, but does not affect compactions: it
+pins the tables and the memtable of that moment until it is closed.
 
 Both kinds read with `verify_checksums`: without it a flipped bit in a table comes back as a value.
 """
@@ -34,7 +36,7 @@ from kvstore.mvcc.keys import (
 from kvstore.mvcc.range_tombstones import (
     RangeTombstone,
     is_deleted,
-    is_name_needed,
+    is_lease_index_needed,
     overlapping,
     overlapping_unwritten,
 )
@@ -57,7 +59,7 @@ class View(Protocol):
     def get(self, record: bytes) -> bytes | None: ...
 
     def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
-        """Yield the `c` records in [start, stop) that are alive; None at yield points."""
+        """Yield the live `c` records in [start, stop); None at yield points."""
         ...
 
     def may_hide(self, start: bytes, stop: bytes) -> bool:
@@ -75,7 +77,7 @@ class View(Protocol):
         ...
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
-        """Yield the same without the values, which then need not be copied out of the tables."""
+        """Like `items`, but yield only the keys."""
         ...
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
@@ -84,7 +86,7 @@ class View(Protocol):
 
 
 class KnownKeys(Protocol):
-    """The `c` records of a state, in memory (kvstore.mvcc.known_keys)."""
+    """An in-memory filter and cache of a state's `c` records (kvstore.mvcc.known_keys)."""
 
     is_complete: bool
     """Whether a record that was never added is certainly missing."""
@@ -92,21 +94,22 @@ class KnownKeys(Protocol):
     def add(self, record: bytes) -> None: ...
 
     def read(self, db: Any, record: bytes) -> bytes | None:
-        """Return what `db` has of a `c` record, if possible without asking it."""
+        """Return the value of a `c` record in `db`, without reading `db` if possible."""
         ...
 
     def note_write(self, record: bytes, stored: bytes | None) -> None:
-        """Learn of a change of a `c` record. None: it is deleted."""
+        """Record a change of a `c` record. `stored`: None if it is deleted."""
         ...
 
     def forget_values(self) -> None:
-        """Call this after changes that were not noted, which may only be deletions."""
+        """Clear the value cache. Call this after changes without `note_write`, which may only be
+        deletions."""
         ...
 
 
 class SnapshotView:
-    """What LevelDB holds when the view is made, with the revision that belongs to it. Make and use it on the
-    loop's thread."""
+    """A point-in-time view of LevelDB, with the corresponding revision. Create and use it on the loop's
+    thread."""
 
     __slots__ = (
         "_points",
@@ -140,7 +143,7 @@ class SnapshotView:
         self.revision = revision
         self.compact_revision = compact_revision
         self.is_swept = is_swept
-        """Nothing is left of what a compaction at `compact_revision` removes."""
+        """Whether all history compacted at `compact_revision` has been physically removed."""
 
     def get(self, record: bytes) -> bytes | None:
         points = self._points
@@ -162,7 +165,7 @@ class SnapshotView:
         return _without_deleted(stored, range_tombstones, {}) if range_tombstones else stored
 
     def latest_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
-        """Do the same, the last record first. Call nothing else of this view meanwhile."""
+        """Like `latest`, in reverse order. Call no other method of this view while iterating."""
         range_tombstones = overlapping(self.range_tombstones, start, stop)
         return _without_deleted(_backwards(self._points, start, stop), range_tombstones, {})
 
@@ -193,8 +196,8 @@ class SnapshotView:
         """Yield the records of this state that follow `after`, and None at yield points: all that a
         copy of it needs to continue with the same log.
 
-        Tombstones that a large delete under way has written ahead are left out (kvstore.mvcc.deletes): the
-        log brings that whole delete to the copy too.
+        Tombstones that a large delete in progress has written ahead are left out (kvstore.mvcc.deletes): the
+        copy applies that whole delete from the log.
         """
         bound = pack_revision(self.revision + 1, 0)
         families = (EVENT, INDEX)
@@ -215,7 +218,7 @@ class SnapshotView:
         return next(_backwards(self._points, start, stop), None)
 
     def close(self) -> None:
-        """Let LevelDB drop what only this view still needs. May be called twice."""
+        """Release the tables that this view pins. Idempotent."""
         self._scans.close()
         self._points.close()
         released, self._released = self._released, None
@@ -258,7 +261,7 @@ class Overlay:
         range_tombstones: Sequence[RangeTombstone] = (),
         known_keys: KnownKeys | None = None,
     ) -> None:
-        """`known_keys`: None if only LevelDB knows."""
+        """`known_keys`: None to always read LevelDB."""
         self.db = db
         self.known_keys = known_keys
         self.range_tombstones = range_tombstones
@@ -271,19 +274,19 @@ class Overlay:
         self.sub = 0
         """How many changes that command has made: the sub-revision of its next change."""
         self.compact_revision = compact_revision
-        """As the commands before the present one have left it."""
+        """The compact revision after the commands applied so far."""
         self.pending: dict[bytes, bytes | None] = {}
         self.pending_bytes = 0
         """Size of the values that were set: at least what `pending` holds."""
         self.committed_records = self.committed_bytes = 0
         """The length of `pending`, and `pending_bytes`, before the group under way."""
         self.lease_records: set[bytes] = set()
-        """The pending records that `kvstore.mvcc.lease_table` follows."""
+        """The pending records that `kvstore.mvcc.lease_table` mirrors."""
         self.has_published = False
-        """Whether the record of a member is pending."""
+        """Whether a member's published attributes are among the pending records."""
         self._order: list[bytes] = []
-        """Keys of `pending` as the last scan found them, sorted. Most overlays never scan. To insert each key
-        at its place would take quadratic time, and a lease may end with very many keys."""
+        """Keys of `pending` as of the last scan, sorted lazily. Most overlays never scan, and sorted
+        insertion would take quadratic time when a lease with very many keys is revoked."""
         self._journal: list[tuple[bytes, bool, bytes | None]] | None = None
 
     @property
@@ -382,19 +385,19 @@ class Overlay:
             self.pending_bytes += len(value)
 
     def set_lease(self, record: bytes, value: bytes | None) -> None:
-        """Do the same for the record of a lease, or of their clock."""
+        """Like `set`, for the record of a lease or of the lease clock."""
         self.lease_records.add(record)
         self.set(record, value)
 
     def leave_lease(self, lease_id: int, key: bytes) -> None:
-        """Note that `key` no longer has this lease. If an earlier lease with this id still has to delete its
-        keys, that work needs the record, and removes it."""
-        if not is_name_needed(self.range_tombstones, lease_id, LATEST + key):
+        """Remove `key` from this lease's index. If the deferred revocation of an earlier lease with this id
+        still needs the entry, leave it for that work to remove."""
+        if not is_lease_index_needed(self.range_tombstones, lease_id, LATEST + key):
             self.set(leased_meta(lease_id, key), None)
 
     def change(self, latest: bytes, stored: bytes | None, at: bytes, event: bytes, index: bytes) -> None:
-        """Write a change of one key, at the next sub-revision: its `c` record, the event `at` its revision,
-        and the `index` record of that."""
+        """Write a change of one key at the next sub-revision: its `c` record, its event at the packed
+        revision `at`, and the event's `index` record."""
         self.set(latest, stored)
         self.set(EVENT + at, event)
         self.set(index, INDEX_PUT if stored is not None else INDEX_TOMBSTONE)

@@ -1,7 +1,7 @@
-"""Reads a member's log as the checkers of histories want it: the requests in it, in the form of a history.
+"""Converts a member's log into the requests that the history checkers work with.
 
-Only here do the checkers meet what they check: the layout of commands and the log on disk. It reads stopped
-members, or copies of their directories, and modifies nothing.
+This is the checkers' only link to the code that they check: the format of commands and the log on disk. It
+reads stopped members, or copies of their directories, and modifies nothing.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def read_log(found: Inspection, name: str) -> MemberLog:
 
 
 def _meaning(command: bytes | None) -> tuple[Request | None, bool, tuple[Request, ...]]:
-    """Return the request, None if a history cannot hold it; whether it may have changed keys; and further
-    requests that share the entry."""
+    """Decode a command into three things: its request, or None if a history cannot represent it; whether it
+    may have changed keys; and the other requests of the same batch."""
     if not command:
         return None, False, ()
     kind, body = command[0], command[KIND_BYTES:]
@@ -65,7 +65,7 @@ def _meaning(command: bytes | None) -> tuple[Request | None, bool, tuple[Request
     try:
         if kind == CommandKind.LEASE:
             ends = LeaseCommand.FromString(body).WhichOneof("command") in ("revoke", "expire")
-            return None, ends, ()  # the keys of a lease end with it
+            return None, ends, ()  # revoking a lease deletes its keys
         if kind == CommandKind.PUTS:
             puts = [rpc_pb2.PutRequest.FromString(put) for put in PutsRequest.FromString(body).puts]
             first, *more = (Put(put.key, put.value, False) for put in puts)

@@ -31,15 +31,15 @@ _NOTHING: Final[Mapping[int, Any]] = MappingProxyType({})
 
 
 def is_only_voter(found: Inspection) -> bool:
-    """Return whether the member in a data directory is alone to decide what is committed."""
-    assert found.directory is not None, "nobody began here"
+    """Return whether the member in a data directory is the only voter of its cluster."""
+    assert found.directory is not None, "the data directory is not initialized"
     membership = logged_membership(found)
     return membership.voters | membership.voters_outgoing == {found.directory.identity.node_id}
 
 
 @dataclass(frozen=True)
 class ReadingStatus:
-    """Fits kvstore.replica.ReplicaStatus."""
+    """Implements kvstore.replica.ReplicaStatus."""
 
     leader: NodeId
     term: int
@@ -55,11 +55,11 @@ class ReadingStatus:
 
 
 class ReadingReplica:
-    """Fits kvstore.replica.Replica, and refuses every write."""
+    """Implements kvstore.replica.Replica, and refuses every write."""
 
     def __init__(self, found: Inspection, replayed: ReplayedLog) -> None:
-        """`found`: the data directory of the member. `replayed`: what its state is made of."""
-        assert found.directory is not None, "nobody began here"
+        """`found`: the member's data directory. `replayed`: the result of replaying its log."""
+        assert found.directory is not None, "the data directory is not initialized"
         identity = found.directory.identity
         self.node_id = identity.node_id
         self.cluster_id = identity.cluster_id
@@ -69,7 +69,7 @@ class ReadingReplica:
         self.is_learner = self.node_id in self.members and self.members[self.node_id].is_learner
         membership = logged_membership(found)
         self.removed_members = membership.removed
-        self.command_kinds: tuple[int, ...] = ()  # so that no puts are gathered
+        self.command_kinds: tuple[int, ...] = ()  # so that no puts are batched
         self.quiet_s = 0.0
         self.acks = AckView(0, 0, membership, {})
         self.ack_stats = AckStats(AckCounters(), None, 0, 0, 0, 0, {})

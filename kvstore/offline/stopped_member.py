@@ -1,7 +1,7 @@
 """Reads the state of a stopped member from its data directory.
 
-The state in that directory is that of some flush, and must not change. So the log is replayed onto a copy of
-it, and the copy is read or saved.
+The state in that directory is that of the last flush, and must not be modified. So the log is replayed onto a
+copy of it, and the copy is read or saved.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from raft import Inspection, LogIndex, ReplayedLog, StorageError, replay_log
 
 
 class StoppedMember:
-    """All that a stopped member has, including entries that it never knew to be committed."""
+    """A stopped member's state with its log replayed, by default including entries not known to be
+    committed."""
 
     def __init__(
         self,
@@ -32,16 +33,16 @@ class StoppedMember:
         is_only_committed: bool = False,
         link: Callable[[str, str], None] = os.link,
     ) -> None:
-        """`found`: its data directory, in which no member runs. `base`: what its cluster was restored to.
-        `work`: an empty directory, worthless afterwards. `has_log`: False to ignore a damaged log; then there
-        is only the state as it was last made durable. `is_only_committed`: leave out what the member did not
-        know to be committed. `link`: see `copy_active`.
+        """`found`: its data directory, in which no member runs. `base`: the backup that its cluster was
+        restored from. `work`: an empty scratch directory. `has_log`: False to ignore a damaged log, and use
+        only the state as of the last flush. `is_only_committed`: leave out what the member did not know to be
+        committed. `link`: see `copy_active`.
 
         Raises StateError, StorageError, OSError.
         """
-        assert found.directory is not None, "nobody began here"
+        assert found.directory is not None, "the data directory is not initialized"
         self._identity = found.directory.identity
-        with suppress(StateCorrupt) if has_log else nullcontext():  # the log may tell all of it
+        with suppress(StateCorrupt) if has_log else nullcontext():  # the log may be able to rebuild it
             slots.copy_active(found.directory.state_path, work, link)
         self.store = open_or_rebuild(work, base=base)
         try:

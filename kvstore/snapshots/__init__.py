@@ -1,7 +1,7 @@
-"""The whole state in one piece: sent to another member, or saved in a backup.
+"""Snapshots of the whole state: sent to another member, or saved as a backup.
 
-    between members    source.py cuts the state into chunks (chunks.py), and sink.py rebuilds it from them
-    backups            backup.py has the format of the file, restore.py makes a new cluster's state from one
+    between members    source.py splits the state into chunks (chunks.py), and sink.py rebuilds it from them
+    backups            backup.py has the file format, restore.py builds a new cluster's state from a backup
 
 Read source.py first.
 """

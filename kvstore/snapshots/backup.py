@@ -8,7 +8,7 @@
               cluster id, member id                                                            8, 8
               index and term of the last command in the state                                  8, 8
               revision, compact revision (-1: never compacted), both signed                    8, 8
-              when it was begun, in milliseconds since 1970                                    8
+              when it was started, in milliseconds since 1970                                  8
               CRC-32 of all of the header before it                                            4
     chunk     length of the payload, not 0, at most CHUNK_BYTES_MAX                            4
               CRC-32 of length and payload                                                     4
@@ -22,10 +22,10 @@ Numbers are big endian, and CRC-32 is zlib's. There is one trailer, and nothing 
 are those of kvstore/mvcc/keys.py, without the records that belong to one member: `m|format`, `m|position`,
 `m|base` and `m|member/...`.
 
-Writing is a generator: a chunk is made when it is asked for, so a slow reader costs no memory, and each step
-is as short as a slice of any long read. Reading trusts nothing. A cut, a changed bit and an extra byte each
-raise SnapshotDamaged with the offset of the piece in which it was noticed. A length is checked against the
-rest of the file before anything is read by it.
+Writing is a generator: each chunk is produced on demand, so a slow reader costs no memory, and each step is
+as short as a slice of any long read. Reading validates everything. Truncation, a flipped bit and an extra
+byte each raise SnapshotDamaged with the offset of the piece in which they were detected. A length field is
+checked against the remaining file size before it is used.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
 
 MAGIC: Final = b"\x89QLSNAP\n"
-"""Its first byte is not text and its last is a line feed, so it reveals a transfer that "repairs" text."""
+"""The first byte is not ASCII and the last is a line feed, so a text-mode transfer is detected."""
 VERSION: Final = 1
 
 _HEADER: Final = Struct(">8sIIQQQQqqQ")
@@ -67,13 +67,13 @@ _COUNT: Final = Struct(">Q")
 _DIGEST_BYTES: Final = 32
 
 CHUNK_BYTES_MAX: Final = 128 * 1024 * 1024
-"""What a reader accepts. One record may be twice as large as the largest request that a server may be
-configured to take (60 MiB), for the index escapes each zero byte of a key. A chunk of several records is
-about `SLICE_BYTES`."""
+"""The largest chunk that a reader accepts. One record may be twice as large as the largest configurable
+request (60 MiB), because the index escapes each zero byte of a key. A chunk of several records is about
+`SLICE_BYTES`."""
 
 
 class SnapshotHeader(NamedTuple):
-    """What a backup says about itself. Its origin is for people: no decision depends on it."""
+    """The metadata of a backup. Its origin is informational: no decision depends on it."""
 
     state_format: int
     """`kvstore.mvcc.keys.FORMAT` of the records, or FORMAT_WITH_LEASES."""
@@ -86,11 +86,11 @@ class SnapshotHeader(NamedTuple):
     revision: int
     compact_revision: int
     time_ms: int
-    """When the backup was begun, in milliseconds since 1970 by that member's clock."""
+    """When the backup was started, in milliseconds since 1970 by that member's clock."""
 
 
 class SnapshotDamaged(Exception):
-    """The bytes are not a whole backup. Nothing that was read from them may be used."""
+    """The backup is corrupt or truncated. Nothing that was read from it may be used."""
 
     def __init__(self, offset: int, reason: str) -> None:
         super().__init__(f"damaged at byte {offset}: {reason}")
@@ -98,11 +98,11 @@ class SnapshotDamaged(Exception):
 
 
 class SnapshotVersionUnknown(Exception):
-    """A newer release wrote it. It may be undamaged."""
+    """A newer release wrote the backup. It is not necessarily damaged."""
 
 
 class SnapshotSummary(NamedTuple):
-    """What a whole backup holds, after everything was verified."""
+    """A summary of a backup that was read and verified completely."""
 
     header: SnapshotHeader
     records: int
@@ -112,14 +112,13 @@ class SnapshotSummary(NamedTuple):
 
 
 def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
-    """Yield the records of a state that belong in a backup, in the order of their keys; None where the work
-    may pause.
+    """Yield the records of a state that belong in a backup, in key order; None at yield points.
 
-    These are the keys and their history. Left out is what concerns this member, its cluster, its log, or work
-    that it has not done yet. Of large deletes (kvstore.mvcc.deletes) it leaves out the deleted records that
-    still lie there, with the range tombstones, and adds key tombstones that are not written yet. Tombstones
-    that a delete under way has written ahead of its revision are left out too: the new cluster's log does not
-    bring that delete.
+    These are the keys and their history. Records about this member, its cluster, its log, or its pending work
+    are left out. A large delete that has taken effect (kvstore.mvcc.deletes) appears as finished: its deleted
+    records and its range tombstone are left out, and its unwritten key tombstones are added. Tombstones that
+    a delete in progress has written ahead of its revision are left out, since the new cluster's log does not
+    contain that delete.
     """
     yield from view.items(b"", LATEST)
     yield from view.latest(LATEST, LATEST_END)
@@ -133,7 +132,7 @@ def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
             if deleted.lease_id and record.startswith(names):
                 is_left_out = not has_lease(view, record[len(names) :], deleted.lease_id)
         if record == META_LEASE_CLOCK:
-            # Without leases it has no meaning, and releases that know none could not pass it on.
+            # It is meaningless without leases, and releases without lease support could not transfer it.
             is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
         yield None if is_left_out else (record, value)
     yield from event_records(view, view.revision)
@@ -145,20 +144,20 @@ def snapshot_pieces(
 ) -> Generator[bytes, None, None]:
     """Yield the backup in pieces: header, chunks, trailer. `records` in ascending order of keys.
 
-    None among the records stands for one that was skipped: work, but nothing to write. Many of them yield
-    empty pieces, so that no step is long. They do not influence where the chunks end.
+    None among the records stands for one that was skipped. A long run of them yields empty pieces, so that no
+    step takes long. They do not affect the chunk boundaries.
     """
     piece = _HEADER.pack(MAGIC, VERSION, *header)
     piece += _CRC.pack(crc32(piece))
     digest = hashlib.sha256(piece)
     yield piece
     parts: list[bytes] = []
-    count = cost = passed_over = 0
+    count = cost = skipped = 0
     for record in records:
         if record is None:
-            passed_over += 1
-            if passed_over * RECORD_COST_BYTES >= SLICE_BYTES:
-                passed_over = 0
+            skipped += 1
+            if skipped * RECORD_COST_BYTES >= SLICE_BYTES:
+                skipped = 0
                 yield b""
             continue
         key, value = record
@@ -197,7 +196,7 @@ class SnapshotReader:
     """
 
     def __init__(self, file: BinaryIO, size_bytes: int) -> None:
-        """Read the header. `file` stands at the beginning, and holds `size_bytes`.
+        """Read the header. `file` must be positioned at its start, and `size_bytes` long.
 
         Raises SnapshotDamaged, SnapshotVersionUnknown, OSError.
         """
@@ -205,11 +204,11 @@ class SnapshotReader:
         self._size_bytes = size_bytes
         self._offset = 0
         self._begin = 0
-        """Where the piece begins that is being read: errors name it."""
+        """The offset of the piece that is being read, for error messages."""
         self._digest = hashlib.sha256()
         self._summary: SnapshotSummary | None = None
         if size_bytes < len(MAGIC) or self._take(len(MAGIC), "the magic number") != MAGIC:
-            raise SnapshotDamaged(0, "it does not begin as a snapshot of quorumlog does")
+            raise SnapshotDamaged(0, "it does not start with the magic number of a quorumlog snapshot")
         rest = self._take(_HEADER.size - len(MAGIC), "the header")
         fields = MAGIC + rest
         (crc,) = _CRC.unpack(self._take(_CRC.size, "the header"))
@@ -241,7 +240,7 @@ class SnapshotReader:
             if not length:
                 break
             if length > CHUNK_BYTES_MAX:
-                raise SnapshotDamaged(begin, f"a chunk of {length} bytes, more than any may have")
+                raise SnapshotDamaged(begin, f"a chunk of {length} bytes, which exceeds the limit")
             payload = self._take(length, "a chunk")
             if _chunk_crc(payload) != crc:
                 raise SnapshotDamaged(begin, "the checksum of a chunk is wrong")
@@ -257,15 +256,15 @@ class SnapshotReader:
         self._read_trailer(begin, count)
 
     def _read_trailer(self, begin: int, count: int) -> None:
-        (told,) = _COUNT.unpack(self._take(_COUNT.size, "the trailer"))
+        (declared,) = _COUNT.unpack(self._take(_COUNT.size, "the trailer"))
         found = self._digest.digest()
         digest = self._take(_DIGEST_BYTES, "the trailer")
         if digest != found:
-            raise SnapshotDamaged(begin, "the SHA-256 of the whole is wrong")
-        if told != count:
-            raise SnapshotDamaged(begin, f"it has {count} records, and says {told}")
+            raise SnapshotDamaged(begin, "the SHA-256 of the file is wrong")
+        if declared != count:
+            raise SnapshotDamaged(begin, f"it has {count} records, but its trailer says {declared}")
         if self._offset != self._size_bytes or self._file.read(1):
-            raise SnapshotDamaged(self._offset, "something follows after its end")
+            raise SnapshotDamaged(self._offset, "there is extra data after its end")
         self._summary = SnapshotSummary(self.header, count, self._size_bytes, digest)
 
     def _take(self, count: int, what: str) -> bytes:
@@ -279,7 +278,7 @@ class SnapshotReader:
 
 
 def _records(payload: bytes, begin: int) -> list[tuple[bytes, bytes]]:
-    """Cut a chunk into records. `begin`: the chunk's offset."""
+    """Split a chunk into records. `begin`: the chunk's offset."""
     records = []
     position = 0
     while position < len(payload):

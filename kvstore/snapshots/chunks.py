@@ -1,15 +1,15 @@
-"""The chunks in which a state travels from member to member.
+"""The format of the chunks in which a snapshot is sent from member to member.
 
     chunk     format of the records (1 byte), length of the position (4), position, records
     record    length of the key (4), length of the value (4), key, value
 
     part      as a chunk, its first byte with the highest bit set; instead of records an offset (8), and
-              the bytes of one record from there on. A record that is too large for a chunk travels in parts:
+              the bytes of one record from there on. A record that is too large for a chunk is sent in parts:
               the index escapes the zero bytes of a key, and a key may be as large as a request.
 
-All numbers are big endian. `position` is that of the last record of the chunk before, and empty in the first.
-So a gap, a duplicate and a chunk of another state are noticed wherever chunks are joined. The carrier
-protects the bytes of a chunk (with a CRC, see proto/raft/pb/peer.proto).
+All numbers are big endian. `position` is that of the last record of the previous chunk, and empty in the
+first. So the receiver detects a gap, a duplicate, or a chunk of another snapshot. The transport protects the
+bytes of a chunk (with a CRC, see proto/raft/pb/peer.proto).
 
 The records are those of `kvstore.mvcc.keys`, all of them, in strictly ascending order.
 """
@@ -25,15 +25,15 @@ from kvstore.mvcc.keys import FORMAT, FORMATS_READ
 from raft import SNAPSHOT_CHUNK_BYTES_MAX
 
 KEY_IN_POSITION_BYTES_MAX: Final = 64 * 1024
-"""For a longer key the position holds the beginning and a digest: a key may be as large as a request, and
-every chunk has a position."""
+"""For a longer key the position holds a prefix and a digest: a key may be as large as a request, and every
+chunk has a position."""
 
 WHOLE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""A record with more than this in key and value travels in parts."""
+"""A record whose key and value together exceed this is sent in parts."""
 PART_BYTES: Final = 4 * 1024 * 1024
 RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
-"""What is accepted in parts. The largest record is twice as large as the largest request that a server may be
-configured to take, and some bytes more."""
+"""The largest record that is accepted in parts. A record can be a few bytes more than twice the largest
+configurable request."""
 
 _HEAD: Final = Struct(">BI")
 _PAIR: Final = Struct(">II")
@@ -53,8 +53,8 @@ def position_of(key: bytes) -> bytes:
 
 
 def start_of(position: bytes) -> tuple[bytes, bytes]:
-    """Return the key of the record that `position` follows. For a long key, return its beginning, which sorts
-    before it, and its digest."""
+    """Return the key of the record that `position` follows, and an empty digest. For a long key, return its
+    prefix, which sorts before it, and its digest."""
     if position.startswith(_CUT):
         return position[1 + _DIGEST_BYTES :], position[1 : 1 + _DIGEST_BYTES]
     return position[1:], b""
@@ -97,12 +97,12 @@ def pack_chunk(position: bytes, records: Iterable[tuple[bytes, bytes]]) -> bytes
     return b"".join(parts)
 
 
-class Unpacking:
-    """Unpacks the chunks of one state, in their order."""
+class ChunkDecoder:
+    """Decodes the chunks of one snapshot, in order."""
 
     def __init__(self) -> None:
         self._record = bytearray()
-        """The parts of a record that have come so far."""
+        """The parts of a split record that were received so far."""
 
     def unpack(self, data: bytes) -> tuple[bytes, list[tuple[bytes, bytes]]]:
         """Return the position before a chunk, and its records; no records after a part that is not the last.

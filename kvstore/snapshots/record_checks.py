@@ -1,8 +1,8 @@
-"""Checks whether records from another member can be the state of a store.
+"""Validates that the records of a received snapshot form a consistent state.
 
-They come from a member, over a channel that checks their bytes. So this does not protect against forgery. It
-keeps the result of a faulty release or a mistake in sending from becoming a state that fails later, here and
-there. It checks everything that the rest of the store relies on when it reads a record.
+They come from a member, over a checksummed channel, so this is no defense against forgery. It keeps a bug in
+the sender from installing a state that fails later in unpredictable places. It checks everything that the
+rest of the store relies on when it reads a record.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _INDEX_TAIL_BYTES: Final = len(INDEX_TERMINATOR) + REVISION_BYTES
 
 
 class RecordChecks:
-    """Takes all records of a state in their order, and tells at the end whether they are one."""
+    """Validates all records of a state in key order, and finally the state as a whole."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -72,12 +72,13 @@ class RecordChecks:
         self._has_format = False
         self._index_prefix = b""
         self._is_put = False
-        """Whether the last version of the present key is a put."""
+        """Whether the last version of the current key is a put."""
         self._unmatched = 0
-        """Sum over the keys with a newest version, minus the sum over those whose history ends with a put."""
+        """The sum of the hashes of keys with a `c` record, minus that of keys whose history ends with a
+        put."""
 
     def take(self, records: Sequence[tuple[bytes, bytes]]) -> None:
-        """Check the next records. Raises ValueError for what cannot follow in a state."""
+        """Check the next records. Raises ValueError for one that is invalid or out of order."""
         for key, value in records:
             if key <= self.last:
                 raise ValueError("the records are not in order")
@@ -135,8 +136,8 @@ class RecordChecks:
 
     @property
     def agree_on_keys(self) -> bool:
-        """Whether newest versions and history name the same living keys. They do not if a deletion was lost
-        (kvstore.storage.repair), and may not while a large delete is under way."""
+        """Whether the latest versions and the history agree on which keys are live. They do not if a deletion
+        was lost (kvstore.storage.repair), and may not while a large delete is in progress."""
         return not self._unmatched
 
     def end(self) -> None:

@@ -1,15 +1,14 @@
-"""Builds the state with which a new cluster begins, from a backup.
+"""Restores a backup as the initial state of a new cluster.
 
 The new cluster's log is empty, and its first entry will have index 1, so the state is at index 0, term 0. Its
-revision is that of the backup, or larger. What belongs to the old cluster stays behind: its position in its
-log, and what its members published.
+revision is that of the backup, or larger. What belongs to the old cluster is left out: its log position, and
+its members' published attributes.
 
-Nothing in the log says that there must be a state that did not come out of it. So the origin of the state,
-its `Base`, is written into it, and `store.open_or_rebuild` insists on it.
+Nothing in the new log shows that it builds on a restored state. So the origin of the state, its `Base`, is
+written into the state, and `store.open_or_rebuild` requires it.
 
-The same holds between members. If one loses its state, the log of a restored cluster cannot rebuild it, even
-if that log still begins at 1. The member waits for the state of another one, which includes the `Base`
-(`Store.is_lost`).
+If a member of a restored cluster loses its state, the log cannot rebuild it, even if that log still begins at
+index 1. The member waits for a snapshot from another member, which includes the `Base` (`Store.is_lost`).
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from kvstore.storage.database import Database
 from kvstore.storage.errors import StateFailed, reason_of
 
 REVISION_MAX: Final = 2**62
-"""Half of what 63 bits hold: raising the revision at a restore cannot use them up by accident."""
+"""Half of the int64 range, so that a revision bump at a restore cannot exhaust it by accident."""
 
 _BASE: Final = Struct(">32sQ")
 
@@ -53,17 +52,17 @@ class Base(NamedTuple):
 
     @classmethod
     def unpacked(cls, data: bytes) -> Base:
-        """Return what `packed` was made of. Raises ValueError for anything else."""
+        """The inverse of `packed`. Raises ValueError for invalid data."""
         if len(data) != _BASE.size:
-            raise ValueError(f"{len(data)} bytes; what a cluster was restored to has {_BASE.size}")
+            raise ValueError(f"{len(data)} bytes; the base record of a restored cluster has {_BASE.size}")
         return cls(*_BASE.unpack(data))
 
 
 def restore_state(file: BinaryIO, size_bytes: int, path: str, *, bump_revision: int = 0) -> SnapshotSummary:
-    """Build the state in `path`, a directory without one, and make it durable; return what was read.
+    """Restore a backup durably into `path`, which must not hold a state, and return the backup's summary.
 
     Raises SnapshotDamaged, SnapshotVersionUnknown, StateError, OSError, and ValueError for a revision that
-    would be too large. Then what is in `path` is worthless.
+    would be too large. After an error, the contents of `path` must be discarded.
     """
     reader = SnapshotReader(file, size_bytes)
     header = reader.header
@@ -107,7 +106,7 @@ def _copy(reader: SnapshotReader, db: Any) -> None:
 
 
 def _check(slot: str, summary: SnapshotSummary, base: Base) -> None:
-    """Open the state as a member will, without LevelDB's own log, and count the records."""
+    """Reopen the state as a member will, without LevelDB's WAL, and verify the number of records."""
     database = Database(leveldb.open_level_db(slot), slot)
     try:
         with database.level_db.iterator(
@@ -121,4 +120,6 @@ def _check(slot: str, summary: SnapshotSummary, base: Base) -> None:
     finally:
         database.close()
     if records != summary.records or database.facts.base != base.packed():
-        raise StateFailed(database.slot, f"{summary.records} records were written, and {records} are there")
+        raise StateFailed(
+            database.slot, f"{summary.records} records were written, but {records} were read back"
+        )

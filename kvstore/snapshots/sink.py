@@ -1,17 +1,17 @@
-"""Receives a state from another member: builds it beside the present one, checks it, then switches to it.
+"""Receives a snapshot from another member: builds it next to the current state, checks it, and switches.
 
-    write     puts records into a LevelDB in a slot of its own (kvstore.storage.slots)
-    finish    flushes, closes, syncs; opens it again as a start would, and counts the records. The new state
-              must have the newest changes of the present one. Otherwise the cluster has lost writes that
-              this member knows
-    commit    names the slot: from here on a start finds this state
-    take      hands the database to the store
+    write     puts records into a LevelDB in a new slot (kvstore.storage.slots)
+    finish    flushes, closes, syncs; reopens it as at startup, and counts the records. The new state must
+              contain the latest changes of the current one. Otherwise the cluster has lost writes that this
+              member has applied
+    commit    activates the slot: from here on a restart finds this state
+    take      hands the database over to the store
 
-kvstore.storage.slots tells what a crash leaves at each step. All but `take` are called in a thread of the
-runtime, one after the other. If the store is closed meanwhile, it waits for the call that runs.
+kvstore.storage.slots lists what a crash leaves at each step. All but `take` are called in a thread of the
+runtime, one after the other. If the store is closed meanwhile, it waits for the call in progress.
 
-Records come in the order of their keys, so LevelDB's tables never overlap and nothing is merged: each memory
-table becomes a table and stays as it is. So a small memory table is enough.
+Records arrive in key order, so LevelDB's tables never overlap and need no compaction: each memtable becomes a
+table that is never rewritten. So a small memtable is enough.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from kvstore.mvcc.keys import EVENT, EVENT_END, EVENT_PUT, META_POSITION, POSITION, unpack_revision
-from kvstore.snapshots.chunks import Unpacking, position_of
+from kvstore.snapshots.chunks import ChunkDecoder, position_of
 from kvstore.snapshots.record_checks import RecordChecks
 from kvstore.storage import leveldb, plyvel, repair, slots
 from kvstore.storage.database import Database
@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 MEMTABLE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 COMPARED_MAX: Final = 64
-"""How many of the newest changes of the present state must also be in the next one."""
+"""How many of the current state's latest events are looked up in the received state."""
 
 _COUNTED_AT_ONCE: Final = 4096
 
@@ -44,8 +44,8 @@ _COUNTED_AT_ONCE: Final = 4096
 class _Stage(Enum):
     WRITING = "being written"
     FINISHED = "finished"
-    COMMITTED = "the state"
-    ENDED = "given up"
+    COMMITTED = "committed"
+    ENDED = "discarded"
 
 
 class NewestPuts(NamedTuple):
@@ -58,8 +58,8 @@ class NewestPuts(NamedTuple):
 
 
 def newest_puts(level_db: Any) -> NewestPuts:
-    """Return the last puts. Deletions are left out: they may be written later (kvstore.mvcc.deletes). From
-    any thread."""
+    """Return the latest puts. Deletions are left out, since their events may be written late
+    (kvstore.mvcc.deletes). May be called from any thread."""
     with level_db.iterator(start=EVENT, stop=EVENT_END, reverse=True, verify_checksums=True) as events:
         puts = [(record, event) for record, event in islice(events, COMPARED_MAX) if event[0] == EVENT_PUT]
     # Read afterwards, since commands may be applied meanwhile.
@@ -79,13 +79,12 @@ class StateSink:
         commit_failed: Callable[[Exception], None],
         has_space: Callable[[], bool],
     ) -> None:
-        """Begin in a new slot of the state directory `path`.
+        """Create a new slot in the state directory `path`.
 
-        `base`: what the state must stand on. `newest`: the result of `newest_puts` for the present state.
-
-        `diverged` is called if the present state must stay, `commit_failed` if it is unknown which state a
-        start would find. `has_space`: whether the disk has more space than the member itself needs. Raises
-        OSError, StateError.
+        `base`: the backup that the state must have been restored from. `newest`: the result of `newest_puts`
+        for the current state. `diverged` is called if the received state lacks one of those puts, and
+        `commit_failed` if it is unknown which state a restart would find. `has_space`: whether the disk has
+        more space than the member itself needs. Raises OSError, StateError.
         """
         self._path = path
         self._base = base
@@ -94,12 +93,12 @@ class StateSink:
         self._commit_failed = commit_failed
         self._has_space = has_space
         self._lock = threading.Lock()
-        self._is_unwanted = threading.Event()
+        self._is_cancelled = threading.Event()
         self._stage = _Stage.WRITING
         self._is_broken = False
         """A step has failed, or is running."""
         self._checks = RecordChecks()
-        self._chunks = Unpacking()
+        self._chunks = ChunkDecoder()
         self._database: Database | None = None
         self.slot = slots.make_slot(path)
         try:
@@ -111,7 +110,7 @@ class StateSink:
             raise
 
     def write(self, data: bytes) -> None:
-        """Take the next chunk. Raises ValueError, StateFailed."""
+        """Write the next chunk. Raises ValueError, StateFailed."""
         with self._step(_Stage.WRITING):
             if not self._has_space():
                 raise StateFailed(
@@ -128,7 +127,7 @@ class StateSink:
             batch.write()
 
     def finish(self) -> None:
-        """Check what came and make it durable. Raises ValueError, StateError, OSError."""
+        """Check the received state and make it durable. Raises ValueError, StateError, OSError."""
         with self._step(_Stage.WRITING):
             self._checks.end()
             leveldb.sync_level_db(self._level_db)
@@ -136,19 +135,19 @@ class StateSink:
             self._database = database = Database(leveldb.open_level_db(self.slot), self.slot)
             self._level_db = database.level_db
             if database.facts.base != self._base:
-                raise ValueError("it does not stand on the snapshot that this member was restored to")
+                raise ValueError("it is not based on the backup that this member was restored from")
             self._compare(database)
             self._count(database.level_db)
             if self._checks.agree_on_keys:
                 repair.note_repaired(self.slot)
             else:
-                database.repair_state(self._is_unwanted.is_set)
+                database.repair_state(self._is_cancelled.is_set)
             slots.sync_slot(self.slot)
             self._stage = _Stage.FINISHED
 
     def _compare(self, database: Database) -> None:
         if database.facts.applied_index < self._newest.applied_index:
-            return  # this member has caught up by its log, and will not switch to this state
+            return  # this member has caught up from the log, and will not switch to this state
         for record, event in self._newest.events:
             revision, _ = unpack_revision(record, len(EVENT))
             found = database.level_db.get(record)
@@ -160,17 +159,19 @@ class StateSink:
 
     def _count(self, level_db: Any) -> None:
         found = 0
-        # plyvel may mistake damage at the very end for the end. The count shows that too.
+        # plyvel may mistake corruption in the last block for the end. The count detects that too.
         with level_db.iterator(include_value=False, verify_checksums=True, fill_cache=False) as records:
             for _ in records:
                 found += 1
-                if found % _COUNTED_AT_ONCE == 0 and self._is_unwanted.is_set():
-                    raise StateFailed(self.slot, "it is not wanted any more")
+                if found % _COUNTED_AT_ONCE == 0 and self._is_cancelled.is_set():
+                    raise StateFailed(self.slot, "the transfer was cancelled")
         if found != self._checks.count:
-            raise StateFailed(self.slot, f"{self._checks.count} records were written, and {found} are there")
+            raise StateFailed(
+                self.slot, f"{self._checks.count} records were written, but {found} were read back"
+            )
 
     def commit(self) -> None:
-        """Make it the state that the next start finds. Raises OSError."""
+        """Activate the received state, so that a restart finds it. Raises OSError."""
         renaming = False
 
         def before_renaming() -> None:
@@ -193,22 +194,22 @@ class StateSink:
         return self._database.facts.applied_index if self._database is not None else 0
 
     def give_up(self) -> None:
-        """Say that this state is no longer wanted, so that a long check ends soon. From any thread."""
-        self._is_unwanted.set()
+        """Cancel the transfer, so that a long check stops soon. May be called from any thread."""
+        self._is_cancelled.set()
 
     @property
     def is_committed(self) -> bool:
         return self._stage is _Stage.COMMITTED
 
     def take(self) -> Database:
-        """Hand over what was committed. On the loop's thread."""
+        """Hand over the committed database. Call this on the loop's thread."""
         assert self.is_committed and self._database is not None, f"this state is {self._stage.value}"
         database, self._database = self._database, None
         return database
 
     def discard(self) -> None:
-        """Remove what was built, unless it is already the state. Never raises."""
-        self._is_unwanted.set()
+        """Remove the received state, unless it is already committed. Never raises."""
+        self._is_cancelled.set()
         with self._lock:
             if self._stage in (_Stage.COMMITTED, _Stage.ENDED):
                 return
@@ -217,7 +218,7 @@ class StateSink:
                 self._level_db.close()
                 slots.remove_slot(self.slot)
             except Exception as error:
-                logger.warning("%s could not be removed, the next attempt will: %s", self.slot, error)
+                logger.warning("%s could not be removed; the next transfer retries: %s", self.slot, error)
 
     def close(self) -> None:
         """Release everything, since the store is being closed. Never raises."""
@@ -231,7 +232,7 @@ class StateSink:
             if self._stage is not stage:
                 raise StateFailed(self.slot, f"it is {self._stage.value}")
             if self._is_broken:
-                raise StateFailed(self.slot, "it was refused before")
+                raise StateFailed(self.slot, "an earlier step has failed")
             self._is_broken = True
             try:
                 yield

@@ -1,16 +1,16 @@
-"""Sends the state of a store as of one moment in chunks, while the store continues to work.
+"""Sends a point-in-time snapshot of a store in chunks, while the store keeps serving.
 
-It reads from a view (`kvstore.mvcc.view`). Some work may be under way in the store at that moment:
+It reads from a view (`kvstore.mvcc.view`). Some work may be in progress in the store at that moment:
 
     compacted history is half removed       The progress (`m|swept`) is written with each removal. So the
                                             receiver gets both, and continues from there.
-    tombstones of a large delete are        They are left out: they lie above the revision, and the
-    written ahead of its revision           receiver's log brings the whole command (kvstore.mvcc.deletes).
-    a large delete still has records to     Range tombstones are records like others and include the
-    remove or tombstones to write           progress. So the receiver continues with both.
+    tombstones of a large delete are        They are left out: they are above the revision, and the receiver
+    written ahead of its revision           applies the whole command from the log (kvstore.mvcc.deletes).
+    a large delete still has records to     Range tombstones are ordinary records and include the
+    remove or tombstones to write           progress. So the receiver resumes both.
 
-Where a chunk ends depends only on the records, and starts afresh after each chunk. So a transfer that broke
-off can continue after any chunk with exactly what would have followed. Nothing comes from the store's memory.
+The end of a chunk depends only on the records since the previous chunk. So an interrupted transfer can resume
+after any chunk with exactly the chunks that would have followed. Nothing comes from the store's memory.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ class _Chunks:
 class StateSource:
     """Implements raft's SnapshotSource. Use it on the loop's thread."""
 
-    def __init__(self, view: SnapshotView, not_read: Callable[[Exception], Exception]) -> None:
-        """Take over `view`. `not_read` returns what to raise for an error of LevelDB."""
+    def __init__(self, view: SnapshotView, read_error: Callable[[Exception], Exception]) -> None:
+        """Take ownership of `view`. `read_error` maps a LevelDB error to the exception to raise."""
         self._view = view
-        self._not_read = not_read
+        self._read_error = read_error
         self._running: list[Generator[SnapshotChunk, None, None]] = []
         self._is_closed = False
         try:
             position = view.get(META_POSITION)
         except plyvel.Error as error:
             view.close()
-            raise not_read(error) from error
+            raise read_error(error) from error
         self._index = 0
         if position is not None:
             self._index, _, revision, _ = POSITION.unpack(position)
@@ -108,7 +108,7 @@ class StateSource:
                 data = pack_chunk(before, records)
                 yield SnapshotChunk(data, position_of(records[-1][0]))
         except (plyvel.Error, RuntimeError) as error:
-            raise self._not_read(error) from error
+            raise self._read_error(error) from error
 
     def close(self) -> None:
         self._is_closed = True

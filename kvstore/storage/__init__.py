@@ -1,6 +1,9 @@
 """The LevelDB in which a member keeps the state, and its directory.
 
-Read database.py first. leveldb.py opens, syncs and merges; slots.py tells which of several directories holds
-the state, and what each crash leaves. In the background sweeper.py removes what is deleted or compacted, and
-gives the space back. repair.py repairs records that release c576c7b may have damaged.
+Read database.py first. leveldb.py opens, flushes and compacts; slots.py selects the directory that holds the
+state, and lists what each crash leaves. In the background, sweeper.py removes what is deleted or compacted,
+and reclaims the space. repair.py repairs records that release c576c7b may have damaged.
+
+Two things are called compaction. A compaction of history is etcd's: it discards old revisions
+(kvstore.mvcc.compaction). A LevelDB compaction merges tables, and is what frees disk space.
 """

@@ -1,8 +1,7 @@
-"""One state in one LevelDB: opened, read through views, made durable, and closed when nobody reads it any
-more.
+"""One state in one LevelDB, and its life cycle: open, read through views, sync, close.
 
-When a snapshot takes the place of a store's state, the store continues with another database. Reads that are
-under way end on the old one. So a database counts its views, and is closed after the last of them.
+When a snapshot replaces a store's state, the store continues with another database. Reads in progress finish
+on the old one. So a database counts its open views, and is closed after the last of them.
 """
 
 from __future__ import annotations
@@ -42,16 +41,16 @@ FIRST_REVISION = 1
 
 
 class StateFacts(NamedTuple):
-    """What a store keeps in memory about its state."""
+    """The metadata that is read from a state when it is opened."""
 
     applied_index: int = 0
     applied_term: int = 0
     revision: int = FIRST_REVISION
     compact_revision: int = NO_COMPACTION
     swept: bytes = NOTHING_SWEPT
-    """The event, packed, up to which compacted history is removed."""
+    """The sweep cursor: the packed revision up to which compacted history is removed."""
     range_tombstones: tuple[RangeTombstone, ...] = ()
-    """Large deletes whose deleted records still lie there, in the order of their revisions."""
+    """Large deletes whose records are not all removed yet, in the order of their revisions."""
     base: bytes = b""
 
     @property
@@ -61,15 +60,16 @@ class StateFacts(NamedTuple):
 
 
 class Database:
-    """Owned by a store. Views are made and closed on the loop's thread; `sync` may be called from any."""
+    """An open state, owned by a store. Open and close views on the loop's thread; `sync` may be called from
+    any thread."""
 
     def __init__(self, level_db: Any, slot: str) -> None:
-        """Take over `level_db`, which lies in `slot`, and read its facts. Raises StateError."""
+        """Take ownership of `level_db`, opened in `slot`, and read its metadata. Raises StateError."""
         self.level_db = level_db
         self.slot = slot
         self._views = 0
-        """How many are open."""
-        self._when_unread: Callable[[], None] | None = None
+        """The number of open views."""
+        self._when_unused: Callable[[], None] | None = None
         self.leases = LeaseTable()
         try:
             self.facts = _read_facts(level_db, slot)
@@ -93,7 +93,7 @@ class Database:
         is_swept: bool,
         range_tombstones: Sequence[RangeTombstone],
     ) -> SnapshotView:
-        """Hold the state as it is now. The arguments are what the store knows about it at this moment."""
+        """Open a view of the current state. The arguments are the store's current metadata."""
         view = SnapshotView(
             self.level_db,
             revision,
@@ -107,28 +107,28 @@ class Database:
 
     def _released(self) -> None:
         self._views -= 1
-        if self._when_unread is not None:
-            self._maybe_unread()
+        if self._when_unused is not None:
+            self._notify_if_unused()
 
-    def when_unread(self, call: Callable[[], None]) -> None:
-        """Call `call` once no view is open: at once, or when the last one is closed. Nobody may open another
-        view."""
-        self._when_unread = call
-        self._maybe_unread()
+    def when_unused(self, call: Callable[[], None]) -> None:
+        """Call `call` once no view is open: at once, or when the last one is closed. No new view may be
+        opened afterwards."""
+        self._when_unused = call
+        self._notify_if_unused()
 
-    def _maybe_unread(self) -> None:
-        if not self._views and self._when_unread is not None:
-            call, self._when_unread = self._when_unread, None
+    def _notify_if_unused(self) -> None:
+        if not self._views and self._when_unused is not None:
+            call, self._when_unused = self._when_unused, None
             call()
 
     def sync(self) -> None:
-        """Make durable what was written. From any thread. Raises plyvel.Error, OSError."""
+        """Make all writes durable. May be called from any thread. Raises plyvel.Error, OSError."""
         leveldb.sync_level_db(self.level_db)
 
     def repair_state(self, should_stop: Callable[[], bool] = never) -> None:
         """Restore the deletions that the state has lost (kvstore.storage.repair).
 
-        Raises StateError, OSError; StateWorkStopped if `should_stop` came true.
+        Raises StateError, OSError; StateWorkStopped if `should_stop` returned True.
         """
         facts = self.facts
         progress = Progress(self.level_db, repair.FAMILIES, should_stop)
@@ -146,30 +146,30 @@ class Database:
         repair.note_repaired(self.slot)
 
     def size_bytes(self) -> int:
-        """Return what the state takes on disk."""
+        """Return the size of the state on disk."""
         return leveldb.directory_bytes(self.slot)
 
     def close(self) -> None:
         """Close LevelDB, even if views are open. What was not synced is lost: the next start ignores it."""
-        self._when_unread = None
+        self._when_unused = None
         self.level_db.close()
 
 
 def open_state(path: str, should_stop: Callable[[], bool] = never) -> Database:
-    """Open the state in the directory `path`, or begin an empty one.
+    """Open the state in the directory `path`, or create an empty one.
 
-    Raises StateError; StateWorkStopped if `should_stop` came true while the state was looked through.
+    Raises StateError; StateWorkStopped if `should_stop` returned True while the state was being checked.
     """
     try:
         os.makedirs(path, mode=0o700, exist_ok=True)
         slot = slots.active_slot(path)
         if slot is None:
             slots.remove_others(path, ())
-            return _begin_state(path)
+            return _create_state(path)
         is_repaired = repair.is_repaired(slot)
         database = Database(leveldb.open_level_db(slot), slot)
         try:
-            # LevelDB's lock is held by now, so these are left-overs and belong to no other process.
+            # LevelDB's lock is held by now, so these are leftovers and belong to no other process.
             slots.remove_others(path, (slot,))
             if is_repaired:
                 repair.note_repaired(slot)
@@ -184,7 +184,7 @@ def open_state(path: str, should_stop: Callable[[], bool] = never) -> Database:
         raise state_failed(path, error) from error
 
 
-def _begin_state(path: str) -> Database:
+def _create_state(path: str) -> Database:
     slot = slots.make_slot(path)
     database = Database(leveldb.open_level_db(slot, create=True), slot)
     try:

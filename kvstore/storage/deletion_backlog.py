@@ -1,19 +1,18 @@
-"""Deleted records that LevelDB has not forgotten yet.
+"""Tracks deletion markers that LevelDB has not compacted away yet.
 
-LevelDB deletes a record by writing a marker over it, and a scan steps over a long row of markers in one call:
-that takes a third of a second for a million. Markers disappear when LevelDB merges the tables in which they
-lie, and only if
+LevelDB deletes a record by writing a deletion marker, and a scan skips a long run of markers in one blocking
+call: a third of a second for a million. A LevelDB compaction drops markers only if
 
-    no deeper level has records in the same range        what they cover might lie there
-    a higher level has something in this range           a merge goes from one level to the next: the deepest
-                                                         tables are never merged by themselves
+    no deeper level has records in the same range        the records that they shadow might be there
+    a higher level has something in this range           a compaction goes from one level to the next, so
+                                                         the deepest tables are never compacted on their own
 
-The second condition is a trap. The events of history are written in ascending order, so nothing is ever
-written again where they were removed, and markers that had sunk to the deepest level stayed there forever.
-After ten million overwritten keys half of the state was markers, and the first event lay behind a second of
-stepping over them. `compact_range` saw no reason to touch them. So before it is asked, `touch` writes the
-first and the last record of the range once more, unchanged: a table with these two then lies above the whole
-range, and sinks through it.
+The second condition is easy to miss. Events are written in ascending order, so nothing is ever written again
+where they were removed. Markers that reach the deepest level would stay there forever, since even
+`compact_range` leaves them alone. After ten million overwrites they would make up half of the state, and a
+seek to the first event would take a second. So before `compact_range` is called, `touch` rewrites the first
+and the last record of the range unchanged. The table with these two overlaps the whole range, and is
+compacted down through every level.
 """
 
 from __future__ import annotations
@@ -23,18 +22,18 @@ from typing import Any
 from kvstore.mvcc.keys import LATEST
 
 BACKLOG_RECORDS_MAX = 20_000
-"""Markers in a row: 6 ms for a scan."""
+"""Consecutive markers among the latest versions. A scan skips this many in 6 ms."""
 HISTORY_BACKLOG_RECORDS_MAX = 50_000
-"""The same among versions and events, 15 ms: few requests scan these, and they take long anyway. A merge
-rewrites every table that it touches, on each level, and a table holds some tens of thousands of these
-records. With a lower limit the same tables would be rewritten again and again."""
+"""The same limit for the index and the events, 15 ms: few requests scan these, and those are slow anyway. A
+compaction rewrites every table that it touches, on each level, and a table holds some tens of thousands of
+these records. With a lower limit the same tables would be rewritten repeatedly."""
 BACKLOG_BYTES_MAX = 4 * 1024 * 1024
-"""Markers contain the key, and take space until they are merged, also on a full disk. Only long keys reach
+"""Markers contain the key, and take space until they are compacted, even on a full disk. Only long keys reach
 this limit first."""
 
 
 class RemovedRange:
-    """What was removed of one family of records since LevelDB merged last, and the range in which it lay."""
+    """The key range and the totals of the records of one family that were deleted and await compaction."""
 
     __slots__ = ("count", "high", "low", "marker_bytes", "size_bytes")
 
@@ -58,7 +57,7 @@ class RemovedRange:
 
 
 class DeletionBacklog:
-    """Used on the loop's thread, while nothing else writes."""
+    """The deleted ranges, by family. Use it on the loop's thread, while nothing else writes."""
 
     def __init__(self, level_db: Any) -> None:
         self._level_db = level_db
@@ -67,7 +66,7 @@ class DeletionBacklog:
 
     @property
     def has_full(self) -> bool:
-        """Whether some ranges wait to be merged."""
+        """Whether some ranges are due for compaction."""
         return bool(self._full)
 
     def add(self, record: bytes, size_bytes: int) -> None:
@@ -81,7 +80,7 @@ class DeletionBacklog:
             self._full.append(self._open.pop(family))
 
     def take_full(self) -> list[RemovedRange]:
-        """Take the ranges that are full, prepared for a merge."""
+        """Remove and return the full ranges, prepared for `compact_range`."""
         full, self._full = self._full, []
         for removed in full:
             touch(self._level_db, removed.low)
@@ -90,7 +89,7 @@ class DeletionBacklog:
 
 
 def touch(level_db: Any, record: bytes) -> None:
-    """Write `record` again as it is, deleted or not. Only while nobody else writes."""
+    """Rewrite `record` unchanged, or its deletion marker. There must be no concurrent writer."""
     value = level_db.get(record, verify_checksums=True)
     if value is None:
         level_db.delete(record)

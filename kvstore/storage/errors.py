@@ -4,14 +4,14 @@ from __future__ import annotations
 
 
 class StateError(Exception):
-    """The state on this member's disk cannot be used. Clients never see this: the member ends."""
+    """The state on this member's disk cannot be used. Clients never see this: the member stops."""
 
 
 class StateCorrupt(StateError):
     """LevelDB's files under `path` cannot be trusted.
 
-    Nothing acknowledged is lost: this is applied state only. Remove it (`Store.wipe`), and the log builds it
-    again. Never use `repair_db`: it reads with checksums off, and has returned a flipped value as good.
+    Nothing acknowledged is lost: this is applied state only. Remove it (`Store.wipe`), and it is rebuilt from
+    the log. Never use `repair_db`: it reads with checksums off, and can accept a corrupt value as valid.
     """
 
     def __init__(self, path: str, reason: str) -> None:
@@ -21,11 +21,11 @@ class StateCorrupt(StateError):
 
 
 class StateWorkStopped(StateError):
-    """Work on the state under `path` was stopped before its end, as its caller had asked. The next time it
-    begins anew."""
+    """Work on the state under `path` was interrupted at its caller's request. It restarts from the beginning
+    the next time."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(f"work on the state in {path} was stopped before its end")
+        super().__init__(f"work on the state in {path} was interrupted")
 
 
 class StateFailed(StateError):
@@ -36,29 +36,29 @@ class StateFailed(StateError):
 
 
 class HistoriesDiverged(StateError):
-    """Another member sends a state that lacks writes which this member has applied. Nothing was changed."""
+    """A received snapshot lacks writes that this member has applied. Nothing was changed."""
 
     def __init__(self, path: str, revision: int) -> None:
         super().__init__(
-            f"the state that another member sends lacks what this one has applied: revision {revision} is "
-            "another change there. A member came back with an older copy of its data directory, or without "
-            "one, and the cluster went on without writes that had been acknowledged. This member still has "
+            f"a snapshot from another member lacks writes that this one has applied: revision {revision} "
+            "differs there. A member came back with an older copy of its data directory, or without "
+            "one, and the cluster continued without writes that had been acknowledged. This member still has "
             f"them; it stops, and keeps its state in {path}. What to do: keep a copy of its data directory, "
             "see what the cluster lacks, then remove this member and add it again with an empty one"
         )
 
 
 def reason_of(error: Exception) -> str:
-    """Return the message of LevelDB or the system."""
+    """Return the message of a LevelDB or operating system error."""
     if error.args and isinstance(error.args[0], bytes):
-        return error.args[0].decode(errors="replace")  # as LevelDB's errors come
+        return error.args[0].decode(errors="replace")  # LevelDB's messages are bytes
     if isinstance(error, OSError) and error.strerror and error.filename:
         return f"{error.strerror} ({error.filename})"
     return str(error)
 
 
 def state_failed(path: str, error: Exception) -> StateFailed:
-    """Return the exception to raise after `error`, of LevelDB or the system, in the files under `path`."""
+    """Return the exception to raise for a LevelDB or operating system `error` under `path`."""
     return StateFailed(
         path,
         f"{reason_of(error)}. Nothing acknowledged is lost: the log has it. What to do: check that the disk "

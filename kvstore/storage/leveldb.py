@@ -1,17 +1,17 @@
-"""Opens, syncs and merges the LevelDB that holds a state.
+"""Opens, flushes and compacts the LevelDB that holds a state.
 
-kvstore.storage.slots tells in which directory it lies.
+kvstore.storage.slots selects its directory.
 
-LevelDB's own log is never trusted. Writes to it are not synced, and after a power cut an unsynced log may
-keep newer records and lose older ones: replayed, it would produce a state that never was. So `*.log` is
-deleted at every start. What remains is the synced tables, which always hold a whole prefix of the writes:
-LevelDB moves its memory table to disk whole, in order. Each batch contains the position (`m|position`), so
-that tells exactly which prefix it is, and the Raft log is replayed from there. A clean stop flushes first, so
-nothing is replayed and no marker is needed.
+LevelDB's own write-ahead log (WAL) is never trusted. Writes to it are not synced, and after a power cut an
+unsynced WAL may keep newer records and lose older ones: replaying it would produce a state that never
+existed. So `*.log` is deleted at every start. What remains is the synced tables, which always hold a prefix
+of the writes, because LevelDB flushes whole memtables in order. Each batch contains the applied position
+(`m|position`), which identifies that prefix, and the Raft log is replayed from there. A clean shutdown
+flushes first, so nothing is replayed and no shutdown marker is needed.
 
 What a crash leaves:
 
-    while applying             the memory table is lost; the log replays it.
+    while applying             the memtable is lost; the Raft log is replayed.
     in the middle of a flush   the new table is not in the manifest yet: LevelDB deletes it.
     while deleting `*.log`     the next start deletes the rest.
     in a switch to another directory, or in a wipe: see kvstore.storage.slots.
@@ -35,54 +35,54 @@ from kvstore.storage.slots import sync_path
 logger = logging.getLogger(__name__)
 
 CORRUPT_MARKER = "CORRUPT"
-"""Present once a read met bytes that fail their checksum: this state must not be opened again."""
+"""A file that is created when a read fails its checksum: this state must not be opened again."""
 
 BLOOM_BITS = 10
-"""A put of a new key asks whether there is an old one. The filter answers that without reading a block."""
+"""A put looks up the key's previous version. For a new key, the filter avoids reading a block."""
 
 BLOCK_BYTES = 8 * 1024
-"""Twice LevelDB's default. Tables are smaller and quicker to write, but a read unpacks a whole block."""
+"""Twice LevelDB's default. Tables are smaller and faster to write, but a read decompresses a whole block."""
 
 BLOCK_CACHE_BYTES = 32 * 1024 * 1024
 
 MEMTABLE_BYTES_MAX = 512 * 1024 * 1024
-"""At this size LevelDB would move its memory table to disk by itself. That must not happen: the next write
-would wait until the previous table is written and the young tables are merged, on the event loop. On a busy
-disk that took ten seconds. `compact_range` moves the table earlier, in a thread."""
+"""At this size LevelDB would flush its memtable on its own. That must not happen: the next write would block
+the event loop until the previous memtable is written and level 0 is compacted, which can take ten seconds on
+a busy disk. `compact_range` flushes the memtable earlier, in a thread."""
 
-YOUNG_TABLES_MAX = 11
-"""With one more, LevelDB would stop all writes until it has merged. From eight on it delays each write by a
-millisecond."""
-_YOUNG_TABLES_PROPERTY = b"leveldb.num-files-at-level0"
-_YOUNG_TABLES_POLL_S = 0.005
-_YOUNG_TABLES_WAIT_S_MAX = 30.0
-"""After this something is wrong with the disk, and the next write will tell."""
+LEVEL0_TABLES_MAX = 11
+"""With one more level-0 table, LevelDB would stall all writes until it has compacted. From eight on it delays
+each write by a millisecond."""
+_LEVEL0_TABLES_PROPERTY = b"leveldb.num-files-at-level0"
+_LEVEL0_POLL_S = 0.005
+_LEVEL0_WAIT_S_MAX = 30.0
+"""After this long something is wrong with the disk, and the next write will report it."""
 
-MERGES_NICENESS = 10
+COMPACTION_NICENESS = 10
 """The niceness of LevelDB's thread, relative to the rest of the process: when both want a CPU, the
 event loop gets nine tenths of it. Not all: sometimes that thread holds LevelDB's mutex, for which the loop
 waits."""
 
-MOVES_MAX = 20
-"""How often to ask LevelDB to move its memory table. If the request comes while another thread writes, it may
-take the request for a part of that write, and forget it."""
+FLUSH_ATTEMPTS_MAX = 20
+"""How many times to request a memtable flush. If another thread is writing, LevelDB may group the request
+with that write, and so drop it."""
 
-_merges = Lock()
-_are_merges_nice = False
+_priority_lock = Lock()
+_is_priority_lowered = False
 
-_moving = Lock()
-"""Held while a memory table is moved. A second move would wait for the first at the head of LevelDB's queue
-of writers, and all writes behind it."""
+_flush_lock = Lock()
+"""Held during a memtable flush. A second flush would wait for the first at the head of LevelDB's writer
+queue, and block all writes behind it."""
 
 
 def open_level_db(slot: str, *, create: bool = False, memtable_bytes_max: int = 0) -> Any:
-    """Open the LevelDB in `slot`, or make it if `create`. `memtable_bytes_max`: 0 is the default.
+    """Open the LevelDB in `slot`, or create it if `create`. `memtable_bytes_max`: 0 selects the default.
 
     Raises StateCorrupt, StateFailed.
     """
     try:
         if os.path.exists(os.path.join(slot, CORRUPT_MARKER)):
-            raise StateCorrupt(slot, "an earlier run met corrupt data and left a marker")
+            raise StateCorrupt(slot, "an earlier run found corrupt data and left a marker")
         _delete_logs(slot)
         level_db = plyvel.DB(
             slot,
@@ -93,7 +93,7 @@ def open_level_db(slot: str, *, create: bool = False, memtable_bytes_max: int = 
             block_size=BLOCK_BYTES,
             bloom_filter_bits=BLOOM_BITS,
         )
-        _make_merges_nice(level_db)
+        _lower_compaction_priority(level_db)
         return level_db
     except plyvel.CorruptionError as error:
         raise StateCorrupt(slot, str(error)) from error
@@ -101,21 +101,21 @@ def open_level_db(slot: str, *, create: bool = False, memtable_bytes_max: int = 
         raise state_failed(slot, error) from error
 
 
-def _make_merges_nice(level_db: Any) -> None:
-    """Let LevelDB's thread, one for all databases of the process, run only when other threads leave time.
+def _lower_compaction_priority(level_db: Any) -> None:
+    """Lower the CPU priority of LevelDB's compaction thread, which all databases of the process share.
 
-    LevelDB starts that thread with the first work for it, and it inherits the niceness of the thread that
-    brings the work. So a thread with another niceness does: it moves a memory table that is empty, which only
-    adds a line to the manifest. On systems other than Linux niceness belongs to the whole process.
+    LevelDB starts that thread when it first has work, and the thread inherits the niceness of the caller that
+    triggered the work. So a thread with a higher niceness triggers it, by flushing an empty memtable, which
+    only adds a record to the manifest. On systems other than Linux, niceness applies to the whole process.
     """
-    global _are_merges_nice
-    with _merges:
-        if _are_merges_nice or sys.platform != "linux":
+    global _is_priority_lowered
+    with _priority_lock:
+        if _is_priority_lowered or sys.platform != "linux":
             return
-        _are_merges_nice = True
+        _is_priority_lowered = True
 
         def begin() -> None:
-            os.nice(MERGES_NICENESS)
+            os.nice(COMPACTION_NICENESS)
             level_db.compact_range(start=b"\xff\xff", stop=b"\xff\xff")
 
         thread = Thread(target=begin, name="kvstore begin")
@@ -124,34 +124,33 @@ def _make_merges_nice(level_db: Any) -> None:
 
 
 def sync_level_db(level_db: Any) -> None:
-    """Make durable what was written. From any thread. Raises plyvel.Error, OSError.
+    """Make all writes durable. May be called from any thread. Raises plyvel.Error, OSError.
 
-    `compact_range` moves the memory table into a synced table, and then compacts the given keys: none here,
-    since no record begins with 0xFF. LevelDB remembers if writing a table has failed and refuses the next
-    write, so a write tells.
+    `compact_range` flushes the memtable to a synced table, and then compacts the given keys: none here, since
+    no record begins with 0xFF. If writing the table fails, LevelDB reports that only by failing later writes,
+    so a dummy write follows.
     """
-    is_moved = compact_range(level_db, b"\xff\xff", b"\xff\xff")
-    level_db.delete(META_END)  # no such record; the write is what counts
-    if not is_moved:
-        raise plyvel.IOError("LevelDB could not begin another log, and has written nothing")
+    is_flushed = compact_range(level_db, b"\xff\xff", b"\xff\xff")
+    level_db.delete(META_END)  # the dummy write: there is no such record
+    if not is_flushed:
+        raise plyvel.IOError("LevelDB could not create a new log file, so the memtable was not flushed")
 
 
 def compact_range(level_db: Any, start: bytes, stop: bytes) -> bool:
-    """Call LevelDB's compact_range in such a way that no write has to wait for it: it moves the memory table,
-    then merges what lies between `start` and `stop`. From any thread but the loop's. Raises plyvel.Error,
-    OSError.
+    """Flush the memtable and compact the range from `start` to `stop`, without stalling writes. Call it from
+    any thread but the loop's. Raises plyvel.Error, OSError.
 
-    Returns whether the memory table was moved. LevelDB begins another log for the next one, and if it cannot,
-    it does nothing and reports nothing.
+    Returns whether the memtable was flushed. LevelDB creates a new WAL file for the next memtable, and if it
+    cannot, it silently does nothing.
     """
-    with _moving:
-        end_s = monotonic() + _YOUNG_TABLES_WAIT_S_MAX
-        while int(level_db.get_property(_YOUNG_TABLES_PROPERTY) or 0) >= YOUNG_TABLES_MAX:
+    with _flush_lock:
+        end_s = monotonic() + _LEVEL0_WAIT_S_MAX
+        while int(level_db.get_property(_LEVEL0_TABLES_PROPERTY) or 0) >= LEVEL0_TABLES_MAX:
             if monotonic() >= end_s:
                 break
-            sleep(_YOUNG_TABLES_POLL_S)
+            sleep(_LEVEL0_POLL_S)
         log = _newest_log(level_db.name)
-        for attempt in range(MOVES_MAX):
+        for attempt in range(FLUSH_ATTEMPTS_MAX):
             sleep(attempt / 1000)
             level_db.compact_range(start=start, stop=stop)
             if _newest_log(level_db.name) != log:
@@ -165,8 +164,8 @@ def _newest_log(slot: str) -> int:
 
 
 def _delete_logs(slot: str) -> None:
-    # This needs no lock. If another process still has the database open, its logs are just as worthless, and
-    # LevelDB's own lock refuses this one right after.
+    # This needs no lock. If another process still has the database open, its WAL is never read either, and
+    # LevelDB's own lock then keeps this process out.
     for name in os.listdir(slot):
         if name.endswith(".log"):
             os.unlink(os.path.join(slot, name))
@@ -187,7 +186,7 @@ def mark_corrupt(slot: str, reason: str) -> None:
 
 
 def wipe(path: str) -> None:
-    """Remove whatever state is in `path`. After a crash on the way, there is none or it must be wiped again.
+    """Remove any state in `path`. If interrupted by a crash, this leaves no state, or one to wipe again.
 
     Raises StateFailed.
     """

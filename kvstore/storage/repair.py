@@ -1,24 +1,25 @@
 r"""Restores deletions that a state has lost, before anything reads it.
 
 This serves only upgrades from release c576c7b. That release read through LevelDB snapshots
-(`kvstore.mvcc.view` tells why no longer), and let two large deletes of one txn share a record. So in a state
-that it has written, deleted records may be back, or come back with a later merge:
+(`kvstore.mvcc.view` explains why that is unsafe), and let two large deletes of one txn share a record. So in
+a state that it has written, deleted records may have reappeared, or may reappear in a later LevelDB
+compaction:
 
     c   of a key that was deleted                   its history says so, or is gone altogether
     k   of a version that was compacted away        its `r` record is missing
     r   likewise                                    its `k` record is missing
 
-The families then contradict each other, and one pass over them finds it. LevelDB tells which keys may still
-come back: those with which one table ends and the next begins. Writing such a record once more, unchanged,
-covers both.
+The families then contradict each other, and one pass over them detects that. The keys that may still reappear
+are those with which one table ends and the next begins. Rewriting such a record unchanged shadows both of its
+versions.
 
-No `k` and no `r` was ever deleted above the compacted part. If one of the two is missing there, the state has
-lost it, and it is rebuilt from the other. The value of a put is also in `c`, if it is the newest version. An
-older value is gone: then the state is corrupt.
+No `k` or `r` record was ever deleted above the compacted part. If one of the two is missing there, it was
+lost, and is rebuilt from the other. The value of a put is also in `c`, if it is the latest version. An older
+value cannot be recovered: then the state is corrupt.
 
-The pass takes a while for a large state and may be stopped at any point: the next start begins it again. A
-file beside LevelDB's notes that it was done, with the name of the manifest, which changes with each start. So
-the pass runs again if c576c7b has opened the state in between.
+The pass takes a while for a large state and may be interrupted at any point: the next start restarts it. A
+marker file in LevelDB's directory records that it is done, with the name of the manifest, which changes each
+time the database is opened. So the pass runs again if c576c7b has opened the state in between.
 """
 
 from __future__ import annotations
@@ -78,11 +79,11 @@ _Change: TypeAlias = tuple[bytes, bytes | None]
 """A record and its new value; None to remove it."""
 
 Reached: TypeAlias = Callable[[bytes], None]
-"""Called again and again with the record that the pass has reached. It may raise to stop the pass."""
+"""A progress callback, given the record that the pass has reached. It may raise to stop the pass."""
 
 
 def is_repaired(slot: str) -> bool:
-    """Tell whether no deletion is lost in the LevelDB in `slot`. To be asked before that is opened."""
+    """Return whether the LevelDB in `slot` is known to need no repair. Call this before opening it."""
     try:
         return _read(slot, REPAIRED_NAME) == _read(slot, LEVEL_DB_CURRENT)
     except FileNotFoundError:
@@ -90,7 +91,7 @@ def is_repaired(slot: str) -> bool:
 
 
 def note_repaired(slot: str) -> None:
-    """Note that the LevelDB in `slot`, which is open, has lost no deletion. Raises OSError."""
+    """Record that the LevelDB in `slot`, which must be open, needs no repair. Raises OSError."""
     with open(os.path.join(slot, REPAIRED_NAME), "wb") as file:
         file.write(_read(slot, LEVEL_DB_CURRENT))
 
@@ -103,7 +104,7 @@ def _read(slot: str, name: str) -> bytes:
 def repair_state(
     level_db: Any, revision: int, swept: bytes, range_tombstones: Sequence[RangeTombstone], reached: Reached
 ) -> int:
-    """Remove what is back, write what is missing, and return how many records that were.
+    """Remove resurrected records, rebuild missing ones, and return how many records were changed.
 
     Raises plyvel.Error, StateCorrupt, and what `reached` raises.
     """
@@ -221,16 +222,16 @@ def _dead(
 # -- progress of a long repair ------------------------------------------------------------------------------
 
 REPORT_S: Final = 5.0
-"""Between two lines in the log. Shorter work logs nothing."""
+"""The interval between progress log lines. Shorter work logs nothing."""
 
 
 def never() -> bool:
-    """The `should_stop` of work that is always completed."""
+    """A `should_stop` callback that never stops the work."""
     return False
 
 
 class Progress:
-    """Logs how far a pass over some families of records is, and stops it on demand."""
+    """Logs the progress of a pass over some families of records, and stops it on demand."""
 
     def __init__(self, level_db: Any, families: Sequence[bytes], should_stop: Callable[[], bool]) -> None:
         """`families`: the first byte of each, in the order of the work. `should_stop` is asked often."""
@@ -240,7 +241,7 @@ class Progress:
         self._report_at_s = monotonic() + REPORT_S
 
     def reached(self, record: bytes) -> None:
-        """Note that the work has come to `record`. Raises StateWorkStopped."""
+        """Report that the pass has reached `record`. Raises StateWorkStopped."""
         if self._should_stop():
             raise StateWorkStopped(self._level_db.name)
         if monotonic() >= self._report_at_s:

@@ -1,26 +1,26 @@
-"""Which of several directories holds the state, and how another one takes its place in one step.
+"""Selects which of several directories (*slots*) holds the state, and switches between them atomically.
 
-    state/active         one line: the name of the slot that is the state
-    state/active.new     the next such line, before it is renamed
-    state/slot-000001/   a LevelDB. All but the active one are left-overs: a state that came in and was never
-                         switched to, or one that was replaced
+    state/active         one line: the name of the slot that holds the state
+    state/active.new     the next version of that file, before it is renamed
+    state/slot-000001/   a LevelDB. All but the active one are leftovers: a snapshot that was received but
+                         never activated, or a state that was replaced
 
-A slot is named only when it is whole and synced, and removed only after `active` names another or none. So
-`active` always names a whole state. Left-overs are removed at every start and never read.
+A slot is activated only when it is complete and synced, and removed only after `active` names another or
+none. So `active` always names a complete state. Leftovers are removed at every start and never read.
 
 What a crash leaves, and what the next start finds (each line: the last step that was done):
 
-    first start   slot made                         nothing is active: an empty state, made anew
-                  `active` renamed, not synced      the one or the other, both empty
+    first start   slot created                      nothing is active: a new empty state
+                  `active` renamed, not synced      this slot or a new one, both empty
                   `active` synced                   the empty state
-    a snapshot    records are coming in             the old state; the new slot is removed
+    a snapshot    records are being received        the old state; the new slot is removed
                   all flushed and synced            the old state; the new slot is removed
                   `active.new` written              the old state; the new slot is removed
-                  renamed, directory not synced     whichever the disk has, each of them whole
+                  renamed, directory not synced     the old or the new state, either one complete
                   directory synced                  the new state; the old slot is removed
                   the old slot is half removed      the new state; the rest is removed
     a wipe        `active` unlinked, not synced     the corrupt state, wiped again; or nothing active
-                  synced, slot half removed         nothing is active: an empty state, made anew
+                  synced, slot half removed         nothing is active: a new empty state
 
 If `active` is damaged or names nothing, that is StateCorrupt like any other damage. If it is missing while
 there are slots, that looks like an interrupted first start and is treated as one. This is safe because an
@@ -81,7 +81,7 @@ def active_slot(path: str) -> str | None:
 
 
 def make_slot(path: str) -> str:
-    """Make an empty directory for another state, and return it. Raises OSError."""
+    """Create an empty directory for a new state, and return its path. Raises OSError."""
     numbers = [int(match[1]) for name in os.listdir(path) if (match := _SLOT.fullmatch(name))]
     slot = os.path.join(path, f"slot-{max(numbers, default=0) + 1:06}")
     os.mkdir(slot, 0o700)
@@ -89,7 +89,7 @@ def make_slot(path: str) -> str:
 
 
 def sync_slot(slot: str) -> None:
-    """Make durable all files in `slot`. Raises OSError."""
+    """Sync all files in `slot`, and the directory itself. Raises OSError."""
     with os.scandir(slot) as entries:
         for entry in entries:
             with suppress(FileNotFoundError):  # LevelDB removes files that it no longer needs
@@ -98,7 +98,7 @@ def sync_slot(slot: str) -> None:
 
 
 def activate(slot: str, renaming: Callable[[], None] = lambda: None) -> None:
-    """Make `slot`, whole and synced, the state that the next start finds: durably and atomically.
+    """Atomically and durably make `slot`, which must be complete and synced, the active slot.
 
     `renaming` is called right before the rename. If an error follows it, either state may be the active one.
     Raises OSError.
@@ -109,7 +109,7 @@ def activate(slot: str, renaming: Callable[[], None] = lambda: None) -> None:
         file.write(name.encode() + b"\n")
         file.flush()
         os.fsync(file.fileno())
-    sync_path(path)  # the slot's own name must be there before anything names it
+    sync_path(path)  # the slot's directory entry must be durable before `active` refers to it
     renaming()
     os.rename(new, os.path.join(path, ACTIVE_NAME))
     sync_path(path)
@@ -142,15 +142,15 @@ def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.li
 
 
 def deactivate(path: str) -> None:
-    """Let the next start find no state at all. Raises OSError."""
+    """Remove `active`, so that the next start finds no state. Raises OSError."""
     with suppress(FileNotFoundError):
         os.unlink(os.path.join(path, ACTIVE_NAME))
     sync_path(path)
 
 
 def set_aside(path: str, slot: str) -> None:
-    """Keep a corrupt `slot` under another name until a whole state is there: it may be all that is left. If
-    there is already one, that is kept. Raises OSError."""
+    """Keep a corrupt `slot` under another name until the state is rebuilt, since it may be the only copy
+    left. If a slot is already set aside, that one is kept instead. Raises OSError."""
     deactivate(path)  # first: while `active` names a slot that is gone, no start succeeds
     damaged = os.path.join(path, DAMAGED_NAME)
     if _SLOT.fullmatch(os.path.basename(slot)) and os.path.isdir(slot) and not os.path.exists(damaged):
@@ -158,24 +158,24 @@ def set_aside(path: str, slot: str) -> None:
 
 
 def remove_others(path: str, keep: Collection[str]) -> None:
-    """Remove all slots but those in `keep`, and other left-overs of an interrupted switch. Raises OSError."""
+    """Remove all slots but those in `keep`, and other leftovers of an interrupted switch. Raises OSError."""
     with suppress(FileNotFoundError):
         os.unlink(os.path.join(path, _ACTIVE_NEW))
     for name in sorted(os.listdir(path)):
         slot = os.path.join(path, name)
         if _SLOT.fullmatch(name) and slot not in keep:
-            logger.info("removing %s, which is not the state", slot)
+            logger.info("removing %s, which is not the active state", slot)
             remove_slot(slot)
 
 
-def remove_slot(slot: str, is_enough: Callable[[], bool] = lambda: False) -> None:
+def remove_slot(slot: str, should_stop: Callable[[], bool] = lambda: False) -> None:
     """Remove a slot that is not active. Raises OSError.
 
-    Between two files it asks whether `is_enough`. Then it stops, and the next start removes the rest.
+    Stops early if `should_stop`, which is checked before each file. The next start then removes the rest.
     """
     with suppress(FileNotFoundError):
         for name in os.listdir(slot):
-            if is_enough():
+            if should_stop():
                 return
             os.unlink(os.path.join(slot, name))
         os.rmdir(slot)

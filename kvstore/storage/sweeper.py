@@ -1,22 +1,21 @@
 """The background work of a store: it writes the tombstones of deferred deletes, removes what is deleted or
-compacted, and gives the space back.
+compacted, and reclaims the space.
 
     a command raises the compact revision, or deletes a large range
         -> slices on the loop -> nothing left -> LevelDB compaction in a thread
 
-Slices run on the event loop, between everything else, since they must not run beside `apply`. After each
-slice the loop is left alone for as long as the slice took, so at most half of the time goes into this. That
-holds while the loop has nothing else to do. If the next slice begins late, the loop or the machine has other
-work: the pauses grow until this takes a fifth of the time, which still is more than writers can make
-superfluous.
+Slices run on the event loop, interleaved with other work, since they must not run concurrently with `apply`.
+After each slice the sweeper pauses for as long as the slice took, so it uses at most half of an otherwise
+idle loop. If a slice starts late, the loop or the machine is busy: the pauses then grow until the sweeper
+uses a fifth of the time, which still removes versions faster than writers can supersede them.
 
-LevelDB gives back the space of deleted records when it happens to merge the tables in which they lie. After a
-large removal it is asked to (`leveldb.compact_range`), off the loop and piece by piece. While such a request
-runs LevelDB merges nothing else, and if that lasts until there are too many young tables, it holds up writes.
+LevelDB frees the space of deleted records only when it happens to compact their tables. After a large removal
+the sweeper requests that (`leveldb.compact_range`), in a thread and piece by piece. During such a manual
+compaction LevelDB compacts nothing else, and if too many level-0 tables pile up meanwhile, it stalls writes.
 
-Until then a deleted record is a marker, and no row of markers may become long
-(kvstore.storage.deletion_backlog): after every so many records of a family the sweeper rests until LevelDB
-has merged their range.
+Until it is compacted, a deleted record remains as a deletion marker, and long runs of markers slow down scans
+(kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper waits
+until LevelDB has compacted their range.
 """
 
 from __future__ import annotations
@@ -48,32 +47,34 @@ LATE_S = 0.003
 
 RECLAIM_BYTES_MIN = 16 * 1024 * 1024
 RECLAIM_SHARE = 8
-"""Ask LevelDB for the space once this part of the state is superfluous: all of it is rewritten for that."""
+"""Reclaim space once the removed bytes reach the state's size divided by this: it rewrites the whole
+state."""
 RECLAIM_SHARE_SHORT = 64
-"""The same while space is short, however small that part is."""
+"""The same divisor while space is short. `RECLAIM_BYTES_MIN` does not apply then."""
 
 DISCARD_PAUSE_S = 5.0
-"""LevelDB removes tables that a reader has left only after it has written another. On a full disk that may
-never happen. So it is asked to, this often."""
+"""LevelDB deletes tables that a closed iterator had pinned only after it writes another table. On a full disk
+that may never happen, so a flush is forced at this interval."""
 DISCARD_FREE_BYTES = 16 * 1024 * 1024
-"""With less free space it is not asked: the table would be the end if it did not fit."""
+"""With less free space no flush is forced: the store would fail if the new table did not fit."""
 
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
-"""Key tombstones, which lie in LevelDB's memory until somebody has it written."""
+"""The sweeper flushes after writing this many bytes of key tombstones, which accumulate in the memtable."""
 
 BACKLOG_SHARE = 8
-"""If less than this part of a range was removed, there is no long row of markers in it."""
+"""A range of which less than 1/BACKLOG_SHARE was removed has no long run of markers, and is not compacted."""
 
 PIECE_BYTES = 16 * 1024 * 1024
 """What one compact_range rewrites: a few tables, some tenths of a second."""
 
 SPLIT_BYTES = 64
-"""How many bytes of keys are used to halve a range. Keys that agree further than that stay in one piece."""
+"""How many leading key bytes are used to bisect a range. Keys with a longer common prefix stay in one
+piece."""
 
 
 class Sweeper:
-    """Owned by a store, which calls `wake` when there is work and `stop` before it closes LevelDB. Each
-    database has a sweeper of its own."""
+    """Schedules the background work for one database. The store that owns it calls `wake` when there is work,
+    and `stop` before it closes LevelDB."""
 
     def __init__(
         self,
@@ -86,8 +87,8 @@ class Sweeper:
         size_bytes: Callable[[], int],
         failed: Callable[[Exception], object],
     ) -> None:
-        """`state`: how far history is swept, and the compact revision. `is_done`: nothing is left to do.
-        `sync`: makes what was written durable, from any thread. `failed` is told of any error."""
+        """`state` returns the sweep cursor and the compact revision. `is_done`: whether nothing is left to
+        do. `sync` makes all writes durable, from any thread. `failed` is called with any error."""
         self._db = db
         self._state = state
         self._is_done = is_done
@@ -104,9 +105,9 @@ class Sweeper:
         self._is_reclaiming = False
         self._is_space_short = False
         self._discard_s = 0.0
-        """When LevelDB should next remove files that nobody reads any more."""
+        """When to next force a flush, so that LevelDB deletes obsolete tables."""
         self._removed_bytes = 0
-        """What was removed since space was last reclaimed, without what merges have given back."""
+        """Bytes removed since space was last reclaimed, minus what backlog compactions have freed."""
         self._unsynced_bytes = 0
         self._pause_slices = 1.0
         """The length of a pause, as a multiple of the slice before."""
@@ -114,29 +115,29 @@ class Sweeper:
         """When the next slice should begin; 0 for at once."""
         self._backlog = DeletionBacklog(db)
         self._pieces: deque[tuple[bytes, bytes]] = deque()
-        """What LevelDB is still to be asked for."""
-        self._is_resting = False
+        """The key ranges that are still to be compacted."""
+        self._is_suspended = False
 
     def start(self) -> None:
-        """Begin, on the running loop. This continues what an earlier run has left unfinished."""
+        """Start on the running loop, and resume any work that an earlier run left unfinished."""
         self._loop = asyncio.get_running_loop()
         self.wake()
 
     def stop(self) -> None:
-        """End before LevelDB is closed. Waits for the piece that is being rewritten."""
+        """Stop before LevelDB is closed. Waits for the piece that is being compacted."""
         self._end()
         self.join()
         self._release(lambda future: future.set_exception(_stopped()))
 
     def abandon(self) -> None:
-        """End, since another state takes the place of this one. Whoever waits must look there. `join`
-        follows, in a thread."""
+        """Stop because a snapshot has replaced this database. Waiters must retry with the new sweeper. Call
+        `join` afterwards, in a thread."""
         self._is_abandoned = True
         self._end()
         self._release(lambda future: future.set_result(None))
 
     def join(self) -> None:
-        """Wait for the piece that is being rewritten, after `abandon`. Then LevelDB may be closed."""
+        """Wait for the piece that is being compacted, after `abandon`. Then LevelDB may be closed."""
         self._threads.shutdown(wait=True, cancel_futures=True)
 
     def _end(self) -> None:
@@ -152,15 +153,15 @@ class Sweeper:
                 release(future)
 
     def wake(self) -> None:
-        """Begin to work, unless that is under way or there is nothing to do."""
-        if self._loop is None or self._timer is not None or self._is_resting or self._stopped.is_set():
+        """Schedule a slice, unless work is in progress or there is nothing to do."""
+        if self._loop is None or self._timer is not None or self._is_suspended or self._stopped.is_set():
             return
         if not self._is_done() or self._backlog.has_full:
             self._timer = self._loop.call_later(0, self._run_slice)
 
     async def wait(self, revision: int) -> bool:
-        """Return True when what a compaction at `revision` removes is gone, durably; False if another state
-        has taken the place of this one. Raises ApiError."""
+        """Return True once the history compacted at `revision` is durably removed; False if a snapshot has
+        replaced this database. Raises ApiError."""
         if self._loop is not None and not self._stopped.is_set():
             if self._state()[0] < swept_end(revision):
                 future: asyncio.Future[None] = self._loop.create_future()
@@ -173,7 +174,7 @@ class Sweeper:
         raise _stopped()
 
     async def _synced(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Sync in a thread. Return False if this sweeper has ended meanwhile."""
+        """Sync in a thread. Return False if this sweeper has stopped meanwhile."""
         try:
             await loop.run_in_executor(self._threads, self._sync)
         except asyncio.CancelledError:
@@ -187,28 +188,28 @@ class Sweeper:
         return not self._is_abandoned
 
     def note_space(self, *, is_short: bool) -> None:
-        """While space `is_short`, reclaim even small amounts. To be called again and again."""
+        """While space `is_short`, reclaim even small amounts. Call this periodically."""
         begins = is_short and not self._is_space_short
         self._is_space_short = is_short
         if is_short and self._loop is not None and not self._stopped.is_set():
             now_s = self._loop.time()
             if now_s >= self._discard_s:
                 self._discard_s = now_s + DISCARD_PAUSE_S
-                self._loop.run_in_executor(self._threads, self._discard).add_done_callback(self._is_well)
+                self._loop.run_in_executor(self._threads, self._discard).add_done_callback(self._check_result)
         if begins and self._is_done():
             self._maybe_reclaim()
 
     def reclaim_soon(self) -> None:
-        """Have LevelDB give back what space it can. Returns at once."""
+        """Start reclaiming disk space in the background."""
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
             return
         self._is_reclaiming = True
         self._removed_bytes = 0
-        # LevelDB's sizes leave out what is in memory, and so would the pieces below.
+        # Flush first: LevelDB's size estimates, from which the pieces are cut, leave out the memtable.
         self._loop.run_in_executor(self._threads, self._sync).add_done_callback(self._begin_reclaiming)
 
     def _begin_reclaiming(self, synced: asyncio.Future[None]) -> None:
-        if not self._is_well(synced):
+        if not self._check_result(synced):
             return
         events = EVENT, EVENT + pack_revision(max(self._state()[1], 0) + 1, 0)
         # Deletes leave gaps among the newest versions too.
@@ -217,7 +218,7 @@ class Sweeper:
         self._reclaim_next()
 
     def _reclaim_next(self) -> None:
-        """Have the next piece rewritten, in a thread; then leave LevelDB alone for as long as that took."""
+        """Compact the next piece in a thread, then pause for as long as that took."""
         assert self._loop is not None
         if self._stopped.is_set() or not self._pieces:
             self._pieces.clear()
@@ -234,12 +235,12 @@ class Sweeper:
         work.add_done_callback(self._reclaimed)
 
     def _reclaimed(self, done: asyncio.Future[float]) -> None:
-        if self._is_well(done):
+        if self._check_result(done):
             assert self._loop is not None
             self._loop.call_later(done.result(), self._reclaim_next)
 
-    def _is_well(self, done: asyncio.Future[Any]) -> bool:
-        """Whether work in a thread has ended well, and this sweeper still runs."""
+    def _check_result(self, done: asyncio.Future[Any]) -> bool:
+        """Whether work in a thread succeeded and this sweeper still runs. Reports any error to `failed`."""
         if done.cancelled() or self._stopped.is_set():
             return False
         if (error := done.exception()) is not None:
@@ -267,10 +268,10 @@ class Sweeper:
             return
         assert self._loop is not None
         if full:
-            self._rest(lambda: self._merge(full))
+            self._suspend_for(lambda: self._compact_backlog(full))
         elif self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
             self._unsynced_bytes = 0
-            self._rest(self._sync)
+            self._suspend_for(self._sync)
         elif not self._is_done():
             pause_s = max((perf_counter() - began) * self._pause_slices, PAUSE_S_MIN)
             self._due_s = self._loop.time() + pause_s
@@ -287,12 +288,11 @@ class Sweeper:
             self._pause_slices = min(max(pause_slices, 1.0), PAUSE_SLICES_MAX)
         self._due_s = 0.0
 
-    def _rest(self, work: Callable[[], int | None]) -> None:
-        """Do nothing on the loop until `work` is done, in a thread. It returns how many bytes it gave
-        back."""
+    def _suspend_for(self, work: Callable[[], int | None]) -> None:
+        """Run no slices until `work` has finished in a thread. `work` returns how many bytes it freed."""
         assert self._loop is not None
-        self._is_resting = True
-        self._loop.run_in_executor(self._threads, work).add_done_callback(self._rested)
+        self._is_suspended = True
+        self._loop.run_in_executor(self._threads, work).add_done_callback(self._resume)
 
     def _account(self, done: SweptSlice) -> None:
         self._unsynced_bytes += done.written_bytes
@@ -313,9 +313,9 @@ class Sweeper:
         if self._removed_bytes >= enough_bytes:
             self.reclaim_soon()
 
-    def _rested(self, done: asyncio.Future[int | None]) -> None:
-        self._is_resting = False
-        if not self._is_well(done):
+    def _resume(self, done: asyncio.Future[int | None]) -> None:
+        self._is_suspended = False
+        if not self._check_result(done):
             return
         self._removed_bytes = max(self._removed_bytes - (done.result() or 0), 0)
         if self._is_done():
@@ -325,13 +325,13 @@ class Sweeper:
     # -- in a thread ------------------------------------------------------------------------------------
 
     def _discard(self) -> None:
-        """Have LevelDB remove the tables that nobody reads any more."""
+        """Flush, so that LevelDB deletes the tables that are no longer pinned."""
         if disk_usage(self._db.name).free >= DISCARD_FREE_BYTES:
             self._sync()
 
-    def _merge(self, full: list[RemovedRange]) -> int:
-        """Return how many bytes of the removed ranges LevelDB has given back."""
-        given_back = 0
+    def _compact_backlog(self, full: list[RemovedRange]) -> int:
+        """Compact the removed ranges, and return how many bytes that freed."""
+        freed_bytes = 0
         for removed in full:
             if self._stopped.is_set():
                 break
@@ -340,11 +340,11 @@ class Sweeper:
                 <= BACKLOG_SHARE * removed.size_bytes + PIECE_BYTES // 8
             ):
                 compact_range(self._db, removed.low, removed.high + b"\x00")
-                given_back += removed.size_bytes
-        return given_back
+                freed_bytes += removed.size_bytes
+        return freed_bytes
 
     def _reclaim(self, start: bytes, stop: bytes) -> float:
-        """Return how long it took, in seconds."""
+        """Compact one piece, and return how long that took, in seconds."""
         began = perf_counter()
         compact_range(self._db, start, stop)
         return perf_counter() - began
@@ -363,10 +363,10 @@ def _stopped() -> ApiError:
 def pieces(
     size_of: Callable[[bytes, bytes], int], start: bytes, stop: bytes, piece_bytes: int
 ) -> list[tuple[bytes, bytes]]:
-    """Cut [start, stop) into pieces of at most `piece_bytes`, as far as halving the keys can do it.
+    """Split [start, stop) into pieces of at most `piece_bytes`, as far as bisecting the keys allows.
 
-    LevelDB knows the sizes of ranges but not where to cut. So halve the keys, taken as numbers, until the
-    pieces are small enough. Empty ones are left out.
+    LevelDB estimates the sizes of ranges but offers no split points. So bisect the keys, taken as numbers,
+    until the pieces are small enough. Empty ones are left out.
     """
     found: list[tuple[bytes, bytes]] = []
     open_ranges = [(start, stop)]

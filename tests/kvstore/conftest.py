@@ -34,6 +34,6 @@ def server(tmp_path: Path) -> Iterator[LocalServer]:
 
 @pytest.fixture
 def paused_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reads pause wherever they may. Otherwise a fast machine reads thousands of keys before the test, which
-    wants to act in the middle, gets its first turn."""
-    monkeypatch.setattr(slices, "TURN_SECONDS", 0.0)
+    """Make reads yield at every yield point. Otherwise a fast machine reads thousands of keys before the
+    test, which wants to act in the middle, gets to run."""
+    monkeypatch.setattr(slices, "QUANTUM_SECONDS", 0.0)

@@ -2,14 +2,14 @@
 
 A history is drawn from a seed: the log, and what each member does with it. Members differ in how they group
 commands and cut their work into slices, in how far the background work is, in whether their disk is full, and
-in when they flush, crash (in the pauses of a command too), begin again, and go on with the state of another.
-Long reads, hashes, counts and backups are begun, and gone on with while all that happens.
+in when they flush, crash (also at the yield points of a command), restart, and install a snapshot.
+Long reads, hashes, counts and backups are started, and continue while all that happens.
 
-Every answer is held against the naive model (tests.kvstore.model), hashes against those of the other members,
-and at the end all records against those of a store that was given one command after the other. A backup is
+Every answer is compared with the naive model (tests.kvstore.model), hashes with those of the other members,
+and at the end all records with those of a store that was given one command after the other. A backup is
 restored and read at each of its revisions.
 
-    python -m tests.soak.differential        ever new seeds
+    python -m tests.soak.differential        runs new seeds
 """
 
 from __future__ import annotations
@@ -364,7 +364,7 @@ class History:
         self.model = Model()
         self.requests = Requests(random, self.model)
         self.has_background = random.random() < 0.5
-        """Run the real background work too, with LevelDB's merges in threads. Then no two runs are the
+        """Run the real background work too, with LevelDB's compactions in threads. Then no two runs are the
         same."""
         self._hashes: dict[object, int] = {}
         self._loop = asyncio.new_event_loop()

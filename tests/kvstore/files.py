@@ -9,8 +9,8 @@ COPIES_MAX = 50
 def copy_state(source: str, target: str) -> str:
     """Copy a state while it is in use: what a process killed at this moment leaves.
 
-    LevelDB merges tables in a thread of its own. If files come or go during the copy, it belongs to no single
-    moment and is begun again. Only a `*.log` may disappear, after its content has moved to a table, and the
+    LevelDB compacts tables in its own thread. If files come or go during the copy, it belongs to no single
+    moment and is restarted. Only a `*.log` may disappear, after its content has moved to a table, and the
     files of a state that was replaced.
     """
     for _ in range(COPIES_MAX):

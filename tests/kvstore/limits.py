@@ -1,4 +1,4 @@
-"""Low limits inside the store, so that little data takes the paths of much.
+"""Lowers the limits inside the store, so that small data takes the code paths for large data.
 
 No limit may ever influence an answer, a hash or a record.
 """

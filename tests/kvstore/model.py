@@ -1,4 +1,4 @@
-"""A naive twin of the store: every revision is a whole copy of the key space.
+"""A naive reference model of the store: every revision is a whole copy of the key space.
 
 Nothing here is clever, so that it is right where the store is not. It takes the requests that the
 store takes, valid ones (see `kvstore.validation`), and gives the answers that etcd's rules ask for.

@@ -1,4 +1,4 @@
-"""Requests drawn from one seed: few keys, so that they meet, and large deletes in every order.
+"""Requests drawn from one seed: few keys, so that they collide, and large deletes in every order.
 
 For histories of thousands of them, which know the state that they meet. Property tests have
 `tests.kvstore.strategies`.
@@ -144,7 +144,7 @@ class Requests:
     # -- txns
 
     def writing_txn(self) -> TxnRequest:
-        """Return a valid one."""
+        """Return a valid txn."""
         while True:
             request = self.deleting_txn() if self.random.random() < 0.35 else self.txn()
             try:

@@ -62,7 +62,7 @@ class LocalStatus(NamedTuple):
 
 
 class LocalCall:
-    """Fits kvstore.server.Call: a request without a deadline that no server received."""
+    """Implements kvstore.server.Call: a request without a deadline that no server received."""
 
     def __init__(self, request_bytes: bytes = b"", metadata: Sequence[tuple[str, str | bytes]] = ()) -> None:
         self.request_bytes = request_bytes
@@ -95,7 +95,7 @@ class LocalMember:
 
 
 class LocalReplica:
-    """Fits kvstore.replica.Replica. If `failure` is set, it is raised instead of doing anything."""
+    """Implements kvstore.replica.Replica. If `failure` is set, it is raised instead of doing anything."""
 
     def __init__(self, store: Store) -> None:
         self.store = store

@@ -1,4 +1,4 @@
-"""Requests for property tests: few keys, so that they meet, and all the odd ones among them."""
+"""Requests for property tests: few keys, so that they collide, including all the edge cases."""
 
 from __future__ import annotations
 

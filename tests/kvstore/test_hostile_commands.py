@@ -1,7 +1,7 @@
 """Commands that any client may send and that every member must apply, again at each start.
 
-Whatever ends one member in `apply` ends all of them for good, and whatever fills the memory of one fills that
-of all.
+A command that crashes one member in `apply` crashes all of them permanently, and one that exhausts the memory
+of one member does so on all.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def a_put(key: bytes = b"x", **options: Any) -> RequestOp:
 
 
 def test_the_largest_limit_with_an_order_of_its_own(store: Store) -> None:
-    """One more than that was too much for the standard library: every member ended, and again at each
+    """A larger value overflows in the standard library, which would crash every member, and again at each
     start."""
     for first in range(0, SORT_RUN + 1, 683):
         fill(store, *(PutRequest(key=b"k%06d" % i, value=b"v") for i in range(first, first + 683)))

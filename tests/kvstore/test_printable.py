@@ -1,4 +1,4 @@
-"""No text from outside reaches a terminal, log or page in active form."""
+"""No untrusted text reaches a terminal, log or page unescaped."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore import slices
-from kvstore.slices import ROUND_SECONDS, TURN_SECONDS, Sliced, run_sliced
+from kvstore.slices import ITERATION_SECONDS, QUANTUM_SECONDS, Sliced, run_sliced
 
 READS = 200
 
@@ -49,7 +49,7 @@ async def longest_round_s(clock: Clock, reads: list[asyncio.Task[int]]) -> float
 async def test_reads_that_begin_together_take_turns(clock: Clock) -> None:
     reads = [asyncio.create_task(run_sliced(work(clock, 20, 0.0005))) for _ in range(READS)]
     longest_s = await longest_round_s(clock, reads)
-    assert TURN_SECONDS <= longest_s <= ROUND_SECONDS + 2 * TURN_SECONDS + 1e-9
+    assert QUANTUM_SECONDS <= longest_s <= ITERATION_SECONDS + 2 * QUANTUM_SECONDS + 1e-9
     assert [await read for read in reads] == [20] * READS
 
 
@@ -86,19 +86,19 @@ async def test_a_long_read_leaves_the_loop_alone_half_of_the_time(
     assert not sleeps
     assert await run_sliced(work(clock, 1000, 0.001)) == 1000
     assert sum(sleeps) == pytest.approx(1.0 - slices.SHORT_SECONDS, abs=0.005)
-    assert TURN_SECONDS <= max(sleeps) <= TURN_SECONDS + step_s
-    # Several of them take half of it together; and who goes away counts no more.
+    assert QUANTUM_SECONDS <= max(sleeps) <= QUANTUM_SECONDS + step_s
+    # Several of them take half of the time together, and a cancelled one no longer counts.
     sleeps.clear()
     reads = [asyncio.create_task(run_sliced(work(clock, 1000, 0.001))) for _ in range(4)]
     while len(sleeps) < 400:
         await sleep(0)
-    assert 7 * TURN_SECONDS <= sleeps[-1] <= 7 * (TURN_SECONDS + step_s)
+    assert 7 * QUANTUM_SECONDS <= sleeps[-1] <= 7 * (QUANTUM_SECONDS + step_s)
     for read in reads[1:]:
         read.cancel()
     await asyncio.gather(*reads[1:], return_exceptions=True)
     del sleeps[:]
     assert await reads[0] == 1000
-    assert max(sleeps[1:]) <= TURN_SECONDS + step_s
+    assert max(sleeps[1:]) <= QUANTUM_SECONDS + step_s
 
 
 async def test_an_abandoned_read_costs_the_others_nothing(clock: Clock) -> None:

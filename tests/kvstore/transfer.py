@@ -61,7 +61,7 @@ def records(store: Store) -> dict[bytes, bytes]:
 
 
 async def seen(store: Store) -> Any:
-    """Return what is equal on members in the same state."""
+    """Return the values that are equal on members with the same state."""
     return store.applied_index, store.revision, store.compact_revision, await store.hash_all()
 
 

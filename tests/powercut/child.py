@@ -141,7 +141,7 @@ def main() -> None:
     if plant:
         # The first database of a process writes its manifest once more, which also syncs its names. That
         # would hide a bug that affects all others.
-        leveldb._are_merges_nice = True
+        leveldb._is_priority_lowered = True
         planted_bugs.CHILD.get(plant[0], lambda: None)()
 
     async def live() -> None:

@@ -1,4 +1,4 @@
-"""All answers that are being made or sent at the same time share one limit of memory."""
+"""All responses that are being built or sent at the same time share one memory budget."""
 
 from __future__ import annotations
 

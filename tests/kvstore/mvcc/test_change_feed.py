@@ -1,4 +1,4 @@
-"""Followers of a store are told of every change below their prefix, once and in order."""
+"""Subscribers of a store receive every change under their prefix, once and in order."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_failed_txn_is_not_reported(store: Store, told: list) -> None:
     assert told == [[KeyChange(b"a/1", b"x", 2)]]
 
 
-def test_followers_can_already_read_what_they_are_told(store: Store) -> None:
+def test_subscribers_can_already_read_the_changes_they_receive(store: Store) -> None:
     seen = []
     store.feed.follow(b"", lambda changes: seen.append((store.revision, store.get_nowait(b"k") is not None)))
     apply(store, PutRequest(key=b"k", value=b"v"))
@@ -80,7 +80,7 @@ def test_followers_can_already_read_what_they_are_told(store: Store) -> None:
 
 
 @pytest.mark.parametrize("start", [b"a", b"a/\xff"])
-def test_a_large_delete_tells_followers_to_read_everything_again(
+def test_a_large_delete_tells_subscribers_to_read_everything_again(
     store: Store, told: list, start: bytes
 ) -> None:
     apply(store, *(PutRequest(key=b"a/\xff%05d" % i) for i in range(LARGE_DELETE_KEYS + 1)))

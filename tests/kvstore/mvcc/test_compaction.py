@@ -139,8 +139,8 @@ async def test_a_removal_continues_after_a_crash_and_after_a_stop(store: Store, 
 
 
 async def test_many_versions_in_small_slices(store: Store) -> None:
-    """Counted, not timed: each slice reads and deletes a limited amount, and the loop turns between any two.
-    Writes in between are neither delayed nor lost."""
+    """Counted, not timed: each slice reads and deletes a limited amount, and the event loop runs between any
+    two. Writes in between are neither delayed nor lost."""
     for first in range(0, 20_000, 1000):
         fill(
             store, *(PutRequest(key=b"%04d" % (i % 500), value=bytes(20)) for i in range(first, first + 1000))
@@ -211,8 +211,7 @@ def test_a_slice_is_bounded_by_bytes_too(store: Store) -> None:
 
 
 def test_a_deleted_value_counts_with_its_own_size(store: Store) -> None:
-    """The sweeper uses these sizes to decide whether to reclaim space. When they were not counted, space
-    never came back."""
+    """The sweeper uses these sizes to decide whether to reclaim space. Without them it never would."""
     fill(store, PutRequest(key=b"a", value=bytes(100_000)), DeleteRangeRequest(key=b"a"), compact_request(3))
     while not store.is_swept:
         removed = store.sweep_slice().removed
@@ -302,10 +301,10 @@ def test_physical_waits_for_the_removal_and_for_no_longer_than_the_client(
     monkeypatch.setattr(server.store._sweeper, "_is_done", lambda: True)  # a removal that does not begin
     answer = client.call("KV/Compact", CompactionRequest(revision=5, physical=True), timeout_s=5)
     unfinished = "etcdserver: the history is compacted, and still being removed from the disk"
-    # Clients repeat what is UNAVAILABLE.
+    # Clients retry on UNAVAILABLE.
     assert answer[:2] == (grpc.StatusCode.ABORTED, unfinished)
     assert answer.trailers["quorumlog-applied"] == "yes"
-    # Whoever repeats it all the same waits as well, and is then told what etcd tells him.
+    # A client that retries anyway waits as well, and then gets the same error as from etcd.
     repeated = CompactionRequest(revision=5, physical=True)
     assert client.call("KV/Compact", repeated, timeout_s=5)[:2] == answer[:2]
     monkeypatch.undo()

@@ -67,7 +67,7 @@ from tests.runtime.cluster import Cluster
 
 
 def steps_of(work: Any) -> tuple[int, Any]:
-    """Run `work`; return how many pauses it made, and its result."""
+    """Run `work`; return how many times it yielded, and its result."""
     pauses = 0
     while True:
         try:
@@ -128,7 +128,7 @@ class CountedIterator:
 
 @pytest.mark.parametrize("keys", [2000, KEYS])
 async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: int) -> None:
-    """Counted in pauses, records read and records written."""
+    """The cost is counted in yields, records read and records written."""
     filled(store, keys)
     revision = store.revision
     reads = CountedReads(store._db)
@@ -228,7 +228,7 @@ async def test_a_repeated_delete_does_not_scan_deleted_records(store: Store) -> 
     pauses, [result] = steps_of(begin(store, DeleteRangeRequest(key=b"a", range_end=b"\x00")))
     assert pauses <= 2 and result.deleted == 3
     assert (await ask(store, everything())).count == 0
-    # After too much has been written it looks itself.
+    # After too many writes it scans the range instead.
     events = deletes.EVENTS_WALKED_MAX + 1
     fill(store, *(PutRequest(key=b"m%05d" % i) for i in range(events)), PutRequest(key=b"k7"))
     pauses, [result] = steps_of(begin(store, DELETE_ALL))
@@ -264,7 +264,7 @@ async def test_too_many_at_once_wait_for_the_background_work(
     assert stored_keys(store) == 0
 
 
-# -- what shows of it
+# -- what readers see
 
 
 @pytest.mark.slow
@@ -352,8 +352,7 @@ async def test_the_count_is_of_keys_that_lived_at_the_delete(store: Store, slice
 
 @pytest.mark.usefixtures("paused_everywhere")
 async def test_a_failed_count_still_says_that_the_delete_was_applied(store: Store, tmp_path: Path) -> None:
-    """The count fails if another state takes the place of this one before it is requested, or before it is
-    done."""
+    """The count fails if a snapshot replaces the state before the count is requested or finished."""
     other = Store(str(tmp_path / "other"))
     filled(store)
     filled(other)
@@ -372,7 +371,7 @@ async def test_a_failed_count_still_says_that_the_delete_was_applied(store: Stor
 
 
 async def test_only_recent_counts_are_kept(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.store.DELETED_NOTED_MAX", 2)
+    monkeypatch.setattr("kvstore.store.DELETE_COUNTS_MAX", 2)
     late = []
     for _ in range(4):
         filled(store, 1000)
@@ -383,7 +382,7 @@ async def test_only_recent_counts_are_kept(store: Store, monkeypatch: pytest.Mon
         await deleted(store, late[1])
 
 
-# -- what becomes of it
+# -- the background work
 
 
 @pytest.mark.slow
@@ -703,7 +702,7 @@ def write_ahead(store: Store) -> None:
 
 
 async def test_a_count_on_a_failed_state_says_that_the_delete_was_applied(store: Store) -> None:
-    """The member ends, but it still knows that the delete is applied. "unknown" would be less than that."""
+    """The member stops, but knows that the delete is applied, so it must not report "unknown"."""
     filled(store, 1000)
     [result] = fill(store, DELETE_ALL)
     assert isinstance(result, DeferredDelete)

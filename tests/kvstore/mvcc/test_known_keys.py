@@ -1,4 +1,4 @@
-"""No key is ever missed, or the members' states would differ. Few missing keys are taken for known ones."""
+"""The key filter has no false negatives, which would make states diverge, and few false positives."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.mvcc.keys import LATEST
-from kvstore.mvcc.known_keys import LEARNED_AT_ONCE, known_keys
+from kvstore.mvcc.known_keys import LOADED_AT_ONCE, known_keys
 from kvstore.mvcc.txn import compiled
 from kvstore.mvcc.view import Overlay
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
@@ -94,18 +94,18 @@ def test_no_kept_value_outlives_a_large_delete(store, is_swept):
 
 
 async def learned(store, *, meanwhile=()):
-    """Let the store learn its keys, and put others while it does so."""
+    """Let the store load its key filter, and put other keys meanwhile."""
     store.start()
     assert not store._database.known_keys.is_complete
     await asyncio.sleep(0)
     for key in meanwhile:
         fill(store, PutRequest(key=key))
-    await store._learning
+    await store._key_loading
     assert store._database.known_keys.is_complete
 
 
 def test_a_store_learns_the_keys_that_it_had_before(tmp_path):
-    keys = [b"%03d" % number for number in range(2 * LEARNED_AT_ONCE)]
+    keys = [b"%03d" % number for number in range(2 * LOADED_AT_ONCE)]
     store = Store(str(tmp_path))
     fill(store, *(PutRequest(key=key) for key in keys))
     store.close()

@@ -19,7 +19,7 @@ from kvstore.errors import (
 from kvstore.mvcc import deletes
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS, SLICE_KEYS_MAX
 from kvstore.mvcc.keys import META_LEASE_CLOCK, META_LEASED, META_NUMBER, lease_meta
-from kvstore.mvcc.lease_table import UNUSED_ENDS_MAX, LeaseTable
+from kvstore.mvcc.lease_table import STALE_ENTRIES_MAX, LeaseTable
 from kvstore.mvcc.leases import ADVANCE_MS_MAX, TTL_S_MAX, Lease, Renewed
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
@@ -46,7 +46,7 @@ def do(store: Store, request: Any) -> Any:
 
 
 def passes(store: Store, ms: int) -> None:
-    """Move the clock of the leases on."""
+    """Advance the lease clock."""
     end_ms = store.leases.clock_ms + ms
     while (now_ms := store.leases.clock_ms) < end_ms:
         to_ms = min(now_ms + ADVANCE_MS_MAX, end_ms)
@@ -142,7 +142,7 @@ def test_a_put_needs_its_lease(store: Store) -> None:
 
 
 def test_keys_of_a_large_delete_do_not_come_back_or_go_twice(store: Store) -> None:
-    """The records of their lease are removed later, and must not mislead anybody until then."""
+    """Their entries in the lease's index are removed later, and must be ignored until then."""
     filled(store, 1000)
     fill(
         store, grant(7), PutRequest(key=b"k000001", lease=7), PutRequest(key=b"k000002", lease=7), DELETE_ALL
@@ -331,9 +331,9 @@ def test_leases_survive_a_restart(store: Store, tmp_path: Path) -> None:
 def test_revoked_leases_leave_no_memory_behind() -> None:
     table = LeaseTable()
     table.take(lease_meta(1), Lease.begun(10, 0).packed())
-    for lease_id in range(2, 5 * UNUSED_ENDS_MAX):
+    for lease_id in range(2, 5 * STALE_ENTRIES_MAX):
         table.take(lease_meta(lease_id), Lease.begun(TTL_S_MAX, 0).packed())
         table.take(lease_meta(lease_id), None)
-    assert len(table._ends) <= UNUSED_ENDS_MAX + 2
+    assert len(table._expiries) <= STALE_ENTRIES_MAX + 2
     table.take(META_LEASE_CLOCK, META_NUMBER.pack(11_000))
     assert table.over(9) == [1]

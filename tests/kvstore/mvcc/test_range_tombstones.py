@@ -45,7 +45,7 @@ from tests.kvstore.helpers import (
 
 
 async def test_work_between_two_pauses_is_bounded(store: Store) -> None:
-    """Counted, not timed: records written at once. In every pause the store answers as before."""
+    """Counted, not timed: records written at once. At every yield point, reads see the old state."""
     filled(store)
     revision = store.revision
     store._db = batches = Batches(store._db)
@@ -114,13 +114,13 @@ async def test_deleted_records_are_removed_in_the_background(store: Store) -> No
 
 @pytest.mark.slow
 async def test_no_long_row_of_deletion_markers_remains(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """LevelDB merges a range before more records are removed there; less often in the history."""
+    """LevelDB compacts a range before more records are removed there; less often in the history."""
     monkeypatch.setattr(deletion_backlog, "BACKLOG_RECORDS_MAX", 1000)
     monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 3000)
     filled(store, 8000)
     sizes: dict[bytes, list[int]] = {LATEST: [], INDEX: [], EVENT: []}
     lying_before: list[int] = []
-    merge = store._sweeper._merge
+    merge = store._sweeper._compact_backlog
 
     def merge_and_look(ripe: Any) -> int:
         before = stored_keys(store)
@@ -130,11 +130,11 @@ async def test_no_long_row_of_deletion_markers_remains(store: Store, monkeypatch
         lying_before.append(before - stored_keys(store))
         return given_back
 
-    monkeypatch.setattr(store._sweeper, "_merge", merge_and_look)
+    monkeypatch.setattr(store._sweeper, "_compact_backlog", merge_and_look)
     store.start()
     fill(store, DELETE_ALL)
     fill(store, compact_request(store.revision))
-    await until(lambda: not store._range_tombstones and store.is_swept and not store._sweeper._is_resting)
+    await until(lambda: not store._range_tombstones and store.is_swept and not store._sweeper._is_suspended)
     assert stored_keys(store) == 0
     assert len(sizes[LATEST]) >= 7
     assert all(1000 <= each < 1000 + deletes.SLICE_KEYS_MAX for each in sizes[LATEST])
@@ -159,7 +159,9 @@ async def test_space_that_merges_have_given_back_is_not_asked_for_again(
     async def removed() -> None:
         fill(store, DELETE_ALL)
         fill(store, compact_request(store.revision))
-        await until(lambda: not store._range_tombstones and store.is_swept and not store._sweeper._is_resting)
+        await until(
+            lambda: not store._range_tombstones and store.is_swept and not store._sweeper._is_suspended
+        )
 
     monkeypatch.setattr(deletion_backlog, "BACKLOG_RECORDS_MAX", 1000)
     monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 1000)

@@ -77,7 +77,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.loop = asyncio.new_event_loop()
         self.slice_events_max = compaction.SLICE_EVENTS_MAX
         compaction.SLICE_EVENTS_MAX = 3  # so that a removal has a middle
-        # So that every delete of a range goes the long way, and one often meets others that still do.
+        # So that every range delete uses a range tombstone, and often overlaps unfinished ones.
         self.limits = [(module, name, getattr(module, name)) for module, name, _ in SMALL_LIMITS]
         for module, name, limit in SMALL_LIMITS:
             setattr(module, name, limit)
@@ -112,8 +112,8 @@ class StoreMachine(RuleBasedStateMachine):
         crashes=st.booleans(),
     )
     def apply_with_pauses(self, before: list[Any], request: Any, steps: int, crashes: bool) -> None:
-        """In a pause the state is exactly that before the command. After a crash in a pause it is as if the
-        command had never begun, although a part of it is on disk."""
+        """At a yield point, the state is exactly that before the command. After a crash there, it is as if
+        the command had never started, although a part of it is on disk."""
         first = self.log[-1].index + 1 if self.log else 1
         requests = [*before, request]
         group = [Command(first + i, 7, command_of(each)) for i, each in enumerate(requests)]

@@ -1,4 +1,4 @@
-"""Views: an overlay reads like a plain dict, and a view keeps its moment without a LevelDB snapshot."""
+"""Views: an overlay reads like a plain dict, and a view is point-in-time without a LevelDB snapshot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backup and restore of a store: the same state comes back, at index 0, and members insist on it
+"""Backup and restore of a store: the same state comes back, at index 0, and members require it as their base
 afterwards."""
 
 from __future__ import annotations
@@ -230,7 +230,7 @@ async def test_a_member_insists_on_its_restored_state(store: Store, tmp_path: Pa
     fill(store)
     path = tmp_path / "new"
     base = restored(await taken(store), path)
-    with pytest.raises(StateFailed, match="was restored"):
+    with pytest.raises(StateFailed, match="is from a backup, but this member is not"):
         open_or_rebuild(str(path))
     with pytest.raises(StateFailed, match="not what this member was restored to"):
         open_or_rebuild(str(path), base=Base(b"other".ljust(32), 0).packed())

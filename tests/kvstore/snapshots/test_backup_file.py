@@ -151,7 +151,7 @@ def test_whole_chunks_that_hold_nonsense_are_refused() -> None:
 
 def test_a_count_that_is_wrong_is_refused() -> None:
     data = next(snapshot_pieces(HEADER, [])) + bytes(8) + (1).to_bytes(8)
-    with pytest.raises(SnapshotDamaged, match="0 records, and says 1"):
+    with pytest.raises(SnapshotDamaged, match="0 records, but its trailer says 1"):
         read(data + hashlib.sha256(data).digest())
 
 

@@ -1,4 +1,4 @@
-"""Whoever reads an old state keeps its tables. On a full disk others need that space."""
+"""A reader of an old state pins its tables. On a full disk, that space is needed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.kvstore.helpers import fill, until
 
 
 async def test_a_full_disk_ends_backups(store: Store) -> None:
-    """They would keep what is deleted to make room."""
+    """They would pin the data that is deleted to free space."""
     fill(store, *(PutRequest(key=b"%d" % i, value=bytes(200_000)) for i in range(20)))
     backup = store.backup(1, 2, 3)
     await anext(backup)
@@ -47,7 +47,7 @@ async def test_a_full_disk_ends_hashes(store: Store, monkeypatch: pytest.MonkeyP
             store.hash_in_background(),
             *(asyncio.create_task(work) for work in (store.hash_all(), store.hash_revisions(0))),
         ]
-        await until(lambda: len(store._whole_reads) == 3)
+        await until(lambda: len(store._full_scans) == 3)
         store.note_space(is_short=True, is_critical=True)
         assert not store._database._views
         for each in hashes:

@@ -246,7 +246,7 @@ async def test_a_state_with_an_unexpected_index_ends_the_store(store: Store, oth
     store.on_failure = failures.append
     fill(other, PutRequest(key=b"k"), PutRequest(key=b"k"))
     sink = committed(store, taken(other))
-    with pytest.raises(StateFailed, match="it is at 2, not at 3"):
+    with pytest.raises(StateFailed, match="its index is 2, not 3"):
         store.restore(sink, 3)
     assert len(failures) == 1
     with pytest.raises(StateFailed):
@@ -274,7 +274,7 @@ async def test_a_corrupt_state_is_replaced_by_another_members(store: Store, othe
     again.close()
 
 
-# -- attempts that come to nothing
+# -- failed attempts
 
 
 async def test_a_sink_says_where_its_state_is_and_gives_a_long_check_up(
@@ -291,7 +291,7 @@ async def test_a_sink_says_where_its_state_is_and_gives_a_long_check_up(
     sink = written(store, taken(other))
     assert isinstance(sink, StateSink)
     sink.give_up()
-    with pytest.raises(StateFailed, match="not wanted"):
+    with pytest.raises(StateFailed, match="was cancelled"):
         sink.finish()
     sink.discard()
     assert slots(store) == ["slot-000001"]
@@ -314,9 +314,9 @@ async def test_an_attempt_that_is_discarded_leaves_nothing(store: Store, other: 
         sink.discard()
         sink.discard()
         assert slots(store) == ["slot-000001"]
-        with pytest.raises(StateFailed, match="given up"):
+        with pytest.raises(StateFailed, match="discarded"):
             sink.write(chunks[0].data)
-        with pytest.raises(StateFailed, match="given up"):
+        with pytest.raises(StateFailed, match="discarded"):
             sink.commit()
     assert records(store) == before
 
@@ -325,7 +325,7 @@ def test_the_next_attempt_takes_the_place_of_one_that_was_left(store: Store, oth
     filled(other, 2000)
     left = written(store, taken(other)[:1])
     install(store, other)
-    with pytest.raises(StateFailed, match="given up"):
+    with pytest.raises(StateFailed, match="discarded"):
         left.finish()
     assert (store.revision, store.applied_index) == (other.revision, other.applied_index)
 
@@ -350,7 +350,7 @@ def test_nothing_is_begun_in_a_closed_store(tmp_path: Path) -> None:
             call()
 
 
-# -- the end in the middle of it
+# -- shutdown during a switch
 
 
 @pytest.mark.parametrize("stage", ["begun", "written", "finished", "committed"])
@@ -395,11 +395,11 @@ async def test_a_store_that_is_closed_while_the_sink_works(
     finishing = asyncio.ensure_future(asyncio.to_thread(sink.finish))
     await asyncio.to_thread(counting.wait, DEADLINE_S)
     close = asyncio.ensure_future(asyncio.to_thread(store.close))
-    await until(lambda: sink._is_unwanted.is_set())  # type: ignore[attr-defined]
+    await until(lambda: sink._is_cancelled.is_set())  # type: ignore[attr-defined]
     assert not close.done()
     closing.set()
     await close
-    with pytest.raises(StateFailed, match="not wanted"):
+    with pytest.raises(StateFailed, match="was cancelled"):
         await finishing
     assert slots(store) == ["slot-000001"]
 

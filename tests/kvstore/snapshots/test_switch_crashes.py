@@ -240,7 +240,7 @@ def test_a_switch_that_fails_before_its_step_changes_nothing_and_after_it_ends_t
     sink.discard()
     assert store.applied_index == 1
     if step == "rename":
-        # That rename raised is no proof that nothing was renamed: what is there must stay, and the end tells.
+        # A failed rename may still have taken effect, so the new slot must stay. The next start decides.
         assert len(failures) == 1 and "which of two states" in str(failures[0])
         with pytest.raises(StateFailed):
             store.apply([put(2)], 2)

@@ -1,5 +1,5 @@
-"""A state sent to another member is the same there, whatever it holds, whatever is under way in it, and
-however often the transfer broke off. Anything that is not a state is refused."""
+"""A snapshot reproduces the state on another member, whatever it holds, whatever work is in progress, and
+however often the transfer is interrupted. An invalid snapshot is refused."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from kvstore.slices import run_at_once
 from kvstore.snapshots import chunks, source
-from kvstore.snapshots.chunks import Unpacking, pack_chunk, position_of
+from kvstore.snapshots.chunks import ChunkDecoder, pack_chunk, position_of
 from kvstore.storage import plyvel
 from kvstore.storage.errors import (
     HistoriesDiverged,
@@ -201,9 +201,9 @@ def test_pieces_are_of_about_one_size_and_a_large_record_goes_alone(store: Store
     found = taken(store)
     alone = [chunk for chunk in found if len(chunk.data) > 256 * 1024]
     assert len(alone) == 2  # as the newest version, and as an event
-    assert all(len(Unpacking().unpack(chunk.data)[1]) == 1 for chunk in alone)
+    assert all(len(ChunkDecoder().unpack(chunk.data)[1]) == 1 for chunk in alone)
     assert len(found) > 20
-    assert max(len(Unpacking().unpack(chunk.data)[1]) for chunk in found) < 2048  # no step is long
+    assert max(len(ChunkDecoder().unpack(chunk.data)[1]) for chunk in found) < 2048  # no step is long
 
 
 async def test_long_keys_make_no_long_positions(store: Store, other: Store, small_chunks: None) -> None:
@@ -330,7 +330,7 @@ def damaged_at(offset: int, path: Path) -> Store:
     return Store(str(path / "state"))
 
 
-# -- what is no state
+# -- invalid snapshots
 
 
 HEADER = pack_header(2, 2, 1, 0)
@@ -441,9 +441,9 @@ def test_records_that_are_no_state_are_refused(store: Store, name: str) -> None:
     assert not isinstance(caught.value, UnicodeError)
     sink = store._sink
     assert sink is not None
-    with pytest.raises(StateFailed, match="refused before"):
+    with pytest.raises(StateFailed, match="an earlier step has failed"):
         sink.write(as_chunks(state())[0].data)
-    with pytest.raises(StateFailed, match="refused before"):
+    with pytest.raises(StateFailed, match="an earlier step has failed"):
         sink.finish()
     with pytest.raises(StateError):
         sink.commit()
@@ -498,7 +498,7 @@ def test_every_cut_of_a_chunk_is_refused(store: Store) -> None:
     for size in range(len(GOOD)):
         if size not in ends:
             with pytest.raises(ValueError):
-                Unpacking().unpack(GOOD[:size])
+                ChunkDecoder().unpack(GOOD[:size])
     for end in ends[:-1]:  # cut between two records: it parses, and is not whole
         with pytest.raises(ValueError):
             written(store, [SnapshotChunk(GOOD[:end], b"")]).finish()
@@ -528,7 +528,7 @@ async def test_the_base_must_be_the_same(store: Store, tmp_path: Path) -> None:
     for base in (b"", b"another"):
         other = Store(str(tmp_path / f"other {base!r}"), base=base)
         assert other.is_lost == bool(base)
-        with pytest.raises(ValueError, match="does not stand on"):
+        with pytest.raises(ValueError, match="is not based on"):
             written(other, chunks).finish()
         other.close()
     other = Store(str(tmp_path / "lost"), base=b"the snapshot it began from")
@@ -555,7 +555,7 @@ def test_records_that_get_lost_on_the_way_to_the_disk_show(
     assert active_slot(other._path).endswith("slot-000001")
 
 
-# -- another history
+# -- diverged histories
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
@@ -575,7 +575,7 @@ def test_a_state_without_what_was_applied_here_is_refused_and_ends_this_member(
     sink = other.begin_restore()
     for chunk in taken(store):
         sink.write(chunk.data)
-    with pytest.raises(HistoriesDiverged, match="revision 102 is another change there"):
+    with pytest.raises(HistoriesDiverged, match="revision 102 differs there"):
         sink.finish()
     assert [type(failure) for failure in failures] == [HistoriesDiverged]
 

@@ -1,4 +1,4 @@
-"""One changed bit in the state of a member that can ask nobody: what is left is not thrown away."""
+"""After a flipped bit in the state of a member without peers, the remaining data is not discarded."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_a_state_that_nobody_can_rebuild_is_not_removed(tmp_path: Path) ->
     # The next start notices it (here at once, by the marker that a read leaves), as `serve` does.
     (table.parent / "CORRUPT").write_bytes(b"a read met it\n")
     store = open_or_rebuild(str(state))
-    with pytest.raises(StorageError, match="nobody else can, in a cluster of one"):
+    with pytest.raises(StorageError, match="in a cluster of one, restore from a backup"):
         await Node.start(config, store)
     assert lying(tmp_path / "data") >= before, "every acknowledged write is gone, for one bit"
 

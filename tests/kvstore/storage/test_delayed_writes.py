@@ -1,4 +1,4 @@
-"""A delayed batch changes no answer, and the store calls nothing durable that is not."""
+"""A delayed batch changes no response, and is never reported as durable before it is."""
 
 from __future__ import annotations
 

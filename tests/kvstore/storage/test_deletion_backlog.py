@@ -1,4 +1,4 @@
-"""LevelDB forgets deleted records, wherever the tables with their markers lie."""
+"""Deletion markers are compacted away, whichever level their tables are in."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ async def test_history_that_is_removed_while_somebody_reads_is_forgotten(
     view = store._view()
     fill(store, compact_request(store.revision))
     sweeping = store._sweeper
-    await until(lambda: store.is_swept and not sweeping._is_resting)
+    await until(lambda: store.is_swept and not sweeping._is_suspended)
     bound = EVENT + pack_revision(store.revision - len(keys) - 50, 0)
     assert store._db.approximate_size(EVENT, bound) == 0
     assert sum(1 for _ in view.keys(EVENT, EVENT_END)) == 10 * len(keys)

@@ -23,7 +23,7 @@ from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.storage import leveldb
 from kvstore.storage.database import Database
 from kvstore.storage.errors import StateCorrupt, StateFailed, StateFormatUnknown
-from kvstore.store import MIB, REST_S_MAX, Store, open_or_rebuild
+from kvstore.store import BACKPRESSURE_S_MAX, MIB, Store, open_or_rebuild
 from raft import Command, SnapshotMachine
 from tests.kvstore.files import active_slot, copy_state, flip, tables, tables_in
 from tests.kvstore.helpers import fill, put
@@ -85,8 +85,8 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 def test_what_leveldb_moves_to_disk_by_itself_is_a_prefix(tmp_path: Path) -> None:
-    """If allowed, LevelDB writes its memory table to disk when it is full: 32 MiB of the 75 written here. The
-    position in the table tells which commands it has, and it has exactly these."""
+    """If allowed, LevelDB flushes its memtable when it is full: 32 MiB of the 75 written here. The position
+    in the table identifies exactly the commands that it contains."""
     path = str(tmp_path / "state")
     root = Path(__file__).parents[3]
     done = subprocess.run([sys.executable, "-c", FILL_AND_DIE, path], cwd=root, timeout=120)
@@ -100,8 +100,8 @@ def test_what_leveldb_moves_to_disk_by_itself_is_a_prefix(tmp_path: Path) -> Non
 
 
 def test_leveldb_moves_nothing_to_disk_by_itself(tmp_path: Path) -> None:
-    """While the previous table is being written, or there are too many, the write that fills the memory table
-    waits, on the event loop. That took up to ten seconds."""
+    """While the previous table is being written, or level 0 is full, the write that fills the memtable blocks
+    the event loop, for up to ten seconds."""
     store = Store(str(tmp_path / "state"))
     for index in range(1, 601):
         store.apply([put(index, b"%04d" % index, os.urandom(64 * 1024))], index)
@@ -129,14 +129,14 @@ def test_applying_rests_while_a_flush_is_far_behind_and_goes_on_behind_it(tmp_pa
     while not store._is_flushing:
         pass
     work = store.apply_sliced([put(3)], 3)
-    assert [next(work) for _ in range(100)] == [REST_S_MAX] * 100
+    assert [next(work) for _ in range(100)] == [BACKPRESSURE_S_MAX] * 100
     assert store.applied_index == 2
     store._flushed_bytes = store._written_bytes - 15_000
-    assert next(work) == REST_S_MAX / 4, "half as far behind"
+    assert next(work) == BACKPRESSURE_S_MAX / 4, "half as far behind"
     assert next(work, "done") == "done", "slowed down, and not stopped"
     store._flushed_bytes = store._written_bytes - 40_000
     work = store.apply_sliced([put(4)], 4)
-    assert next(work) == REST_S_MAX
+    assert next(work) == BACKPRESSURE_S_MAX
     gate.set()
     flushing.join()
     assert list(work) == []
@@ -168,7 +168,7 @@ def test_a_flush_that_fails_says_so(store: Store) -> None:
             store.flush()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-    # It stays failed: nothing more is applied or read, and whoever runs it was told once.
+    # It stays failed: nothing more is applied or read, and `on_failure` was called once.
     with pytest.raises(StateFailed):
         store.apply([put(401)], 401)
     with pytest.raises(StateFailed):
@@ -177,8 +177,8 @@ def test_a_flush_that_fails_says_so(store: Store) -> None:
 
 
 def test_a_flush_that_moved_nothing_says_so(store: Store) -> None:
-    """LevelDB does not report that it could not begin the log of its next memory table. Then the Raft log
-    would be cut although the state is only in memory."""
+    """LevelDB does not report that it could not create the WAL for its next memtable. Unless that is
+    detected, the Raft log is truncated although the state is only in memory."""
     store.apply([put(1)], 1)
     assert store.flush() == 1
     store.apply([put(2)], 2)
@@ -186,12 +186,12 @@ def test_a_flush_that_moved_nothing_says_so(store: Store) -> None:
     newest = max(int(log.stem) for log in slot.glob("*.log"))
     for number in range(newest + 1, newest + 10):
         (slot / f"{number:06}.log").mkdir()  # in the way of any file of that name
-    with pytest.raises(StateFailed, match="has written nothing"):
+    with pytest.raises(StateFailed, match="the memtable was not flushed"):
         store.flush()
 
 
 def test_a_flush_that_leveldb_forgot_is_repeated(store: Store) -> None:
-    """It may take the request for a part of another thread's write."""
+    """LevelDB may group the request with another thread's write, and so drop it."""
 
     class Forgetful:
         asked = 0
@@ -365,13 +365,13 @@ print(sorted(os.getpriority(os.PRIO_PROCESS, int(task)) - here for task in os.li
 
 @pytest.mark.skipif(sys.platform != "linux", reason="niceness is of a whole process elsewhere")
 def test_merges_have_a_lower_priority_than_other_threads(tmp_path: Path) -> None:
-    """Only LevelDB's thread is nice. This needs a process of its own, since one thread serves all databases
-    of a process."""
+    """Only LevelDB's thread gets a lower priority. This needs a separate process, since one thread serves all
+    databases of a process."""
     root = Path(__file__).parents[3]
     command = [sys.executable, "-c", NICENESS_OF_ALL, str(tmp_path)]
     done = subprocess.run(command, cwd=root, timeout=120, capture_output=True, text=True, check=True)
     here = os.getpriority(os.PRIO_PROCESS, 0)
-    assert done.stdout.split("\n")[0] == str([0, min(leveldb.MERGES_NICENESS, 19 - here)])
+    assert done.stdout.split("\n")[0] == str([0, min(leveldb.COMPACTION_NICENESS, 19 - here)])
 
 
 def test_a_store_that_was_flushed_is_closed_without_waiting_for_the_disk(
@@ -393,7 +393,7 @@ def test_a_store_that_was_flushed_is_closed_without_waiting_for_the_disk(
 
 
 def test_tables_are_small_on_a_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """LevelDB merges many of them at once, and writes them all anew before it removes any."""
+    """LevelDB compacts many tables at once, and rewrites them all before it removes any."""
     free = SimpleNamespace(f_bavail=640, f_frsize=MIB)
     monkeypatch.setattr(os, "statvfs", lambda _: free)
     store = Store(str(tmp_path / "state"), flush_bytes=32 * MIB)

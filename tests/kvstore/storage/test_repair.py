@@ -1,4 +1,4 @@
-"""Deleted records that are back in a state which an earlier release has written are removed again."""
+"""The repair removes deleted records that have reappeared in a state written by release c576c7b."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_a_state_that_has_lost_an_older_value_is_corrupt(
 ) -> None:
     with_history(store)
     lost_at(store, EVENT, 8)
-    for said in ("it has lost what was put at revision 8", "no whole state has replaced the damaged one"):
+    for said in ("it has lost what was put at revision 8", "the corrupt state has not been rebuilt yet"):
         caplog.clear()
         again = open_or_rebuild(store._path)
         assert not records(again).keys() & {LATEST + b"a", LATEST + b"b"}
@@ -153,7 +153,7 @@ def test_a_delete_under_way_is_left_alone(store: Store, monkeypatch: pytest.Monk
 
 
 def test_a_state_is_looked_through_once(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is looked through again if another program has opened it meanwhile."""
+    """It is checked again if another program has opened it meanwhile."""
     looks: list[Any] = []
     monkeypatch.setattr(repair, "repair_state", lambda *state: looks.append(state) or 0)
     fill(store, PutRequest(key=b"k"))

@@ -182,7 +182,7 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         client.task.cancel()
         hub.close(client.stream)
         client.check(model)
-    assert not store.feed.followers
+    assert not store.feed.subscribers
     assert hub.watcher_count == hub.waiting.size_bytes == 0
 
 
