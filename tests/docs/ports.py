@@ -10,7 +10,8 @@ from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT
 from quorumlog_cli.cluster.settings import PORTS_PER_NODE, SIZE_MAX
 from tests.ports import free_port, port_block
 
-_PORT = re.compile(r"(127\.0\.0\.1:|localhost:|\bport[= ]|_PORT=)(\d{4,5})\b")
+_PORT = re.compile(r"(127\.0\.0\.1:|localhost:|\bport[= ]|_PORT=)(\d{4,5})\b(?!-\d)")
+"""Ranges of ports stay as they are: nobody listens on one."""
 _LISTENS = re.compile(r'(?:\bport[= ]|"runserver", "127\.0\.0\.1:|_port\("127\.0\.0\.1:)(\d{4,5})\b')
 
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from quorumlog.initiator import DEFAULT_URLS
-from quorumlog_cli.cluster.record import FIRST_PORT
+from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT
 from tests.docs.environment import Environment
 from tests.docs.output import is_as_shown
 from tests.docs.pages import EXAMPLES, Command, File, Program, Step
@@ -72,6 +72,10 @@ class Reader:
         addresses = {
             "QUORUMLOG_ENDPOINTS": f"127.0.0.1:{FIRST_PORT}",
             "QUORUMLOG_COORDINATOR": DEFAULT_URLS,
+            # For `quorumlog serve` without flags.
+            "QUORUMLOG_LISTEN_CLIENT_URLS": f"http://localhost:{FIRST_PORT}",
+            "QUORUMLOG_LISTEN_PEER_URLS": f"http://localhost:{FIRST_PORT + 1}",
+            "QUORUMLOG_LISTEN_COORDINATOR_URLS": f"http://localhost:{FIRST_COORDINATOR_PORT}",
         }
         variables = {name: self._ports.replace(value) for name, value in addresses.items()}
         return variables | {
