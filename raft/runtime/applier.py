@@ -1,9 +1,9 @@
-"""Applies committed entries to the state machine, in slices, so that they never hold up the loop for long.
-After a slice, begins a flush if one is due (`Applier.flush`).
+"""Applies committed entries to the state machine, in slices, so that they never block the event loop for
+long. After a slice, begins a flush if one is due (`Applier.flush`).
 
 A slice is one call of StateMachine.apply: large enough that many commands share one atomic write, and small
-enough that a few slices fit into the time budget of a turn. Then the event loop goes on: heartbeats go out
-while a long log is replayed.
+enough that a few slices fit into the time budget of a turn. Then the event loop runs again, so heartbeats are
+sent while a long log is replayed.
 
 An error raised *by* apply stops the node. Other nodes have applied the same command, or will, and a state
 without it would differ from theirs.
@@ -45,7 +45,7 @@ class Waiting(Protocol):
 _Work: TypeAlias = Generator[float | None, None, Sequence[object]]
 
 
-class _Group(NamedTuple):
+class _Slice(NamedTuple):
     """The slice of the log that is being applied."""
 
     entries: Sequence[Entry]
@@ -76,7 +76,7 @@ class Applier:
     ) -> None:
         """`queued_index`: the index before the first entry that will be submitted. `flushed` is called after
         each flush. `flush_bytes`: flush after this much of the log, even if the machine sees no reason to:
-        commands that change nothing fill the log all the same, and it is only cut up to the last flush.
+        commands that change nothing fill the log all the same, and it is only compacted up to the last flush.
         `wake_later(seconds)`: call `run` again after this time."""
         self._machine = machine
         self._run_id = run_id
@@ -85,35 +85,34 @@ class Applier:
         self._budget_s = budget_s
         self._flush_bytes = flush_bytes
         self._flush_worker = flush_worker
-        self._told_flushed = flushed
+        self._on_flushed = flushed
         self._wake_later = wake_later
         self._failed = failed
         self._stats = stats
         self._queue: deque[Sequence[Entry]] = deque()
         self.is_busy = False
         """Whether entries wait to be applied, or are being applied."""
-        self._group: _Group | None = None
-        """The slice under way, if the machine yielded in the middle of it."""
+        self._slice: _Slice | None = None
+        """The slice in progress, if the machine yielded in the middle of it."""
         self._apply_sliced = getattr(machine, "apply_sliced", None)
         self._queued_index: LogIndex = queued_index
         self._begun_index: LogIndex = queued_index
-        """Last entry of the newest group."""
+        """The last index of the most recently started slice."""
         self._queued_bytes = 0
         self._flushed_bytes = 0
         """`_queued_bytes` when the last flush began."""
         self._flushing = False
-        self._rest_until_s = 0.0
-        """The machine asked for a rest, because its disk is behind."""
+        self._throttled_until_s = 0.0
+        """Backpressure: the state machine asked for a delay until this time, because its disk is behind."""
         self.is_waiting = False
         """Nothing is applied, because the state is lost or about to be replaced."""
         self.flushed_index: LogIndex = machine.applied_index
-        """Through which index the state is certainly durable, by what was there at the start and by flushes
-        since."""
+        """The index up to which the state is certainly durable: as found at startup, or as flushed since."""
 
     @property
     def has_work(self) -> bool:
         """Whether `run` would do something."""
-        return self.is_busy and not self.is_waiting and self._clock() >= self._rest_until_s
+        return self.is_busy and not self.is_waiting and self._clock() >= self._throttled_until_s
 
     @property
     def is_idle(self) -> bool:
@@ -139,22 +138,22 @@ class Applier:
         no slice was finished. Raises StateMachineError."""
         applied_index: LogIndex = 0
         now_s = self._clock()
-        if self.is_waiting or now_s < self._rest_until_s:
+        if self.is_waiting or now_s < self._throttled_until_s:
             return applied_index
         end_s = now_s + self._budget_s
-        while self._group is not None or self._queue:
-            if self._group is None:
-                self._group = self._begin(self._queue.popleft())
-            if self._step(self._group):
-                applied_index = self._group.entries[-1].index
-                self._group = None
-            if self._clock() >= end_s or self._rest_until_s > now_s:
+        while self._slice is not None or self._queue:
+            if self._slice is None:
+                self._slice = self._begin(self._queue.popleft())
+            if self._step(self._slice):
+                applied_index = self._slice.entries[-1].index
+                self._slice = None
+            if self._clock() >= end_s or self._throttled_until_s > now_s:
                 break
-        self.is_busy = self._group is not None or bool(self._queue)
+        self.is_busy = self._slice is not None or bool(self._queue)
         return applied_index
 
     def flush(self) -> None:
-        """Begin a flush, unless one is under way or the state is about to be replaced. Raises RaftError."""
+        """Begin a flush, unless one is in progress or the state is about to be replaced. Raises RaftError."""
         if not self._flushing and not self.is_waiting:
             self._finish_write()
             self._flushing = True
@@ -162,20 +161,20 @@ class Applier:
             self._flush_worker.submit(self._machine.flush, self._flushed)
 
     def restored(self, index: LogIndex) -> None:
-        """Go on after a snapshot at `index`, which is durably the state now. It contains what is queued up
-        to there."""
+        """Resume after a snapshot at `index` has durably replaced the state. Queued entries that it covers
+        are dropped."""
         queued = [entry for entries in self._queue for entry in entries if entry.index > index]
         self._queue.clear()
         self._queued_index = max(self._queued_index, index)
         self._begun_index = index
         for start, end in _slices(queued)[0]:
             self._queue.append(queued[start:end])
-        self.is_busy = self._group is not None or bool(queued)
+        self.is_busy = self._slice is not None or bool(queued)
         self.flushed_index = index
         self.is_waiting = False
 
     def flush_now(self, done: Callable[[], None]) -> None:
-        """Do the last flush, after one that may be under way, and then call `done`."""
+        """Do the final flush, after any that is in progress, and then call `done`."""
 
         def finished(index: Any, error: BaseException | None) -> None:
             self._flushed(index, error)
@@ -207,15 +206,15 @@ class Applier:
             )
             return
         if index > self._begun_index:
-            # The log would lose entries that are in no durable state.
+            # Compaction would drop entries that no durable state contains.
             self._failed(
                 StateMachineError(f"the state machine flushed {index}, it was given {self._begun_index}")
             )
             return
         self.flushed_index = max(self.flushed_index, index)
-        self._told_flushed()
+        self._on_flushed()
 
-    def _begin(self, entries: Sequence[Entry]) -> _Group:
+    def _begin(self, entries: Sequence[Entry]) -> _Slice:
         commands: list[Command] = []
         sequences: list[int] = []
         unpack = ORIGIN.unpack_from
@@ -238,23 +237,23 @@ class Applier:
             raise InvariantViolation(f"entry {entries[0].index} is to be applied after {self._begun_index}")
         self._begun_index = applied_index
         if self._apply_sliced is not None:
-            return _Group(entries, commands, sequences, self._apply_sliced(commands, applied_index))
-        return _Group(entries, commands, sequences, _whole(self._machine, commands, applied_index))
+            return _Slice(entries, commands, sequences, self._apply_sliced(commands, applied_index))
+        return _Slice(entries, commands, sequences, _apply_unsliced(self._machine, commands, applied_index))
 
-    def _step(self, group: _Group) -> bool:
-        """Go on with `group`. Return whether it is finished; then its callers have their results, and a
-        flush has begun if one is due."""
+    def _step(self, current: _Slice) -> bool:
+        """Run the next step of a slice. Return whether it is finished; then its callers have their results,
+        and a flush has begun if one is due."""
         try:
-            rest_s = next(group.work)
-            if rest_s:
-                self._rest_until_s = self._clock() + rest_s
-                self._wake_later(rest_s)
+            delay_s = next(current.work)
+            if delay_s:
+                self._throttled_until_s = self._clock() + delay_s
+                self._wake_later(delay_s)
             return False
         except StopIteration as stop:
             results = stop.value
         except Exception as error:
             raise _fatal("apply", error) from error
-        entries, commands, sequences, _ = group
+        entries, commands, sequences, _ = current
         if not hasattr(results, "__len__"):
             name = type(results).__name__
             raise StateMachineError(f"apply of the state machine returned {name}, not a list of results")
@@ -263,7 +262,7 @@ class Applier:
                 f"the state machine returned {len(results)} results for {len(sequences)} commands"
             )
         if self._machine.applied_index != entries[-1].index:
-            # At the next start it would get the same entries again, or never those that it left out.
+            # After a restart it would apply some entries twice, or skip some.
             raise StateMachineError(
                 f"the state machine is at {self._machine.applied_index} after it applied {entries[-1].index}"
             )
@@ -279,7 +278,7 @@ class Applier:
         return True
 
 
-def _whole(machine: StateMachine, commands: Sequence[Command], applied_index: LogIndex) -> _Work:
+def _apply_unsliced(machine: StateMachine, commands: Sequence[Command], applied_index: LogIndex) -> _Work:
     """Wrap `apply` of a machine that never yields as a generator, like `apply_sliced`."""
     yield from ()
     return machine.apply(commands, applied_index)

@@ -19,11 +19,11 @@ from raft.transport.options import TransportOptions
 MIB = 1024 * 1024
 
 _ANY_ID = 1
-"""Stands for an id that only the data directory knows, while the other settings are checked."""
+"""A placeholder for an id that only the data directory knows, while the other settings are checked."""
 
 LOG_STALL_TICKS_MIN = 4
-"""Twice what the core gets at once after a pause, so that a write which returned meanwhile is noticed
-first."""
+"""Twice the number of ticks that the core gets after a process pause, so that a write which completed during
+the pause is noticed before it counts as a stall."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,7 +208,8 @@ class NodeConfig:
 
     @property
     def log_stall_ticks(self) -> int:
-        """How long one write of the log may take. An election timeout, and more than is given at once."""
+        """How long a log write may take before it counts as a stall: an election timeout, but at least
+        LOG_STALL_TICKS_MIN."""
         return max(self.election_timeout_ticks, LOG_STALL_TICKS_MIN)
 
     @property

@@ -36,7 +36,7 @@ class Deadlines(Generic[T]):
         """Add a pair (due_s, item)."""
 
     def pop_due(self, now_s: float) -> list[T]:
-        """Take everything whose time has come."""
+        """Remove and return the items that are due."""
         self._sort_added()
         due: list[T] = []
         last_slot = int(now_s / self._slot_s)

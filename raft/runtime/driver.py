@@ -1,22 +1,23 @@
-"""The loop around the core: give it everything that has arrived, take one Ready, do what that asks for.
+"""The loop around the core: feed it everything that has arrived, take one Ready, and process that.
 
     inbox (messages, proposals, reads, ticks, finished writes) -> core -> Ready
         Ready.messages -> transport      at once
         Ready.append   -> log writer     -> publish, append_done, replies out
-        Ready.apply    -> state machine  -> results to whoever waits, apply_done
-        Ready.reads    -> whoever waits  once the state machine has applied enough
+        Ready.apply    -> state machine  -> results to the callers, apply_done
+        Ready.reads    -> waiting reads  once the state machine has applied enough
         Ready.snapshots_wanted -> snapshots/sender.py;  what comes in -> snapshots/receiver.py
     under an ack policy, acks/tracker.py sees all this, and tells the core how far it may commit
 
-`_turn` is one round of this, and the hottest code of the product. Everything that arrives in one turn of the
-event loop goes in together, so that batches form by themselves. A turn that would take too long leaves the
-rest to the next one.
+A turn (`_turn`) is one iteration of this loop, and the hottest code of the product. Everything that arrives
+in one iteration of the event loop is processed together, so batches form naturally. A turn that exceeds its
+time budget leaves the rest to the next one.
 
-Nothing here decides anything about Raft. What matters here is order: a reply leaves only after the write that
-it promises (ready.py, step 4), and a future gets its result only after the entry was applied on this node.
+Nothing here decides anything about Raft. What matters here is order: a reply is sent only after the write
+that it acknowledges is durable (ready.py, step 4), and a future gets its result only after the entry was
+applied on this node.
 
-After a crash, what the log writer was given and had not reported may or may not be on disk, and nobody was
-told that it is. The futures died with the process, so their callers do not know the outcome.
+After a crash, appends that the log writer had not reported as durable may or may not be on disk; none of them
+was acknowledged. The futures died with the process, so their callers do not know the outcome.
 """
 
 from __future__ import annotations
@@ -56,9 +57,9 @@ from raft.transport.interface import ClusterDescription, Pipe, PipeBroken
 
 logger = logging.getLogger(__name__)
 
-TICKS_AT_ONCE_MAX = 2
-"""Ticks given to the core after the loop was blocked. Our own stall does not prove that the leader is dead:
-its heartbeats wait in the socket, and must be read before more time passes."""
+CATCH_UP_TICKS_MAX = 2
+"""The most ticks that the core gets at once after the event loop was blocked. Our own stall does not prove
+that the leader is dead: its heartbeats wait in the socket, and must be read before more time passes."""
 
 BUSY_DELAY_S = 0.001
 """The loop counts as busy if ticks are later than this on average: 1.7 ms with 32 sagas in flight, 0.4 ms
@@ -66,11 +67,11 @@ with one."""
 TICKS_AVERAGED = 8
 
 FLUSHES_PER_LOG = 4
-"""The state is flushed at least this often while a full log is written."""
+"""The state machine is flushed at least this many times per `log_bytes_max` of log."""
 
 COMMIT_DELAY_S = 0.005
-"""How long a leader waits for an append that tells the followers of a commit; up to twice as long if another
-commit follows. With few writes at a time, the next one usually comes sooner."""
+"""How long a leader waits for an append on which to piggyback a new commit index; up to twice as long if
+another commit follows. With few writes at a time, the next one usually comes sooner."""
 
 NEVER_BYTES = 1 << 62
 
@@ -79,7 +80,7 @@ class Driver:
     """Runs one member. Implements TransportHandler. Owned by Node, which starts and stops it."""
 
     def __init__(self, config: NodeConfig, parts: Parts, fatal: Callable[[BaseException], None]) -> None:
-        """`fatal` gets what stops the node."""
+        """`fatal` is called with the error that stops the node."""
         self._loop = loop = asyncio.get_running_loop()
         self._config = config
         self._log_bytes_max = config.log_bytes_max
@@ -124,11 +125,11 @@ class Driver:
         self._refused: list[NodeId] = []
         self._unsent: list[Message] = []
         self._ticks_due, self._are_ticks_overdue = 0, False
-        # The loop's calls
+        # Scheduled callbacks
         self._turn_due, self._stopped = False, False
         self._tick_timer: asyncio.TimerHandle | None = None
         self._commit_timer: asyncio.TimerHandle | None = None
-        self._next_tick_s = self._next_note_s = 0.0
+        self._next_tick_s = self._next_high_water_s = 0.0
         self._tick_delay_s = 0.0
         """How late ticks are, on average."""
 
@@ -194,7 +195,7 @@ class Driver:
             stall_ticks=config.log_stall_ticks,
             exit_ticks=config.log_stall_exit_ticks,
             stats=self.stats,
-            told=self._core.log_stalled,
+            stall_changed=self._core.log_stalled,
             failed=self._fail,
         )
 
@@ -237,7 +238,7 @@ class Driver:
         )
 
     def start(self) -> None:
-        """Start the clock, unless a fatal error came up while the network started."""
+        """Start ticking, unless a fatal error occurred while the transport was starting."""
         if self._stopped:
             return
         self._next_tick_s = self._loop.time() + self._config.tick_interval_s
@@ -247,7 +248,7 @@ class Driver:
         self.wake()
 
     def stop(self) -> None:
-        """Do nothing more: take in no message, send none, apply nothing."""
+        """Stop receiving messages, sending them and applying entries."""
         self._stopped = True
         if self.snapshots is not None:
             self.snapshots.stop()
@@ -258,10 +259,11 @@ class Driver:
         self._rounds.cancel_timer()
         self._messages.clear()
 
-    # What arrives
+    # Inputs
 
     def _why_leaderless(self) -> str:
-        """Return the end of an error's text: which members this one lacks, and why."""
+        """Return a suffix for error messages that says which members this one is not connected to, and
+        why."""
         absent = sorted(set(self.group.members.others) - self._transport.connected())
         if not absent:
             return ""
@@ -277,7 +279,7 @@ class Driver:
 
     @property
     def own_leadership(self) -> NodeId:
-        """The own id if this node leads, else NO_NODE."""
+        """This node's id if it is the leader, else NO_NODE."""
         return self._core.node_id if self._core.role is Role.LEADER else NO_NODE
 
     def transfer(self, target: NodeId) -> asyncio.Future[None]:
@@ -320,18 +322,20 @@ class Driver:
 
     async def serve_pipe(self, node_id: NodeId, pipe: Pipe) -> None:
         if self.snapshots is None or self._stopped:
-            raise PipeBroken("this member takes no snapshot")
+            raise PipeBroken("this member does not accept snapshots")
         await self.snapshots.serve(node_id, pipe)
 
     @property
     def is_drained(self) -> bool:
         """Whether no local caller waits for work in flight."""
         acks = self.leader_acks
-        return not (self.proposals.handed_count or len(self.reads) or (acks is not None and acks.has_waiting))
+        return not (
+            self.proposals.in_flight_count or len(self.reads) or (acks is not None and acks.has_waiting)
+        )
 
     def fail_all(self, fault: BaseException | None) -> None:
-        """End every waiting call, now that this node has stopped, with an error that says what is known. Its
-        cause is the `fault` that stopped the node, if one did."""
+        """Fail every pending call after this node has stopped, with an error that says what is known of its
+        outcome. If a `fault` stopped the node, it becomes the cause of these errors."""
         self.proposals.fail_all(fault)
         if self.leader_acks is not None:
             self.leader_acks.fail_all(fault)
@@ -370,8 +374,8 @@ class Driver:
         self.wake()
 
     def _compact(self) -> None:
-        """Drop the part of the log that nobody needs. Without snapshots all of it stays, since a member that
-        is far behind could not catch up."""
+        """Compact the log. Without snapshots the whole log is kept, since otherwise a member that is far
+        behind could not catch up."""
         if self.snapshots is None or self._stopped:
             return
         flushed_index = self.applier.flushed_index
@@ -387,7 +391,7 @@ class Driver:
         self._log_bytes_max = bytes_max
         if is_less and not self._stopped:
             try:
-                self.applier.flush()  # then the log is cut up to there
+                self.applier.flush()  # the log is then compacted up to the flushed index
             except RaftError as error:
                 self._fail(error)
 
@@ -398,10 +402,11 @@ class Driver:
         self._tick_delay_s += (delay_s - self._tick_delay_s) / TICKS_AVERAGED
         self._core.gather(self._tick_delay_s > BUSY_DELAY_S)
         due = 1 + int(delay_s / interval_s)
-        given = min(due, TICKS_AT_ONCE_MAX)
+        given = min(due, CATCH_UP_TICKS_MAX)
         self.stats.ticks += given
         self.stats.ticks_skipped += due - given
-        # If the core has not had the last ticks yet, messages came without end. Now they have to wait.
+        # If the previous ticks are still pending, a steady stream of messages has starved them. They now take
+        # priority.
         self._are_ticks_overdue = self._ticks_due > 0
         self._ticks_due = given
         self._next_tick_s += due * interval_s
@@ -431,27 +436,27 @@ class Driver:
             self.leader_acks.expire(now_s)
         self.proposals.expire(now_s)
         self.reads.expire(now_s)
-        if now_s >= self._next_note_s:
-            self._next_note_s = now_s + self._config.high_water_interval_s
+        if now_s >= self._next_high_water_s:
+            self._next_high_water_s = now_s + self._config.high_water_interval_s
             self.writer.note_high_water()
 
     # Turns
 
     def wake(self) -> None:
-        """Take a turn in the next round of the event loop."""
+        """Schedule a turn for the next iteration of the event loop."""
         if not self._turn_due and not self._stopped:
             self._turn_due = True
             self._loop.call_soon(self._turn_soon)
 
-    def _wake_later(self, rest_s: float) -> None:
-        self._loop.call_later(rest_s, self.wake)
+    def _wake_later(self, delay_s: float) -> None:
+        self._loop.call_later(delay_s, self.wake)
 
     def _turn_soon(self) -> None:
         self._turn_due = False
         self._turn()
 
     def _turn(self, *, is_after_write: bool = False) -> None:
-        """Give the core what has arrived, do what its Ready asks for, and apply what is committed."""
+        """Feed the core what has arrived, process its Ready, and apply what is committed."""
         if self._stopped:
             return
         core = self._core
@@ -461,9 +466,9 @@ class Driver:
                 self._feed_reports(outgoing)
             if self._messages or self._ticks_due or self._refused:
                 self._feed_messages()
-            # While a write is under way, proposals gather. They could not be written earlier, and to send
-            # them in ones and twos costs every member more than one sync takes. After each write they go
-            # in any case, so that a follower whose disk is never idle forwards them too.
+            # While a log write is in progress, proposals accumulate. They could not be written any earlier,
+            # and sending them in ones and twos costs every member more time than one sync takes. They are
+            # always fed after a write, so that a follower whose disk is never idle forwards them too.
             is_writable = is_after_write or not self.writer.is_busy
             if is_writable and self.leader_acks is not None:
                 self.leader_acks.feed()
@@ -478,8 +483,8 @@ class Driver:
                 self._take(core.ready(), outgoing)
             if outgoing:
                 self._transport.send(outgoing)
-            if self.write_times.is_following:
-                self._follow_write()
+            if self.write_times.is_sampling:
+                self._update_write_times()
             if self.applier.is_busy and (applied_index := self.applier.run()):
                 self._applied(applied_index)
             if self.acks.needs_judging:
@@ -497,7 +502,7 @@ class Driver:
             self.wake()
 
     def _share_round(self, *, has_own: bool) -> None:
-        """Give the core the proposals of all members together, unless they still wait for another one."""
+        """Give the core the proposals of all members together, unless the round still waits for a member."""
         core, rounds = self._core, self._rounds
         if has_own:
             rounds.note(core.node_id, self.proposals.patience_s)
@@ -507,24 +512,25 @@ class Driver:
             if has_own:
                 self.proposals.feed()
 
-    def _tell_commits_later(self) -> None:
+    def _schedule_commit_broadcast(self) -> None:
         self._commit_timer = self._loop.call_later(
-            COMMIT_DELAY_S, self._tell_commits, self._core.commit_index
+            COMMIT_DELAY_S, self._broadcast_commit, self._core.commit_index
         )
 
-    def _tell_commits(self, commit_index: LogIndex) -> None:
+    def _broadcast_commit(self, commit_index: LogIndex) -> None:
         self._commit_timer = None
         core = self._core
         if not core.owes_commits:
             return
         if core.commit_index > commit_index:
-            self._tell_commits_later()  # an append has probably told of the first one
+            self._schedule_commit_broadcast()  # an append has probably carried the earlier commit
         else:
             core.tell_commits()
             self.wake()
 
     def _feed_reports(self, outgoing: list[Message]) -> None:
-        """Tell the core what is durable and what was not sent. Add the replies that may leave now."""
+        """Tell the core what is durable and what was not sent. Add the replies that may now be sent to
+        `outgoing`."""
         written, self._written = self._written, []
         for append in written:
             self._finish(append, outgoing)
@@ -549,13 +555,13 @@ class Driver:
             self.tracker.append_done()
         if append.ends_recovery:
             self.first_vote.recovered()
-            logger.info("all that was lost is here again: this member has its vote back")
+            logger.info("recovery is complete: this member has its vote back")
         outgoing.extend(append.replies)
         if append.snapshot is not None and self.snapshots is not None:
             self.snapshots.log_replaced()
 
     def _feed_messages(self) -> None:
-        """Give the core the messages, and then the ticks. For the order see TICKS_AT_ONCE_MAX."""
+        """Give the core the messages, and then the ticks. For the order see CATCH_UP_TICKS_MAX."""
         if self._messages:
             end_s = self._loop.time() + self._config.turn_budget_s
             while self._messages:
@@ -573,7 +579,8 @@ class Driver:
                 if self._loop.time() >= end_s:
                     break
         if not self._messages:
-            # Only after its last messages: one that the core got later would make the leader seem alive.
+            # Report a refused connection only after that peer's last messages: one that the core got later
+            # would make the leader seem alive.
             for node_id in self._refused:
                 self._core.leader_unreachable(node_id)
             self._refused.clear()
@@ -586,7 +593,7 @@ class Driver:
             self._are_ticks_overdue = False
 
     def _take(self, ready: Ready, outgoing: list[Message]) -> None:
-        """Do what the core asks for. Add messages that may leave at once to `outgoing`."""
+        """Process a Ready. Add the messages that may be sent immediately to `outgoing`."""
         if ready.soft_state is not None or self._core.role is not Role.LEADER:
             self.quiet_time.take(ready, self._core.role, self._core.commit_index)
         if ready.is_set_back:
@@ -595,7 +602,7 @@ class Driver:
             self._tell_acks(ready)
         outgoing.extend(ready.messages)
         if ready.append is not None:
-            if ready.append.entries and self._core.role is Role.LEADER and not self.write_times.is_following:
+            if ready.append.entries and self._core.role is Role.LEADER and not self.write_times.is_sampling:
                 if self._loop.time() >= self.write_times.due_s:
                     self.write_times.begin(self.tracker.view, ready.append.entries[-1].index)
             if self.writer.submit(ready.append):
@@ -603,12 +610,14 @@ class Driver:
             elif ready.append.snapshot is not None and self.snapshots is not None:
                 self.snapshots.append_held_back()
         if ready.owes_commits and self._commit_timer is None:
-            self._tell_commits_later()
+            self._schedule_commit_broadcast()
         for node_id in ready.snapshots_wanted:
             if self.snapshots is not None:
                 self.snapshots.want(node_id)
             else:
-                logger.error("member %x needs a snapshot, and this state machine makes none", node_id)
+                logger.error(
+                    "member %x needs a snapshot, but the state machine does not support them", node_id
+                )
         if ready.apply is not None:
             if self.group.changes.waiting:
                 self.group.changes.committed(ready.apply.entries)
@@ -636,24 +645,24 @@ class Driver:
             self.wake()
 
     def _tell_acks(self, ready: Ready) -> None:
-        """Pass on what concerns writes that wait for acknowledgements, before any entry of this Ready is
-        applied."""
+        """Pass progress, policy and term changes to the writes that wait for acknowledgements, before any
+        entry of this Ready is applied."""
         if (view := self.tracker.take(ready)) is not None:
             self.acks.progress_reported(view)
         if ready.membership is not None:
             self.acks.policy_committed(ready.membership.committed.ack, self.tracker.policy_begin_index)
         if ready.soft_state is not None:
             self.acks.term_began(ready.soft_state.term)
-            # Another leader does not know that somebody waits here.
-            self.acks.ask_for_news()
+            # A new leader does not know that writes here are waiting for its reports.
+            self.acks.request_reports()
 
     def _applied(self, applied_index: LogIndex) -> None:
-        """Tell everybody who may wait for it that the state machine has come this far."""
+        """Report the new applied index to every component that may be waiting for it."""
         self._core.apply_done(applied_index)
         if self.tracker.is_needed:
             self.tracker.apply_done()
-        if self.write_times.is_following:
-            self._follow_write()
+        if self.write_times.is_sampling:
+            self._update_write_times()
         if self.acks.is_needed:
             self.acks.applied_here(applied_index)
         if self.reads.unapplied:
@@ -662,7 +671,7 @@ class Driver:
             # The first entry of a new leader was applied: proposals lost with the old one can be retried.
             self.wake()
 
-    def _follow_write(self) -> None:
+    def _update_write_times(self) -> None:
         self.write_times.update(self.tracker.view, self._core.commit_index, self._core.applied_index)
 
     def _fail(self, error: BaseException) -> None:

@@ -57,7 +57,7 @@ class NodeFactories:
     make_tracker: Callable[[Raft], AckTracker] = AckTracker
     open_log: OpenLog = open_log
     random_bits: RandomBits = secrets.randbits
-    """For the run id, the numbers of snapshots, and the seed of the core's own generator. No two processes
-    may ever draw the same numbers."""
+    """For the run id, snapshot ids, and the seed of the core's own generator. No two processes may ever draw
+    the same numbers."""
     clock_s: Callable[[], float] = machine_s
-    """For QuietTime. With another one, a restarted process does not know for how long it was down."""
+    """For QuietTime. With any other clock, a restarted process cannot tell how long it was down."""

@@ -59,7 +59,7 @@ _CONTAINERS: Final = frozenset({dict, list})
 
 
 def encode_command(command: object) -> bytes:
-    """Return what the log has for a command: bytes as they are, a list or a dict as JSON. Raises TypeError,
+    """Encode a command for the log: bytes as they are, a list or a dict as JSON. Raises TypeError,
     ValueError."""
     if isinstance(command, bytes | bytearray | memoryview):
         return bytes(command)
@@ -75,11 +75,12 @@ def encode_command(command: object) -> bytes:
 
 
 def _decode_command(data: bytes) -> Any:
-    """Raises ValueError: at all members, or at none."""
+    """Decode a command. Raises ValueError deterministically: at all members, or at none."""
     if _is_too_deep(data):
         raise ValueError(_TOO_DEEP)
     try:
-        # Only as UTF-8. In UTF-16, which `json` takes too, other bytes are quotes, and the depth is wrong.
+        # Only as UTF-8. In UTF-16, which `json` also accepts, quotes are encoded differently, and the depth
+        # check would be wrong.
         return json.loads(data.decode("utf-8-sig"))
     except ValueError:
         raise ValueError("the command is not JSON") from None
@@ -148,8 +149,8 @@ class JsonMachine(Generic[S]):
         self._lock = Lock()
         """Held while the state is changed, or written as JSON by the thread of `flush`."""
         self._is_interrupted = False
-        """Whether `apply` has ended halfway, as by a MemoryError. The state is of no index then, and a
-        `flush` that has waited for the lock must not write it."""
+        """Whether `apply` was interrupted, for example by a MemoryError. The state then corresponds to no
+        index, and a `flush` that has waited for the lock must not write it."""
         self._first_image = _Image(0, _encode_state(state))
         self._flush_after_bytes = 1
         self._use(self._first_image)
@@ -212,7 +213,7 @@ class JsonMachine(Generic[S]):
         except (MemoryError, RecursionError):
             raise  # the other members may have had more memory
         except Exception as error:
-            self._undo(command.index)
+            self._roll_back(command.index)
             return error
         self._kept.append(command.data)
         self._kept_bytes += len(command.data) + COMMAND_OVERHEAD_BYTES
@@ -220,18 +221,18 @@ class JsonMachine(Generic[S]):
             return result
         try:
             return copy.deepcopy(result)  # it may be a part of the state, which the next command changes
-        except Exception:  # any: the other members, where nobody waits for this result, go on
+        except Exception:  # never fatal: the other members do not copy this result, and keep running
             kind = type(result).__name__
             return TypeError(f"the command was applied, but its result, a {kind}, cannot be copied")
 
-    def _undo(self, index: LogIndex) -> None:
+    def _roll_back(self, index: LogIndex) -> None:
         """Return to the state before the command at `index`, which raised, and may have changed a part of
         it."""
         self._state = json.loads(self._image.text)
         for data in self._kept:
             self._function(self._state, _decode_command(data))
         if self._kept_bytes > len(self._image.text):
-            self._renew_image(index)  # the next one that raises needs less time
+            self._renew_image(index)  # makes the next rollback faster
 
     # Durability
 
@@ -251,7 +252,7 @@ class JsonMachine(Generic[S]):
     def _take_image(self) -> _Image:
         with self._lock:
             if self._is_interrupted:
-                raise StateMachineError("the state is not that of any index: a command was interrupted")
+                raise StateMachineError("the state corresponds to no log index: a command was interrupted")
             if self._image.applied_index != self._applied_index:
                 self._renew_image(self._applied_index)
             return self._image
@@ -277,7 +278,7 @@ class JsonMachine(Generic[S]):
 
 
 def _encode_state(state: object) -> bytes:
-    """Raises StateMachineError unless JSON gives back the state as it is."""
+    """Encode the state. Raises StateMachineError unless it survives a round trip through JSON."""
     try:
         text = json.dumps(state, separators=(",", ":")).encode()
     except (TypeError, ValueError, RecursionError) as error:
@@ -306,7 +307,7 @@ def _encode_state(state: object) -> bytes:
 
 
 class _Source:
-    """An outgoing state. The position of a chunk is where it ends."""
+    """An outgoing snapshot. The position of a chunk is its end offset."""
 
     def __init__(self, image: _Image) -> None:
         self.index = image.applied_index
@@ -322,7 +323,7 @@ class _Source:
 
 
 class _Sink:
-    """An incoming state. It is small, so it waits in memory until it is complete."""
+    """An incoming snapshot. It is small, so it is buffered in memory until it is complete."""
 
     image: _Image
 

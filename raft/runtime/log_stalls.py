@@ -1,19 +1,19 @@
-"""Notices that the disk under the log hangs. `quorumlog_cli.server.loop_watchdog` watches the event loop.
+"""Detects stalls of the log's disk. `quorumlog_cli.server.loop_watchdog` watches the event loop.
 
-    well --one job takes `stall_ticks`--> stalled --it returns--> well
-                                             |
-                                             '--the same job takes `exit_ticks`--> the node stops
+    healthy --one job takes `stall_ticks`--> stalled --it returns--> healthy
+                                                |
+                                                '--the same job takes `exit_ticks`--> the node stops
 
 A leader whose disk hung for half a minute kept sending heartbeats, so nobody replaced it (etcd #15247, trap
-31). Here the core is told after an election timeout, and hands leadership over. After a longer limit the
+31). Here the core is notified after an election timeout, and transfers leadership. After a longer limit the
 process exits: everyone notices a process that is gone, and hardly anyone one that is slow (CockroachDB: after
 20 s).
 
 The time of the current job is counted in ticks, not in seconds. After a pause of the whole process (SIGSTOP,
-a stalled loop) only a few ticks are given, and a job that returned long ago is reported before more come. A
-long queue of quick jobs is a slow disk, not a stall.
+a stalled loop) only a few ticks are delivered, and a job that returned long ago is reported before more come.
+A long queue of quick jobs is a slow disk, not a stall.
 
-A crash leaves nothing of this. Whether the stuck job wrote its data is unknown: see LogStalled.
+The detector has no persistent state. Whether the stuck job wrote its data is unknown: see LogStalled.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class LogStalled(StorageError):
-    """A write of the log did not return within the limit. Fatal, and the process must end: its thread is
+    """A write of the log did not return within the limit. Fatal, and the process must exit: its thread is
     stuck in the kernel and may yet write, so nobody else may use the files before that."""
 
     def __init__(self, path: str, stalled_s: float) -> None:
@@ -50,29 +50,29 @@ class StallDetector:
         stall_ticks: int,
         exit_ticks: int,
         stats: NodeStats,
-        told: Callable[[bool], None],
+        stall_changed: Callable[[bool], None],
         failed: Callable[[BaseException], None],
     ) -> None:
-        """`path`: for messages. `told(is_stalled)` is called when a stall begins and ends, `failed` once,
-        with LogStalled."""
+        """`path`: for messages. `stall_changed(is_stalled)` is called when a stall begins and ends, `failed`
+        once, with LogStalled."""
         self._path = path
         self._tick_s = tick_s
         self._stall_ticks = stall_ticks
         self._exit_ticks = exit_ticks
         self._stats = stats
-        self._told = told
+        self._stall_changed = stall_changed
         self._failed = failed
         self._job = 0
         self._ticks = 0
         self.is_stalled = False
 
     def tick(self, ticks: int, job: int) -> None:
-        """Count `ticks` for `job`, the number of the job under way; 0 if there is none."""
+        """Count `ticks` for `job`, the number of the running job; 0 if there is none."""
         if job != self._job:
             if self.is_stalled:
                 logger.info("the log's disk answers again, after %.3g s", self._ticks * self._tick_s)
                 self.is_stalled = False
-                self._told(False)
+                self._stall_changed(False)
             self._job, self._ticks = job, 0
             return
         if not job:
@@ -87,9 +87,9 @@ class StallDetector:
             self._stats.log_stalls += 1
             logger.warning(
                 "a write of the log in %s has not returned for %.3g s: the disk hangs. If this member leads, "
-                "it hands over; after %.3g s it stops",
+                "it transfers leadership; after %.3g s it stops",
                 self._path,
                 stalled_s,
                 self._exit_ticks * self._tick_s,
             )
-            self._told(True)
+            self._stall_changed(True)

@@ -64,15 +64,15 @@ class LogWriter:
         """The append with a snapshot, and all that follow it."""
         self._compacting = False
         self.is_busy = False
-        """Whether a write is under way, so that a new append has to wait anyway."""
+        """Whether a write is in progress, so that a new append has to wait anyway."""
         self._broken = False
-        self._unnoted = False
+        self._is_high_water_stale = False
         self._jobs_begun = 0
         self._jobs_done = 0
 
     @property
     def job(self) -> int:
-        """Number of the job under way, 0 if there is none. log_stalls.py watches how long it takes."""
+        """The number of the running job, 0 if there is none. log_stalls.py watches how long it takes."""
         return self._jobs_done + 1 if self._jobs_done < self._jobs_begun else 0
 
     def submit(self, append: StorageAppend) -> bool:
@@ -98,10 +98,10 @@ class LogWriter:
     def maybe_compact(
         self, flushed_index: LogIndex, wanted_index: LogIndex, log_bytes_max: int, note: Callable[[], None]
     ) -> None:
-        """Drop entries from the log's beginning while it is larger than `log_bytes_max`, up to both indexes.
-        `wanted_index` no longer counts if the log has twice that size. Does nothing if a compaction is under
-        way: another will follow the next flush. `note` is called first, to save what must not be lost with
-        the entries."""
+        """Compact the log while it is larger than `log_bytes_max`, but not beyond `flushed_index` or
+        `wanted_index`. `wanted_index` is ignored once the log has twice that size. Does nothing if a
+        compaction is in progress: another will follow the next flush. `note` is called first, to save what
+        must outlive the entries."""
         if self._compacting or self._broken:
             return
         self._compacting = True
@@ -127,7 +127,7 @@ class LogWriter:
             self.discard_dropped()
 
     def discard_dropped(self) -> None:
-        """Give back the space of dropped segments, one file at a time, so that writes can come in between."""
+        """Reclaim the space of dropped segments, one file at a time, so that writes can interleave."""
         if not self._broken:
             self._submit(self._log.discard_dropped, self._discarded)
 
@@ -136,9 +136,9 @@ class LogWriter:
             self.discard_dropped()
 
     def note_high_water(self) -> None:
-        """Record how long the log is, if anything was written since the last time."""
-        if self._unnoted and not self._broken:
-            self._unnoted = False
+        """Record the log's high-water mark, if anything was written since the last time."""
+        if self._is_high_water_stale and not self._broken:
+            self._is_high_water_stale = False
             self._submit(self._log.note_high_water, lambda _: None)
 
     def _submit(self, job: Job, done: Callable[[Any], None]) -> None:
@@ -163,7 +163,7 @@ class LogWriter:
 
     def _wrote(self, batch: Sequence[StorageAppend], _: None) -> None:
         self.is_busy = False
-        self._unnoted = True
+        self._is_high_water_stale = True
         self._stats.log_writes += 1
         self._stats.log_appends += len(batch)
         for append in batch:

@@ -70,9 +70,10 @@ TIMEOUT_S: Final = 5.0
 """The default timeout of calls: longer than an election takes."""
 
 TIMEOUT_S_MAX: Final = 86_400.0
-"""The largest timeout of a proposal, a read or a membership change: a day. What waits forever is a leak."""
+"""The largest timeout of a proposal, a read or a membership change: a day. A call that waited forever would
+be a leak."""
 
-_NO_WISH: Final = AckRequest()
+_DEFAULT_ACK_REQUEST: Final = AckRequest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,10 +131,10 @@ class Node:
         self._stopping = False
         self._ended = asyncio.Event()
         self._drain_task: asyncio.Task[None] | None = None
-        self._end_task: asyncio.Task[None] | None = None
+        self._shutdown_task: asyncio.Task[None] | None = None
         self._driver = self._make_driver()
-        # The last is closed first. If a snapshot is just replacing the state, the machine must take it over
-        # before it is flushed.
+        # These run in reverse order. If a snapshot is being installed, the state machine must switch to it
+        # before the final flush.
         parts.closing.add(self._final_flush)
         parts.closing.add(parts.snapshot_worker.stop)
         if self._driver.snapshots is not None:
@@ -185,7 +186,7 @@ class Node:
             )
             node = cls(config, parts)
             await parts.transport.start(node._driver)
-        except (Exception, asyncio.CancelledError):  # any other ends the loop
+        except (Exception, asyncio.CancelledError):  # any other exception stops the event loop
             try:
                 await closing.close()
             except Exception as error:
@@ -247,7 +248,7 @@ class Node:
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
         due_s = self._loop.time() + timeout_s
-        return driver.proposals.submit(data, due_s, self._loop, _NO_WISH if ack is None else ack)
+        return driver.proposals.submit(data, due_s, self._loop, _DEFAULT_ACK_REQUEST if ack is None else ack)
 
     async def propose_leader_acked(self, command: CommandData, *, timeout_s: float = TIMEOUT_S) -> LeaderAck:
         """Return as soon as this member, which must be the leader, has `command` on its own disk.
@@ -280,7 +281,8 @@ class Node:
         return fate_of(self._core, term, index)
 
     def _refuse(self, command: bytes, timeout_s: float) -> None:
-        """Raise what is wrong with these arguments. The callers compare them in place, once a command."""
+        """Raise the error for an invalid timeout or an oversized command. Callers check both inline, to save
+        a function call per command."""
         _check_timeout(timeout_s)
         raise ProposalTooLarge(
             f"a command of {len(command)} bytes; the limit is {self.config.command_bytes_max}"
@@ -316,7 +318,7 @@ class Node:
                 "replayed entries %d to %d in %.2f s", begin_index + 1, index, self._loop.time() - begin_s
             )
 
-    # What is known here
+    # Status and statistics
 
     @property
     def term(self) -> Term:
@@ -370,8 +372,8 @@ class Node:
 
     @property
     def proposals_pending(self) -> int:
-        """Commands of this node that the core has taken, and that have no result yet."""
-        return self._driver.proposals.handed_count
+        """The number of this node's proposals that the core has accepted, and that have no result yet."""
+        return self._driver.proposals.in_flight_count
 
     @property
     def log_syncs(self) -> Durations:
@@ -384,7 +386,7 @@ class Node:
 
     @property
     def write_times(self) -> WriteTimes:
-        """How long writes took that this member appended as the leader."""
+        """Sampled latencies of the writes that this member appended as the leader."""
         return self._driver.write_times
 
     @property
@@ -394,13 +396,13 @@ class Node:
     # Members
     #
     # Any member can be asked for a change: the leader makes it. The methods return when the change is
-    # committed and known here, and when a joint configuration on the way to it is left.
+    # committed and known here, and the cluster has left any joint configuration that it needed.
     #
     # All raise ChangeRefused with the reason, and NotLeader if no leader was found in time: then nothing was
     # changed. They raise Stopping, and OutcomeUnknown if the deadline came first: look at `members` then, and
     # retry only what did not happen.
     #
-    # `is_strict`: refuse a change after which the voters that are heard from would be no majority.
+    # `is_strict`: refuse a change after which the active voters would not form a majority.
 
     @property
     def members(self) -> Mapping[NodeId, MemberInfo]:
@@ -432,7 +434,7 @@ class Node:
         release c576c7b of this library. If such a member is the leader, this returns without effect: check
         `command_kinds`.
         """
-        await self._change_unless_so(MembershipChange(command_kinds=(kind,)), timeout_s)
+        await self._change_idempotently(MembershipChange(command_kinds=(kind,)), timeout_s)
 
     async def add_member(
         self,
@@ -446,7 +448,7 @@ class Node:
         """Add a member under an id that was never used, as a voter or a learner. A voter counts at once,
         whether or not it runs. So add a learner, start it, and promote it. Raises ValueError for bad URLs.
 
-        The new member needs the members that the cluster had *at its beginning*, and its own URLs:
+        The new member needs the cluster's *initial* members, and its own URLs:
 
             about = await raft.describe_cluster("10.0.0.1:7000", timeout_s=5.0)  # any member's address
             initial = {m.node_id: raft.InitialMember("", m.peer_urls) for m in about.initial}
@@ -490,7 +492,7 @@ class Node:
         """Remove a member and add another in its place, voter or learner as it was, in one change, so that
         the group never grows or shrinks."""
         ids = frozenset({node_id})
-        is_learner = self._known(old_id).is_learner
+        is_learner = self._require_member(old_id).is_learner
         await self._change(
             MembershipChange(
                 voters=frozenset() if is_learner else ids,
@@ -507,7 +509,7 @@ class Node:
         self, node_id: NodeId, *, is_strict: bool = True, timeout_s: float = TIMEOUT_S
     ) -> None:
         """Make a learner a voter. Refused as LEARNER_BEHIND until it has caught up."""
-        self._known(node_id)
+        self._require_member(node_id)
         change = MembershipChange(voters=frozenset({node_id}), is_strict=is_strict)
         await self._change(change, timeout_s)
 
@@ -515,10 +517,10 @@ class Node:
         self, node_id: NodeId, peer_urls: Iterable[str], *, timeout_s: float = TIMEOUT_S
     ) -> None:
         """Change the peer URLs at which the others reach a member. Raises ValueError for invalid ones."""
-        info = self._known(node_id)
+        info = self._require_member(node_id)
         urls = check_peer_urls(peer_urls)
         details = ((node_id, encode_details(urls, info.incarnation)),)
-        await self._change_unless_so(MembershipChange(details=details), timeout_s)
+        await self._change_idempotently(MembershipChange(details=details), timeout_s)
 
     async def set_labels(
         self, node_id: NodeId, labels: Mapping[str, str], *, timeout_s: float = TIMEOUT_S
@@ -530,8 +532,8 @@ class Node:
         for name, value in labels.items():
             check_label(name, value)
         wanted = tuple(sorted(labels.items()))
-        self._known(node_id)
-        await self._change_unless_so(MembershipChange(labels=((node_id, wanted),)), timeout_s)
+        self._require_member(node_id)
+        await self._change_idempotently(MembershipChange(labels=((node_id, wanted),)), timeout_s)
 
     async def transfer_leadership(self, target: NodeId = NO_NODE, *, timeout_s: float = TIMEOUT_S) -> None:
         """Transfer leadership to `target`, or to the most up-to-date voter, and return when it is the leader.
@@ -555,22 +557,23 @@ class Node:
         try:
             await driver.change_membership(change, timeout_s)
         except OutcomeUnknown:
-            # A member that removes itself gets no entry that says so. The others tell it.
+            # A member that removes itself may never see the entry commit. Its peers report the removal
+            # instead.
             if removed != self.node_id or not isinstance(self._fatal, MemberRemoved):
                 raise
 
-    async def _change_unless_so(self, change: MembershipChange, timeout_s: float) -> None:
-        """Make a change that may have been made already. Only the leader can tell: the log of a member that
-        was down may be old."""
+    async def _change_idempotently(self, change: MembershipChange, timeout_s: float) -> None:
+        """Make a change, and succeed if it is already in effect. Only the leader can tell whether it is: the
+        log of a member that was down may be stale."""
         try:
             await self._change(change, timeout_s)
         except ChangeRefused as error:
             if error.refusal is not ChangeRefusal.NOTHING_TO_DO:
                 raise
 
-    def _known(self, node_id: NodeId) -> MemberInfo:
-        # By the committed configuration. An id that is found there was used, so the core cannot take it for
-        # that of a new member, even if the member is removed meanwhile.
+    def _require_member(self, node_id: NodeId) -> MemberInfo:
+        # Look in the committed configuration. An id found there has been used, so the core cannot mistake it
+        # for a new member's, even if the member is removed meanwhile.
         info = self.members.get(node_id)
         if info is None:
             raise ChangeRefused(ChangeRefusal.UNKNOWN_MEMBER, node_id)
@@ -606,7 +609,7 @@ class Node:
         """Return a copy of the ack policy's counters, and each member's lag."""
         return self._driver.ack_stats()
 
-    # The end
+    # Shutdown
 
     async def wait_stopped(self) -> None:
         """Return when the node has stopped. Raises the fatal error that stopped it, if there was one."""
@@ -631,49 +634,49 @@ class Node:
     async def stop(self) -> None:
         """Shut down gracefully: `drain`, flush the state machine, and close all files. Idempotent. Never
         raises the node's fatal error."""
-        self._begin_end()
+        self._begin_shutdown()
         await self._ended.wait()
 
     def _begin_drain(self) -> asyncio.Task[None]:
         if self._drain_task is None:
             self._stopping = True
-            self._drain_task = self._loop.create_task(self._wind_down(), name="raft node drain")
+            self._drain_task = self._loop.create_task(self._drain(), name="raft node drain")
         return self._drain_task
 
-    def _begin_end(self) -> None:
-        if self._end_task is None:
+    def _begin_shutdown(self) -> None:
+        if self._shutdown_task is None:
             self._stopping = True
-            self._end_task = self._loop.create_task(self._end(), name="raft node end")
+            self._shutdown_task = self._loop.create_task(self._shut_down(), name="raft node shutdown")
 
     def _on_fatal(self, error: BaseException) -> None:
         if self._fatal is None:
             self._fatal = error
             logger.error("this node stops: %s", error)
             if isinstance(error, MemberRemoved):
-                self._note_removed()
-        self._begin_end()
+                self._record_removal()
+        self._begin_shutdown()
 
-    def _note_removed(self) -> None:
+    def _record_removal(self) -> None:
         try:
             self._parts.directory.note_removed()
         except StorageError as error:
-            # The other members will tell it again.
+            # After a restart, its peers will report the removal again.
             logger.warning("cannot record that this member was removed: %s", error)
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         try:
             await self._begin_drain()
             await self._hand_over()  # it may have become the leader again
             self._driver.stop()
             await self._close()
         except Exception as error:
-            # A disk that fails this late does no harm: the log has everything that was promised.
+            # A disk failure this late loses nothing: every acknowledged write is in the log.
             if self._fatal is None:
                 self._fatal = error
         finally:
             self._ended.set()
 
-    async def _wind_down(self) -> None:
+    async def _drain(self) -> None:
         if self._fatal is None:
             self._driver.proposals.fail_waiting()
             await self._wait_drained()
@@ -681,17 +684,17 @@ class Node:
         self._driver.fail_all(self._fatal)
 
     async def _hand_over(self) -> None:
-        """Let another member lead at once, so that the others need not wait for an election timeout."""
+        """Transfer leadership, so that the others need not wait for an election timeout."""
         if self._fatal is not None or not self._driver.group.can_hand_over:
             return
         try:
             async with asyncio.timeout(self.config.election_timeout_ticks * self.config.tick_interval_s):
                 await self._driver.transfer(NO_NODE)
         except (RaftError, TimeoutError) as error:
-            logger.info("leadership was not handed over: %s", str(error) or "it took too long")
+            logger.info("the leadership transfer failed: %s", str(error) or "it timed out")
 
     async def _wait_drained(self) -> None:
-        """Wait for proposals and reads under way, for `stop_drain_s` at most."""
+        """Wait for proposals and reads in flight, for `stop_drain_s` at most."""
         end_s = self._loop.time() + self.config.stop_drain_s
         while self._loop.time() < end_s and self._fatal is None:
             if self._driver.is_drained:
@@ -700,8 +703,8 @@ class Node:
 
     async def _close(self) -> None:
         if isinstance(self._fatal, LogStalled):
-            # To close anything else would mean to wait for the disk. The lock stays, since the stuck write
-            # may yet reach the disk: nobody may use these files before this process is gone.
+            # Closing anything else would block on the disk. The lock stays held, since the stuck write may
+            # yet reach the disk: nobody may use these files until this process has exited.
             await self._parts.transport.stop()
         else:
             await self._parts.closing.close()

@@ -28,7 +28,7 @@ class LoggedCommand(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     term: Term
     command: bytes | None
-    """As it was given to `propose`. None: an entry of the library's own."""
+    """As it was given to `propose`. None for the library's internal entries."""
 
 
 def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[LoggedCommand]:
@@ -36,7 +36,7 @@ def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[Logge
     dropped is left out.
 
     Not all of them need be committed: `found.hard_state` says what the member knew of that. Raises OSError,
-    and ValueError if the log cannot be judged.
+    and ValueError if the log cannot be scanned completely.
     """
     if found.scan is None:
         raise ValueError(f"the log of {found.path} cannot be read as a whole")
@@ -57,7 +57,7 @@ class ReplayedLog(NamedTuple):
     committed_index: LogIndex
     """The last one that the member knew to be committed."""
     has_lost_data: bool = False
-    """The log has lost its end, which was durable once: more may have been acknowledged."""
+    """The log has lost a tail that was once durable: more may have been acknowledged."""
 
     @property
     def uncommitted(self) -> int:
@@ -72,8 +72,8 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     `inspect_directory("data/1")` finds the log. The machine continues the flushed state: copy `data/1/state`,
     and begin with `machine.use_directory("COPY")`.
 
-    Nothing follows a state that is not known to be that of an entry in this log: one that has just come as a
-    snapshot, or is newer than a log that has lost its end (ADR 0014).
+    No entries are applied unless the state is known to match an entry of this log. It may not if it has just
+    been installed from a snapshot, or is newer than a log that has lost its tail (ADR 0014).
 
     Raises StorageError if the log is damaged, or begins too late; OSError; what `machine` raises.
     """
@@ -84,7 +84,7 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     if applied < terms.first_index - 1 or getattr(machine, "is_lost", False):
         raise StorageError(
             f"the state is lost, and the log in {found.path}, which begins at entry {terms.first_index}, "
-            "cannot tell all of it. What to do: take the data directory of another member, or a backup"
+            "cannot rebuild it. What to do: use the data directory of another member, or a backup"
         )
     has_lost_data = found.verdict is Verdict.RECOVERING
     if applied > terms.last_index or not _is_followed(found, terms, applied):
@@ -111,7 +111,7 @@ def _commit_index(found: Inspection) -> LogIndex:
 
 
 def _is_followed(found: Inspection, terms: TermRuns, applied: LogIndex) -> bool:
-    """Whether the log goes on from a state at `applied`, which is not after its end."""
+    """Whether the log continues a state at index `applied`, which must not be beyond the log's end."""
     if found.installing is not None and found.installing[0] == applied:
         return terms.term(applied) == found.installing[1]
     return found.verdict is not Verdict.RECOVERING or applied <= _commit_index(found)

@@ -1,5 +1,5 @@
 """Opens the components of a node: first the data directory with its lock and identity, then the log, the
-core, and last the network, since a member must know what it has promised before it answers its peers.
+core, and last the network, since a member must load its term, vote and log before it answers its peers.
 
 They are closed in reverse order, at shutdown or when the start fails halfway.
 """
@@ -39,17 +39,18 @@ logger = logging.getLogger(__name__)
 
 
 class Closing:
-    """How to close what is open. (contextlib.AsyncExitStack goes on although the loop is gone.)"""
+    """A stack of cleanup steps. (contextlib.AsyncExitStack would keep running them after the event loop is
+    gone.)"""
 
     def __init__(self) -> None:
         self._steps: list[Callable[[], Awaitable[object] | None]] = []
 
     def add(self, step: Callable[[], Awaitable[object] | None]) -> None:
-        """Let `step` come before all that were added earlier."""
+        """Add a step, which will run before all that were added earlier."""
         self._steps.append(step)
 
     async def close(self) -> None:
-        """Take all steps, even if one of them fails. Raises the first error."""
+        """Run all steps, even if one of them fails. Raises the first error."""
         failures: list[Exception] = []
         while self._steps:
             step = self._steps.pop()
@@ -65,7 +66,7 @@ class Closing:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """All of them are open, but the network does not listen yet."""
+    """The components of a node. All are open, but the transport is not listening yet."""
 
     closing: Closing
     directory: DataDirectory
@@ -103,8 +104,8 @@ async def open_parts(
     application_note: bytes,
     factories: NodeFactories,
 ) -> tuple[NodeConfig, Parts]:
-    """Open everything that Node.start describes. Return the settings too, with what they left out and the
-    directory or the cluster knows. If this raises, `closing` closes what was open."""
+    """Open everything that Node.start describes. Also return the settings, with omitted values filled in from
+    the data directory and the membership. If this raises, `closing` closes what was open."""
     try:
         if directory is None:
             directory = startup.open_directory(config)
@@ -199,7 +200,7 @@ def _make_core(
             is_recovering=found.is_recovering,
         )
     except InvariantViolation as error:
-        raise StorageError(f"the log in {directory.log_path} contradicts itself: {error}") from error
+        raise StorageError(f"the log in {directory.log_path} is inconsistent: {error}") from error
 
 
 def _append_limit(directory: DataDirectory, factories: NodeFactories) -> AppendLimit | None:
@@ -235,13 +236,14 @@ def _grpc_transport(
 
 
 def admits_peer(members: Members, directory: DataDirectory, node_id: NodeId, incarnation: int) -> bool:
-    """Whether a peer may be the member that it says it is. If so, remember its data directory."""
+    """Whether a peer's incarnation is consistent with the member id that it claims. If so, and the member is
+    known, record the incarnation."""
     known = members.known_incarnation(node_id)
     if known and known != incarnation:
         return False
     if node_id not in members.effective and node_id not in members.committed:
-        # A new member that is not known here yet, or a stranger with an invented id. A flood of strangers
-        # must not fill the list of remembered incarnations, or no new member could join any more.
+        # A new member that is not known here yet, or a peer with a made-up id. A flood of such peers must not
+        # fill the list of remembered incarnations, or no new member could join any more.
         return directory.incarnations.get(node_id, incarnation) == incarnation
     try:
         directory.remember_incarnation(node_id, incarnation)

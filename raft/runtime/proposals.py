@@ -4,23 +4,24 @@ A proposal is in one of two states:
 
     waiting     No leader was known, or one refused it: it is in no log anywhere. Retried at each tick and
                 each change of leader.
-    handed      The core took it in some term, so it is in our log or on its way to the leader. It ends when
-                this node applies it.
+    in flight   The core accepted it in some term, so it is in our log or on its way to the leader. It ends
+                when this node applies it.
 
-    submit -> waiting -> handed -> applied: the caller gets the state machine's result, or, if the ack policy
-                 ^          |               or the caller asks for more members, waits on in acks/waits.py
+    submit -> waiting -> in flight -> applied: the caller gets the state machine's result, or, if the ack
+                 ^          |                  policy or the caller requires more members, waits in
+                 |          |                  acks/waits.py
                  '----------'  refused by the leader, never sent, or *provably* lost
 
-Provably lost: only the leader of exactly the term in which a proposal was handed over may append it, and
-terms never fall along the log. So once an entry of a higher term is applied here, a proposal of an older term
-that has not been applied never will be, and a retry cannot apply it twice. Nothing else proves a
-loss: not silence, not a change of leader, not a broken stream.
+Provably lost: only the leader of exactly the term in which the core accepted a proposal may append it, and
+terms never decrease along the log. So once an entry of a higher term is applied here, a proposal of an older
+term that has not been applied never will be, and a retry cannot apply it twice. Nothing else proves a loss:
+not silence, not a change of leader, not a broken stream.
 
-When its deadline comes, a waiting proposal was certainly not applied (NotLeader). Whether one that was handed
-over will be is unknown (OutcomeUnknown). It is also unknown if a snapshot replaces this node's state, since
-the entries that the snapshot stands for are never seen here.
+At its deadline, a waiting proposal was certainly not applied (NotLeader), while the outcome of one in flight
+is unknown (OutcomeUnknown). It is also unknown if a snapshot replaces this node's state, since the entries
+that the snapshot covers are never seen here.
 
-Each command carries its origin in 16 bytes before the user's: the run id of the proposing process and a
+Each command is prefixed with 16 bytes that identify its origin: the run id of the proposing process and a
 sequence number. Every node applies the command; the one with that run id finds the caller by the sequence
 number. After a crash the callers are gone, and the next run has another run id, so results never go to the
 wrong caller.
@@ -69,7 +70,7 @@ class _Batch:
         self.sequences: list[int] = []
         self.payloads: list[bytes] = []
         self.size = 0
-        # Set when the core has taken them:
+        # Set when the core has accepted them:
         self.term: Term = 0
         self.ticket = 0
         self.remaining = 0
@@ -108,9 +109,9 @@ class Proposals:
         wake: Callable[[], None],
         why_leaderless: Callable[[], str] = str,
     ) -> None:
-        """`acks`: where applied writes wait until the ack policy is met. They count against the limits
-        here. `propose` is the core's. `wake` lets the driver call `feed` soon. `why_leaderless` explains to
-        callers why nobody took their commands."""
+        """`acks`: where applied writes wait until the ack policy is met. They count against the limits here.
+        `propose` is the core's. `wake` makes the driver call `feed` soon. `why_leaderless` returns the
+        explanation for a NotLeader error."""
         self._propose = propose
         self._wake = wake
         self._why_leaderless = why_leaderless
@@ -126,12 +127,13 @@ class Proposals:
         self._waiters: dict[int, _Waiter] = {}
         self._bytes = 0
         self.fresh: list[int] = []
-        """What the core was not offered yet."""
+        """Sequence numbers of the proposals not yet offered to the core."""
         self.patience_s = 0.0
-        """How long all of that may wait for commands of other members (shared_rounds.py)."""
+        """The batching delay: how long all of `fresh` may wait for commands of other members
+        (shared_rounds.py)."""
         self._backlog: deque[int] = deque()
         self._batches: dict[_Batch, None] = {}
-        """In the order in which they were handed over, which is also the order of retries."""
+        """In flight, in the order in which the core accepted them, which is also the order of retries."""
         self._tickets: dict[int, _Batch] = {}
         self._applied_term: Term = 0
 
@@ -139,8 +141,9 @@ class Proposals:
         return len(self._waiters)
 
     @property
-    def handed_count(self) -> int:
-        """Proposals whose callers must be told the truth when this node stops."""
+    def in_flight_count(self) -> int:
+        """The number of proposals that the core has accepted and that have no result yet, including those
+        that wait for acknowledgements."""
         return sum(batch.remaining for batch in self._batches) + self._acks.count
 
     # From the caller
@@ -153,15 +156,15 @@ class Proposals:
         ack: AckRequest | None = None,
         patience_s: float = 0.0,
     ) -> asyncio.Future[Any]:
-        """Take a command. The future ends with its result, with an AckedResult if `ack` is given, or with a
-        RaftError. Raises Overloaded."""
+        """Queue a command. The future resolves with its result, with an AckedResult if `ack` is given, or
+        with a RaftError. Raises Overloaded."""
         size = ORIGIN_BYTES + len(command)
         count = len(self._waiters) + self._acks.count
         if count >= self._count_max:
-            raise Overloaded(f"{count} proposals are waiting here already")
+            raise Overloaded(f"{count} proposals are already pending on this node")
         waiting_bytes = self._bytes + self._acks.bytes
         if count and waiting_bytes + size > self._bytes_max:
-            raise Overloaded(f"proposals of {waiting_bytes} bytes are waiting here already")
+            raise Overloaded(f"proposals of {waiting_bytes} bytes are already pending on this node")
         self._sequence = sequence = self._sequence + 1
         try:
             payload = ORIGIN.pack(self._run_id, sequence) + command
@@ -174,7 +177,7 @@ class Proposals:
             self.patience_s = patience_s
         self.fresh.append(sequence)
         if len(self.fresh) > 2 * self._count_max:
-            # While a write hangs in the disk nothing is taken from here, and expired proposals pile up.
+            # While a log write is stalled this list is not drained, and expired proposals pile up.
             self.fresh = [number for number in self.fresh if number in self._waiters]
         self._deadlines.add((due_s, sequence))
         if ack is not None and ack.asks:
@@ -192,7 +195,7 @@ class Proposals:
             self._backlog.clear()
 
     def feed(self) -> None:
-        """Offer the core what is fresh, in one batch unless a limit cuts it."""
+        """Offer the fresh proposals to the core, in as few batches as the limits allow."""
         fresh, self.fresh = self.fresh, []
         batch = _Batch()
         for sequence in fresh:
@@ -200,7 +203,7 @@ class Proposals:
             if waiter is None:
                 continue
             if waiter.future.done():
-                # Its caller went away before the core got it.
+                # Its caller cancelled it before the core got it.
                 self._forget(sequence)
                 continue
             size = len(waiter.payload)
@@ -236,7 +239,7 @@ class Proposals:
 
     def refuse(self, sequences: Sequence[int], make: Callable[[], ProposalDropped]) -> None:
         """Fail proposals that the core refused. Each caller gets an error object of its own, since one that
-        is raised in many tasks gathers the tracebacks of all."""
+        is raised in many tasks accumulates all their tracebacks."""
         for sequence in sequences:
             self._fail(sequence, make())
 
@@ -283,11 +286,11 @@ class Proposals:
         self.retry_backlog()
 
     def skipped(self, term: Term) -> None:
-        """Fail what a snapshot may contain: it replaced the state here, and ends in `term`. Whether a
-        proposal of that term or an older one is in it cannot be known here, and a retry could apply it
+        """Fail the proposals that an installed snapshot, whose last entry is of `term`, may contain. Whether
+        a proposal of that term or an older one is in it cannot be known here, and a retry could apply it
         twice."""
         for batch in [batch for batch in self._batches if batch.term <= term]:
-            for sequence in self._present(batch):
+            for sequence in self._pending_sequences(batch):
                 self._fail(
                     sequence,
                     OutcomeUnknown(
@@ -296,12 +299,12 @@ class Proposals:
                 )
         self._applied_term = max(self._applied_term, term)
 
-    # Ends
+    # Deadlines and shutdown
 
     def expire(self, now_s: float) -> None:
-        """Fail what has waited until its deadline."""
+        """Fail the proposals whose deadline has passed."""
         due = self._deadlines.pop_due(now_s)
-        why_leaderless = self._why_leaderless() if due else ""  # once for all: they may be many
+        why_leaderless = self._why_leaderless() if due else ""  # computed once: many may be due
         for sequence in due:
             self._expired(sequence, why_leaderless)
 
@@ -321,12 +324,12 @@ class Proposals:
             )
 
     def fail_waiting(self, fault: BaseException | None = None) -> None:
-        """Fail what is in no log yet, because this node stops."""
+        """Fail the proposals that are in no log yet, because this node is stopping."""
         for sequence in [s for s, waiter in self._waiters.items() if waiter.batch is None]:
             self._fail(sequence, Stopping.after(fault))
 
     def fail_all(self, fault: BaseException | None = None) -> None:
-        """Fail everything, because this node stops: by itself, if `fault` is given."""
+        """Fail all proposals, because this node is stopping. `fault` is the fatal error, if any."""
         self.fail_waiting(fault)
         why = f" ({fault})" if fault is not None else ""
         text = f"this node stopped{why}; the command may yet be applied by others"
@@ -334,7 +337,7 @@ class Proposals:
             self._fail(sequence, OutcomeUnknown(text).because_of(fault))
         self._acks.fail_all()
 
-    # Inside
+    # Internals
 
     def _fail(self, sequence: int, error: RaftError) -> None:
         waiter = self._forget(sequence)
@@ -361,12 +364,14 @@ class Proposals:
             self._tickets.pop(batch.ticket, None)
 
     def _refuse_batch(self, batch: _Batch, make: Callable[[], ProposalDropped]) -> None:
-        self.refuse(self._present(batch), make)
+        self.refuse(self._pending_sequences(batch), make)
 
     def _refuse_largest(self, batch: _Batch) -> None:
         """Refuse the largest of a batch and retry the others: the leader has a lower limit, and does not say
         which proposals exceed it."""
-        sizes = {sequence: len(self._waiters[sequence].payload) for sequence in self._present(batch)}
+        sizes = {
+            sequence: len(self._waiters[sequence].payload) for sequence in self._pending_sequences(batch)
+        }
         largest = max(sizes.values(), default=0)
         self.refuse(
             [sequence for sequence, size in sizes.items() if size == largest],
@@ -374,12 +379,12 @@ class Proposals:
         )
         self._retry(batch)
 
-    def _present(self, batch: _Batch) -> list[int]:
+    def _pending_sequences(self, batch: _Batch) -> list[int]:
         return [sequence for sequence in batch.sequences if sequence in self._waiters]
 
     def _retry(self, batch: _Batch) -> None:
         self._release(batch)
-        for sequence in self._present(batch):
+        for sequence in self._pending_sequences(batch):
             self._waiters[sequence].batch = None
             self._backlog.append(sequence)
             self._stats.proposals_repeated += 1

@@ -8,8 +8,8 @@ commit it.
 The measurement begins with the previous process, if that ran since the machine booted
 (raft/storage/append_limit.py), and otherwise with this one. It never overestimates, even after a process
 pause: the clock is read after entries and commits have arrived, and at an election before anything of the new
-term leaves this process. A leader's own commits are noted at the next tick, which is early enough: the result
-matters only after another election.
+term leaves this process. A leader's own commits are recorded at the next tick, which is early enough: the
+result matters only after another election.
 
 But a candidate that was paused may win a term that the others have left, and know nothing of what they
 committed since. So the result is valid only once a read barrier has completed in the same term.
@@ -35,15 +35,15 @@ class QuietTime:
         if last_limit_s is not None:
             self._since_s = min(last_limit_s, self._since_s)
         self.before_election_s = 0.0
-        """Before the last election that this member has won."""
+        """The length of the quiet period before the last election that this member won."""
 
     def committed(self, commit_index: LogIndex) -> None:
-        """Note how far the log is committed now. To be called at each tick."""
+        """Record the current commit index. To be called at each tick."""
         if commit_index != self._commit_index:
             self._commit_index, self._since_s = commit_index, self._clock_s()
 
     def take(self, ready: Ready, role: Role, commit_index: LogIndex) -> None:
-        """Look at a Ready before anything of it is done, unless this member leads as before."""
+        """Inspect a Ready before it is processed. Not needed while this member remains the leader."""
         self.committed(commit_index)
         append = ready.append
         if role is not Role.LEADER:

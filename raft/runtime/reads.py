@@ -1,4 +1,5 @@
-"""Linearizable reads that wait: first for the core's confirmation, then for the state machine.
+"""Pending linearizable reads (ReadIndex). They wait first for the core's confirmation, then for the state
+machine.
 
     fresh -> asked, at a position -> confirmed, at an index -> applied through that index: the caller reads
 
@@ -24,7 +25,7 @@ Barrier: TypeAlias = asyncio.Future[None]
 
 
 class Reads:
-    """Waiting reads, at most `count_max` of them."""
+    """Pending reads, at most `count_max` of them."""
 
     def __init__(
         self,
@@ -35,8 +36,8 @@ class Reads:
         wake: Callable[[], None],
         why_leaderless: Callable[[], str] = str,
     ) -> None:
-        """`wake` lets the driver ask the core soon. `why_leaderless` explains to callers why nobody confirmed
-        their reads."""
+        """`wake` makes the driver ask the core soon. `why_leaderless` returns the explanation for a NoQuorum
+        error."""
         self._wake = wake
         self._why_leaderless = why_leaderless
         self._count_max = count_max
@@ -46,7 +47,7 @@ class Reads:
         self.fresh: list[Barrier] = []
         """Reads that the core has not been asked about yet."""
         self._asked: deque[tuple[int, list[Barrier]]] = deque()
-        """(position, barriers), by rising positions."""
+        """(position, barriers), in ascending order of position."""
         self.unapplied: list[tuple[LogIndex, int, list[Barrier]]] = []
         """Confirmed reads, as a heap of (index that must be applied, serial, barriers)."""
         self._serial = 0
@@ -55,9 +56,9 @@ class Reads:
         return self._count
 
     def submit(self, due_s: float, loop: asyncio.AbstractEventLoop) -> Barrier:
-        """Begin to wait. Raises Overloaded."""
+        """Register a read, and return its barrier. Raises Overloaded."""
         if self._count >= self._count_max:
-            raise Overloaded(f"{self._count} reads are waiting here already")
+            raise Overloaded(f"{self._count} reads are already pending on this node")
         self._count += 1
         barrier: Barrier = loop.create_future()
         self.fresh.append(barrier)
@@ -80,13 +81,13 @@ class Reads:
         return barrier
 
     def asked(self, position: int) -> None:
-        """Note that the core gave `position` to all reads since the last call."""
+        """Record that the core assigned `position` to all reads since the last call."""
         self._asked.append((position, self.fresh))
         self.fresh = []
         self._stats.read_batches += 1
 
     def confirmed(self, state: ReadState, applied_index: LogIndex) -> None:
-        """Let all reads up to a position go as soon as an index is applied."""
+        """Confirm all reads up to `state.position`. They are released once `state.index` is applied."""
         while self._asked and self._asked[0][0] <= state.position:
             _, barriers = self._asked.popleft()
             if state.index <= applied_index:
@@ -96,14 +97,14 @@ class Reads:
                 heapq.heappush(self.unapplied, (state.index, self._serial, barriers))
 
     def applied(self, applied_index: LogIndex) -> None:
-        """Let those reads go that waited for an index up to `applied_index`."""
+        """Release the reads that waited for an index up to `applied_index`."""
         while self.unapplied and self.unapplied[0][0] <= applied_index:
             self._release(heapq.heappop(self.unapplied)[2])
 
     def expire(self, now_s: float) -> None:
-        """Fail the reads whose deadline has come, and forget all that are done."""
+        """Fail the reads whose deadline has passed, and forget all that are done."""
         expired = abandoned = 0
-        text = ""  # made once for all: they may be many
+        text = ""  # built once: many may be due
         for barrier in self._deadlines.pop_due(now_s):
             if barrier.cancelled():
                 abandoned += 1
@@ -119,7 +120,7 @@ class Reads:
             self._purge()
 
     def fail_all(self, fault: BaseException | None = None) -> None:
-        """Fail everything, because this node stops: by itself, if `fault` is given."""
+        """Fail all reads, because this node is stopping. `fault` is the fatal error, if any."""
         groups = [self.fresh, *(b for _, b in self._asked), *(b for _, _, b in self.unapplied)]
         for barrier in [barrier for group in groups for barrier in group]:
             if not barrier.done():

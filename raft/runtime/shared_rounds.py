@@ -8,9 +8,9 @@ together.
 
     no batch --one arrives--> gathering --all have come, or a delay expires--> the core gets all, in order
 
-Most batches allow no delay. Such a batch waits for nothing, and takes the held ones along. After a wait that
-timed out, the next round waits for nobody. Otherwise two members could wait for each other forever, and
-always miss each other by the same margin.
+Most batches allow no delay. Such a batch starts the round immediately, together with the held ones. After a
+wait that timed out, the next round waits for nobody. Otherwise two members could wait for each other forever,
+and always miss each other by the same margin.
 
 To Raft this is only a slow network: a held batch is in no log, and is lost if this process crashes.
 """
@@ -26,9 +26,9 @@ from raft.core.messages import Propose
 from raft.core.types import NodeId
 
 PATIENCE_S_MAX: Final = 0.05
-"""No batch waits longer, whatever its sender allows: callers notice more."""
+"""No batch waits longer, whatever its sender allows: callers would notice a longer delay."""
 HELD_MAX: Final = 64
-"""Forwarded batches. So many are worth a round."""
+"""The most forwarded batches to hold. This many justify a round of their own."""
 FORGOTTEN_S: Final = 0.1
 """If the last round is older, rounds are so few that there is nothing to save."""
 
@@ -56,7 +56,7 @@ class SharedRounds:
         self.note(batch.sender, batch.patience_us / 1e6)
 
     def note(self, member: NodeId, patience_s: float) -> None:
-        """Learn that a member has something for the next round, which may wait that long."""
+        """Record that a member has a batch for the next round, which may be delayed by up to `patience_s`."""
         self.present.add(member)
         if not patience_s or len(self._held) >= HELD_MAX:
             self._is_due = True

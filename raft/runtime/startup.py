@@ -1,9 +1,9 @@
-"""What a member does with the log and the state that it finds on its disk, before it takes part.
+"""Checks the log and the state that a member finds on disk at startup, before it joins the protocol.
 
-both are whole                   the log is replayed from where the state ends
-the log lost its end             recovering: no vote until a leader has given everything back
-log and state do not connect     the state is lost: nothing is applied before another member has sent one
-nobody could give it back        the start fails, with an error that says what to do
+both are intact                  the log is replayed from the state's applied index
+the log lost its tail            recovering: no vote until it has caught up with a leader
+log and state do not connect     the state is lost: nothing is applied until a peer has sent a snapshot
+no peer could restore the loss   the start fails, with an error that says what to do
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 
 class Found(NamedTuple):
-    """What a start goes on from."""
+    """What startup found on disk."""
 
     applied_index: LogIndex
     """Where the log is replayed from; 0 if the state is lost."""
@@ -35,8 +35,8 @@ class Found(NamedTuple):
 
 
 def open_directory(config: NodeConfig) -> DataDirectory:
-    """Open the data directory, and create it at the first start. What the settings leave out must be in
-    it."""
+    """Open the data directory, and create it at the first start. Identity settings that `config` omits must
+    already be stored there."""
     return DataDirectory.open(
         config.data_dir,
         cluster_id=config.cluster_id or None,
@@ -46,8 +46,8 @@ def open_directory(config: NodeConfig) -> DataDirectory:
 
 
 def with_ids(config: NodeConfig, directory: DataDirectory) -> NodeConfig:
-    """Return the settings with the ids that they leave out. Raises ConfigError if the directory belongs to
-    another member or cluster."""
+    """Return the settings with omitted ids filled in from the directory. Raises ConfigError if the directory
+    belongs to another member or cluster."""
     faults = []
     identity = directory.identity
     node_id, cluster_id = config.node_id or identity.node_id, config.cluster_id or identity.cluster_id
@@ -64,8 +64,8 @@ def with_ids(config: NodeConfig, directory: DataDirectory) -> NodeConfig:
 
 
 def with_own_urls(config: NodeConfig, directory: DataDirectory, members: Members) -> NodeConfig:
-    """Return the settings with this member's URLs and name. If they leave these out, the cluster knows them.
-    Raises ConfigError if it does not."""
+    """Return the settings with this member's URLs and name. If omitted, they come from the stored membership.
+    Raises ConfigError if that has no URLs either."""
     own = members.effective.get(config.node_id)
     peer_urls = config.own_peer_urls or (own.peer_urls if own is not None else ())
     if not peer_urls:
@@ -79,7 +79,7 @@ def with_own_urls(config: NodeConfig, directory: DataDirectory, members: Members
 
 
 def moved_members(config: NodeConfig, directory: DataDirectory) -> dict[NodeId, tuple[str, ...]]:
-    """Return the URLs in the settings that are not those of the first start."""
+    """Return the URLs in the settings that differ from those stored at the first start."""
     return {
         node_id: member.peer_urls
         for node_id, member in config.members.items()
@@ -88,10 +88,11 @@ def moved_members(config: NodeConfig, directory: DataDirectory) -> dict[NodeId, 
 
 
 def finish_install(directory: DataDirectory, log: LogStore, applied_index: LogIndex) -> None:
-    """Let the log start after a snapshot that replaced the state right before a crash.
+    """Complete a snapshot installation that a crash interrupted: reset the log to start after the snapshot.
 
-    The state's index says whether it was replaced. The note has the term, which a state need not know.
-    Nothing was applied since: entries after the snapshot are written only after the log's new beginning.
+    The state's index says whether it was replaced. The intent record (`installing.json`) has the term, which
+    a state need not store. Nothing was applied since: entries after the snapshot are written only after the
+    log's new beginning.
     """
     noted = directory.installing()
     if noted is None:
@@ -105,7 +106,7 @@ def finish_install(directory: DataDirectory, log: LogStore, applied_index: LogIn
 
 
 def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> Found:
-    """Decide what to go on from. Raises StorageError if nobody could give back what is lost."""
+    """Decide where to resume. Raises StorageError if data is lost and no other member could restore it."""
     node_id, applied_index = directory.identity.node_id, machine.applied_index
     known = log.memberships()
     membership = known[-1][1] if known else initial_membership(directory.members)
@@ -124,8 +125,8 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> F
         if not can_snapshot(machine) or not membership.members - {node_id}:
             raise StorageError(
                 f"the state is lost, and the log in {directory.log_path}, which begins at entry "
-                f"{log.first_index}, cannot tell all of it. What to do: nobody else can, in a cluster of "
-                "one: restore from a backup; otherwise remove this member and add it again"
+                f"{log.first_index}, cannot rebuild it. What to do: in a cluster of one, restore from a "
+                "backup; otherwise remove this member and add it again"
             )
     return Found(applied_index, is_recovering or directory.starts.is_set_back, is_state_lost)
 
@@ -133,16 +134,16 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> F
 def is_state_ahead(log: LogStore, applied_index: LogIndex) -> bool:
     """Whether the log of a recovering member may lack the entry that its state ends with.
 
-    A log that lost its end may be older than the state: what stands at the state's index may be missing, or
-    come from another leader and have been replaced in the part that is lost. Only what the log itself calls
-    committed is certain. If the log were taken as committed up to the state, others would be told so.
+    A log that lost its tail may be older than the state: the entry at the state's index may be missing, or
+    come from another leader and have been replaced in the part that is lost. Only what the log itself records
+    as committed is certain. If the log were taken as committed up to the state, others would be told so.
     """
     return log.lost_batch > 0 and applied_index > log.hard_state.commit_index
 
 
 def _has_lost_data(log: LogStore, membership: Membership, node_id: NodeId, path: str) -> bool:
     """Return whether the log has lost durable data, and log it. Raises StorageError if `membership` has no
-    other voter who could give it back."""
+    other voter that could restore it."""
     if not log.lost_batch:
         return False
     report = log.report
@@ -150,15 +151,15 @@ def _has_lost_data(log: LogStore, membership: Membership, node_id: NodeId, path:
     if membership.voters == {node_id}:
         raise StorageError(
             f"the log in {path} has lost durable data ({loss}), and this member is the only voter: nobody "
-            f"can give back what it acknowledged. What to do: restore the cluster from a backup"
+            f"can restore what it acknowledged. What to do: restore the cluster from a backup"
         )
     logger.warning(
         "the log in %s has lost durable data (%s): it ends with entry %d now. This member may have "
-        "acknowledged what it no longer has. It has no vote, and counts for nothing, until it has caught up "
-        "with a leader. See to its disk.%s",
+        "acknowledged what it no longer has. It cannot vote, and counts toward no quorum, until it has "
+        "caught up with a leader. Check its disk.%s",
         path,
         loss,
         log.last_index,
-        f" What was cut off is in {', '.join(report.torn_copies)}." if report.torn_copies else "",
+        f" The truncated data was saved in {', '.join(report.torn_copies)}." if report.torn_copies else "",
     )
     return True

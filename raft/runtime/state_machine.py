@@ -10,7 +10,7 @@ from raft.transport.interface import SNAPSHOT_CHUNK_BYTES_MAX as SNAPSHOT_CHUNK_
 from raft.transport.interface import SNAPSHOT_POSITION_BYTES_MAX as SNAPSHOT_POSITION_BYTES_MAX
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 * 1024
-"""About how much a chunk of a snapshot should hold. A larger record goes alone."""
+"""About how much a chunk of a snapshot should hold. A larger record gets a chunk of its own."""
 
 
 class _CommandFields(NamedTuple):
@@ -27,7 +27,7 @@ class Command(_CommandFields):
 
     is_awaited: ClassVar[bool] = True
     """Whether a caller at this node waits for the result. If not, `apply` may return None for it, which saves
-    memory: results are kept until the whole group is applied. The command's effect must not depend on this.
+    memory: results are kept until the whole batch is applied. The command's effect must not depend on this.
     """
 
 
@@ -55,7 +55,7 @@ class StateMachine(Protocol):
         `applied_index` may exceed the last command's index, since the library has entries of its own, and
         `commands` may be empty. Returns one result for each command. `propose` returns it on the node that
         proposed the command; if it is an Exception instance, `propose` raises it. The effect must depend on
-        nothing but the state and the commands: each member groups them differently. An exception raised *by*
+        nothing but the state and the commands: each member batches them differently. An exception raised *by*
         apply stops the node, because its state would no longer equal the others'.
         """
         ...
@@ -69,17 +69,16 @@ class StateMachine(Protocol):
     # Optional, for machines with commands that take long:
     #
     # def apply_sliced(self, commands, applied_index) -> Generator[float | None, None, Sequence[object]]
-    #     Called in place of `apply`: a generator that yields wherever the event loop may run, and returns the
-    # results.
-    #     It yields None, or for how many seconds it wants to rest: while its disk is behind, so that the next
-    #     write does not hold up the loop. The loop goes on between two steps, and may call any other method
-    #     but the next `apply_sliced`. No part of a command may be visible before all of it is. If the node
-    #     stops at a yield, the generator is closed, and its commands are applied at the next start.
+    #     Called in place of `apply`: a generator that yields wherever the event loop may run, and returns
+    #     the results. It yields None, or a delay in seconds as backpressure while its disk is behind, so that
+    #     the next write does not block the loop. The loop runs between two steps, and may call any other
+    #     method but the next `apply_sliced`. No part of a command may be visible before all of it is. If the
+    #     node stops at a yield, the generator is closed, and its commands are applied at the next start.
     #
-    # Optional, for machines that gather changes in memory, where `flush` cannot reach them:
+    # Optional, for machines that buffer changes in memory, where `flush` cannot reach them:
     #
     # def finish_write(self) -> None
-    #     Called on the loop before each `flush`, to hand over those changes.
+    #     Called on the loop before each `flush`, to write those changes out.
 
     def flush_wanted(self) -> bool:
         """Return True when so much was applied since the last flush that a restart would be slow."""
@@ -155,7 +154,7 @@ class SnapshotSink(Protocol):
 
         The new state must contain everything that was applied here. If it does not, a member came back with
         an older disk, and another history has replaced acknowledged writes. The library cannot notice this
-        once the sender's log is cut. If your machine can, let it end the process instead."""
+        once the sender's log is compacted. If your machine can, it should exit the process instead."""
         ...
 
     def discard(self) -> None:
@@ -183,7 +182,7 @@ class SnapshotMachine(StateMachine, Protocol):
 
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         """Switch to the state that `sink` has committed, whose applied index is `index`. Quick, on the event
-        loop's thread. Reads under way may finish on the old state. Raises if the state is not at `index`,
+        loop's thread. Reads in progress may finish on the old state. Raises if the state is not at `index`,
         which is fatal."""
         ...
 
@@ -210,7 +209,7 @@ def can_snapshot(machine: StateMachine) -> bool:
 
 
 def finish_write(machine: StateMachine) -> None:
-    """Before a flush: let the machine write what it has gathered in memory, if it does that."""
+    """Before a flush: let the machine write what it has buffered in memory, if anything."""
     finish = getattr(machine, "finish_write", None)
     if finish is not None:
         finish()

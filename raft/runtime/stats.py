@@ -10,7 +10,7 @@ class NodeStats:
     """Counters since the node started. They never decrease."""
 
     turns: int = 0
-    """Rounds of the driver's loop."""
+    """Iterations of the driver's loop."""
     ticks: int = 0
     ticks_skipped: int = 0
     """Ticks that the core did not get, because the loop had been blocked for too long."""
@@ -42,7 +42,7 @@ class NodeStats:
     """Times that segments were dropped from the log's beginning."""
     snapshots_sent: int = 0
     snapshots_resumed: int = 0
-    """Transfers that resumed where an earlier attempt had broken off."""
+    """Transfers that resumed where an earlier attempt was interrupted."""
     snapshots_failed: int = 0
     """Attempts to send one that failed."""
     snapshot_bytes_sent: int = 0

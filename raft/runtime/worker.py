@@ -53,8 +53,8 @@ class ThreadWorker:
         self._loop = asyncio.get_running_loop()
         self._jobs: queue.SimpleQueue[tuple[Job, Done] | None] = queue.SimpleQueue()
         self._stopped: asyncio.Future[None] | None = None
-        # A daemon, so that a write that hangs in the kernel cannot keep the process from ending. Such a write
-        # leaves what a crash would leave.
+        # A daemon, so that a write that hangs in the kernel cannot keep the process from exiting. Such a
+        # write leaves what a crash would leave.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 

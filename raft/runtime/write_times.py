@@ -1,8 +1,7 @@
 """Measures where the time of a write goes, as its leader sees it: how long each member takes to have it on
 disk, how long until it is committed, and how long until it is applied.
 
-Only one write every half a second is followed, from the turn in which the log gets it. The others pay
-nothing.
+Only one write every half second is sampled, from the turn in which the log gets it. The others pay nothing.
 """
 
 from __future__ import annotations
@@ -15,22 +14,23 @@ from raft.runtime.acks.policy import AckView
 from raft.storage.durations import Durations
 
 SAMPLE_INTERVAL_S: Final = 0.5
-"""The time between the starts of two writes that are followed."""
-FOLLOWED_S_MAX: Final = 5.0
-"""A member that is heard from, but does not have the write by then, counts as having taken this long."""
+"""The time between the starts of two sampled writes."""
+SAMPLE_TIMEOUT_S: Final = 5.0
+"""An active member that does not have the write by then counts as having taken this long."""
 
 
 class WriteTimes:
-    """All methods on the loop's thread."""
+    """Latency histograms of sampled writes. All methods run on the event loop's thread."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self.members: dict[NodeId, Durations] = {}
-        """Until a member had it on disk and the leader knew. Of the last term in which this member led."""
+        """For each member, the time until the leader knew that it had the write on disk. Covers the last term
+        in which this member was the leader."""
         self.committed = Durations()
-        """Until a majority had it."""
+        """The time until the write was committed."""
         self.applied = Durations()
-        """The time from then on until it is applied."""
+        """The time from its commit until it was applied."""
         self._term: Term = 0
         self._index: LogIndex = 0
         self._began_s = 0.0
@@ -38,26 +38,26 @@ class WriteTimes:
         self._is_applied = False
         self._missing: set[NodeId] = set()
         self.due_s = now_s()
-        """When the next write may be followed."""
-        self.is_following = False
+        """When the next write may be sampled."""
+        self.is_sampling = False
 
     def begin(self, view: AckView, index: LogIndex) -> None:
-        """Follow the write with this index, which this member has just appended as the leader."""
+        """Start sampling the write with this index, which this member has just appended as the leader."""
         if view.term != self._term:
             self._term, self.members = view.term, {}
         self._index, self._began_s, self._committed_s = index, self._now_s(), None
         self._is_applied, self._missing = False, set(view.members)
         self.due_s = self._began_s + SAMPLE_INTERVAL_S
-        self.is_following = True
+        self.is_sampling = True
 
     def update(self, view: AckView, commit_index: LogIndex, applied_index: LogIndex) -> None:
-        """Record what has happened to the write since the last look."""
+        """Record what has happened to the write since the last call."""
         if view.term != self._term:
-            self.is_following = False  # it may be in no log any more
+            self.is_sampling = False  # it may be in no log any more
             return
         now_s = self._now_s()
         took_s = now_s - self._began_s
-        is_late = took_s >= FOLLOWED_S_MAX
+        is_late = took_s >= SAMPLE_TIMEOUT_S
         for node_id in self._missing & view.members.keys():
             known = view.members[node_id]
             if known.persisted_index >= self._index or (is_late and known.is_heard):
@@ -70,4 +70,4 @@ class WriteTimes:
             self._is_applied = True
             self.applied.add(now_s - self._committed_s)
         if is_late or (self._is_applied and not self._missing):
-            self.is_following = False
+            self.is_sampling = False

@@ -38,7 +38,7 @@ class Watched:
             stall_ticks=stall_ticks,
             exit_ticks=exit_ticks,
             stats=self.stats,
-            told=self.told.append,
+            stall_changed=self.told.append,
             failed=self.failures.append,
         )
 

@@ -131,7 +131,7 @@ async def test_the_result_goes_to_the_caller_and_an_exception_is_raised() -> Non
     t.applied(first, "result")
     t.applied(second, KeyError("refused by the machine"))
     assert outcome(good) == "result" and isinstance(outcome(bad), KeyError)
-    assert len(t.table) == 0 and t.table.handed_count == 0
+    assert len(t.table) == 0 and t.table.in_flight_count == 0
     t.applied(first, "again")  # of no one's concern any more
 
 
@@ -168,7 +168,7 @@ async def test_a_proposal_that_the_core_never_took_was_not_applied() -> None:
     assert t.offer() == [] and len(t.table) == 0
 
 
-async def test_the_outcome_of_a_handed_over_proposal_is_unknown_at_its_deadline() -> None:
+async def test_the_outcome_of_an_in_flight_proposal_is_unknown_at_its_deadline() -> None:
     t = Table()
     future = t.submit(due_s=1.0)
     t.hand(3, ticket=1)
@@ -247,7 +247,7 @@ async def test_a_lost_proposal_that_is_waiting_again_was_certainly_not_applied()
     assert isinstance(outcome(future), NotLeader)
 
 
-async def test_a_proposal_that_a_snapshot_may_contain_is_never_repeated() -> None:
+async def test_a_proposal_that_a_snapshot_may_contain_is_never_retried() -> None:
     table = Table()
     early = table.submit(b"early")
     table.hand(4)
@@ -268,7 +268,7 @@ async def test_at_the_end_each_caller_is_told_the_truth() -> None:
     waiting = t.submit()
     t.table.fail_waiting()
     assert isinstance(outcome(waiting), Stopping) and not handed.done()
-    assert t.table.handed_count == 1
+    assert t.table.in_flight_count == 1
     t.table.fail_all()
     assert isinstance(outcome(handed), OutcomeUnknown) and len(t.table) == 0
 
@@ -342,13 +342,13 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
         elif isinstance(error, NotLeader):
             assert sequence not in applied and sequence not in log, "said no, and it was applied"
     t.table.fail_all()
-    assert len(t.table) == 0 and t.table.handed_count == 0
+    assert len(t.table) == 0 and t.table.in_flight_count == 0
     for future in futures.values():
         assert future.done()
         future.exception()
 
 
-async def test_a_batch_has_the_least_patience_of_its_commands_and_none_when_it_is_repeated() -> None:
+async def test_a_batch_has_the_shortest_delay_of_its_commands_and_none_when_it_is_retried() -> None:
     table = Table()
     for patience_s in (0.03, 0.01, 0.02):
         table.submit(patience_s=patience_s)

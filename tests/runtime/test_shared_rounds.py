@@ -45,7 +45,7 @@ class Leader:
 
 
 def rounds_of(*batches: tuple[int, int, int]) -> list[tuple[int, list[int]]]:
-    """Return the rounds for batches, each given as member, time and patience."""
+    """Return the rounds for batches, each given as member, time and maximum delay."""
 
     async def main() -> list[tuple[int, list[int]]]:
         leader = Leader()
@@ -64,11 +64,11 @@ def test_a_batch_waits_for_the_members_of_the_last_round() -> None:
     assert rounds == [(0, [1]), (8, [2, 1]), (16, [1, 3, 2])]
 
 
-def test_the_first_patience_that_ends_begins_the_round() -> None:
+def test_the_first_delay_that_expires_begins_the_round() -> None:
     assert rounds_of((1, 0, 10), (2, 1, 20), (3, 2, 5))[1] == (7, [2, 3])
 
 
-def test_a_batch_without_patience_takes_the_others_along() -> None:
+def test_a_batch_without_a_delay_takes_the_others_along() -> None:
     assert rounds_of((1, 0, 10), (2, 1, 10), (2, 3, 0))[1] == (3, [2, 2])
 
 
@@ -105,7 +105,7 @@ def test_members_that_miss_each_other_at_first_find_together() -> None:
 
 @pytest.fixture
 def hour_s(monkeypatch: pytest.MonkeyPatch) -> float:
-    """A patience that does not end by itself."""
+    """A batching delay that never expires."""
     monkeypatch.setattr(node_module, "PATIENCE_S_MAX", 3600.0)
     monkeypatch.setattr(shared_rounds, "PATIENCE_S_MAX", 3600.0)
     monkeypatch.setattr(shared_rounds, "FORGOTTEN_S", 3600.0)

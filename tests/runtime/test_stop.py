@@ -25,7 +25,7 @@ async def test_stop_lets_what_is_on_its_way_finish_and_refuses_the_rest(tmp_path
         proposals = [asyncio.create_task(add(node)) for _ in range(50)]
         table = node._driver.proposals
         await until(
-            lambda: node.stats.proposals == 50 and table.handed_count == len(table),
+            lambda: node.stats.proposals == 50 and table.in_flight_count == len(table),
             "all are handed: a write was under way",
         )
         stopping = asyncio.create_task(node.stop())
@@ -92,7 +92,7 @@ async def test_the_last_member_to_stop_does_not_try_to_hand_over(tmp_path: Path,
         await until(lambda: not node.status().connected, "it knows that they are gone")
         caplog.clear()
         await node.drain()
-    assert "handed over" not in caplog.text
+    assert "transferring leadership" not in caplog.text and "leadership transfer" not in caplog.text
 
 
 async def test_a_waiting_membership_change_is_answered_at_the_stop(tmp_path: Path) -> None:

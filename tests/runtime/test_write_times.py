@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raft import AckView, MemberAcks
 from raft.core.types import Membership
-from raft.runtime.write_times import FOLLOWED_S_MAX, SAMPLE_INTERVAL_S, WriteTimes
+from raft.runtime.write_times import SAMPLE_INTERVAL_S, SAMPLE_TIMEOUT_S, WriteTimes
 
 from .cluster import Cluster, until
 
@@ -33,17 +33,17 @@ def test_each_stage_is_timed() -> None:
     times = WriteTimes(clock)
     assert times.due_s <= clock.now_s
     times.begin(view({1: 6, 2: 6, 3: 6}), 7)
-    assert times.is_following
+    assert times.is_sampling
     for passed_s, persisted, committed, applied in (
         (0.01, {1: 7, 2: 6, 3: 6}, 6, 6),
         (0.02, {1: 9, 2: 8, 3: 6}, 8, 6),
         (0.04, {1: 9, 2: 9, 3: 6}, 9, 8),
         (0.08, {1: 9, 2: 9, 3: 7}, 9, 9),
     ):
-        assert times.is_following
+        assert times.is_sampling
         clock.now_s += passed_s
         times.update(view(persisted), committed, applied)
-    assert not times.is_following and times.due_s > clock.now_s
+    assert not times.is_sampling and times.due_s > clock.now_s
     assert taken_s(times) == {1: 0.01, 2: 0.03, 3: 0.15}
     assert (round(times.committed.total_s, 6), round(times.applied.total_s, 6)) == (0.03, 0.04)
     clock.now_s += SAMPLE_INTERVAL_S
@@ -54,10 +54,10 @@ def test_a_silent_member_does_not_count_as_slow() -> None:
     clock = Clock()
     times = WriteTimes(clock)
     times.begin(view({1: 6, 2: 6, 3: 6}), 7)
-    clock.now_s += FOLLOWED_S_MAX
+    clock.now_s += SAMPLE_TIMEOUT_S
     times.update(view({1: 7, 2: 6, 3: 6}, silent=3), 6, 6)
-    assert not times.is_following
-    assert taken_s(times) == {1: FOLLOWED_S_MAX, 2: FOLLOWED_S_MAX}
+    assert not times.is_sampling
+    assert taken_s(times) == {1: SAMPLE_TIMEOUT_S, 2: SAMPLE_TIMEOUT_S}
     assert not times.committed.total_s
 
 
@@ -67,7 +67,7 @@ def test_another_term_begins_anew() -> None:
     times.begin(view({1: 6, 2: 6}), 7)
     times.update(view({1: 7, 2: 6}), 6, 6)
     times.update(view({1: 9, 2: 9}, term=4), 9, 9)
-    assert not times.is_following and times.members.keys() == {1}
+    assert not times.is_sampling and times.members.keys() == {1}
     times.begin(view({1: 9, 2: 9}, term=5), 10)
     assert not times.members
 

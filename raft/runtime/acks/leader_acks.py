@@ -7,13 +7,13 @@ partitioned, or is deposed before a majority has it. Like any other write it is 
 committed, so nobody ever reads data that may yet be lost. MySQL's default, asynchronous replication, promises
 as much, but does not say what was lost. Here the limits bound the loss, and each lost write is counted.
 
-When is a write lost? Not when it is cut off the log here: another member may still have it, and lead. As for
-proposals, only committed entries prove it. Terms never fall along the log, so once an entry of a higher term
-is committed, a write of an older term that is no longer in its place never will be again.
+When is a write lost? Not when it is truncated from this member's log: another member may still have it, and
+become the leader. As for proposals, only committed entries prove it. Terms never decrease along the log, so
+once an entry of a higher term is committed, a write of an older term that is no longer in its place never
+will be again.
 
-A crash of this process ends the counting: nobody keeps a list of what an earlier run acknowledged. But
-`fate_of` can tell what became of a write by its term and index, at any member whose log still reaches back to
-it.
+The counts do not survive a crash: there is no record of what an earlier run acknowledged. But `fate_of` can
+tell what became of a write by its term and index, at any member whose log still reaches back to it.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from raft.runtime.proposals import ORIGIN
 
 logger = logging.getLogger(__name__)
 
-NOBODY: Final = 0
+NO_CALLER: Final = 0
 """The sequence number of commands that nobody waits for."""
 
 
@@ -118,8 +118,9 @@ class _Write:
 
 
 class LeaderAcks:
-    """Owned by the driver. All methods on the event loop's thread. Every write is in one of `_fresh` and
-    `_ledger`; together they are never more than the limits allow."""
+    """The leader-acknowledged writes whose fate is not known yet. Owned by the driver; all methods run on the
+    event loop's thread. Every write is in one of `_fresh` and `_appended`; together they are never more than
+    the limits allow."""
 
     def __init__(
         self,
@@ -131,7 +132,7 @@ class LeaderAcks:
         counters: AckCounters,
         wake: Callable[[], None],
     ) -> None:
-        """`wake` lets the driver call `feed` soon."""
+        """`wake` makes the driver call `feed` soon."""
         self._wake = wake
         self._core = core
         self._limits = limits
@@ -139,14 +140,14 @@ class LeaderAcks:
         self._deadlines = deadlines
         self._counters = counters
         self._fresh: list[_Write] = []
-        self._ledger: deque[_Write] = deque()
+        self._appended: deque[_Write] = deque()
         """Appended writes in the order of their entries, until their fate is known."""
         self._bytes = 0
 
     @property
     def count(self) -> int:
         """Writes whose fate is not known."""
-        return len(self._ledger) + len(self._fresh)
+        return len(self._appended) + len(self._fresh)
 
     @property
     def unreplicated_bytes(self) -> int:
@@ -155,13 +156,13 @@ class LeaderAcks:
     @property
     def has_waiting(self) -> bool:
         """Whether a caller still waits for this disk."""
-        return any(not write.future.done() for write in (*self._fresh, *self._ledger))
+        return any(not write.future.done() for write in (*self._fresh, *self._appended))
 
     def submit(
         self, command: bytes, due_s: float, loop: asyncio.AbstractEventLoop
     ) -> asyncio.Future[LeaderAck]:
-        """Take a command. Raises LeaderAckRefused."""
-        payload = ORIGIN.pack(self._core.run_id, NOBODY) + command
+        """Queue a command. Raises LeaderAckRefused."""
+        payload = ORIGIN.pack(self._core.run_id, NO_CALLER) + command
         now_s = self._clock()
         refusal = self._refusal(len(payload), now_s)
         if refusal:
@@ -176,19 +177,19 @@ class LeaderAcks:
     def _refusal(self, size: int, now_s: float) -> str:
         limits = self._limits
         if self._core.role is not Role.LEADER:
-            return "this member does not lead"
+            return "this member is not the leader"
         if not self._core.heard_quorum:
             return "no majority was heard within an election timeout"
         if self.count >= limits.entries_max:
             return f"{self.count} writes are not replicated yet, at most {limits.entries_max}"
         if self.count and self._bytes + size > limits.bytes_max:
             return f"{self._bytes} bytes are not replicated yet, at most {limits.bytes_max}"
-        if self._ledger and (now_s - self._ledger[0].begin_s) * 1000.0 > limits.ms_max:
+        if self._appended and (now_s - self._appended[0].begin_s) * 1000.0 > limits.ms_max:
             return f"a write has not been replicated for {limits.ms_max} ms"
         return ""
 
     def feed(self) -> None:
-        """Give the core what is new, as one batch."""
+        """Propose the fresh writes to the core, as one batch."""
         if not self._fresh:
             return
         fresh, self._fresh = self._fresh, []
@@ -198,10 +199,12 @@ class LeaderAcks:
             return
         if self._core.role is not Role.LEADER:
             # The core would forward it, and then this disk would not be the one that counts.
-            self._refuse(writes, LeaderAckRefused, "not acknowledged by the leader alone: it no longer leads")
+            self._refuse(
+                writes, LeaderAckRefused, "not acknowledged by the leader alone: it has stepped down"
+            )
             return
         if not self._core.heard_quorum:
-            # If they waited for a disk that hung, much may have happened since they were accepted.
+            # If they waited for a stalled disk, much may have happened since they were accepted.
             text = "not acknowledged by the leader alone: no majority was heard within an election timeout"
             self._refuse(writes, LeaderAckRefused, text)
             return
@@ -212,22 +215,22 @@ class LeaderAcks:
         except (NotLeader, Transferring) as error:
             self._refuse(writes, LeaderAckRefused, f"not acknowledged by the leader alone: {error}")
         except Exception:
-            # This ends the node, and nobody else knows of these writes.
+            # This error stops the node. These writes are in neither list, so `fail_all` would miss them.
             self._refuse(writes, OutcomeUnknown, "the log failed when it was given the write")
             raise
         else:
             for index, write in enumerate(writes, proposed.first_index):
                 write.term, write.index = proposed.term, index
                 write.payload = b""
-                self._ledger.append(write)
+                self._appended.append(write)
 
     def update(self) -> None:
         """Acknowledge writes that are on this disk by now, and forget those that are committed or lost."""
-        if not self._ledger:
+        if not self._appended:
             return
         core = self._core
         stable_index = core.stable_index if core.role is Role.LEADER else 0
-        for write in self._ledger:
+        for write in self._appended:
             if write.is_acked or write.future.done():
                 continue
             if write.term != core.term or core.role is not Role.LEADER:
@@ -245,11 +248,11 @@ class LeaderAcks:
     def _settle(self) -> None:
         core = self._core
         commit_index = core.commit_index
-        if self._ledger[0].index > commit_index and self._ledger[0].term == core.term:
+        if self._appended[0].index > commit_index and self._appended[0].term == core.term:
             return
         kept: deque[_Write] = deque()
         lost: list[_Write] = []
-        for write in self._ledger:
+        for write in self._appended:
             fate = fate_of(core, write.term, write.index)
             if fate is WriteFate.PENDING:
                 kept.append(write)
@@ -262,7 +265,7 @@ class LeaderAcks:
                 lost.append(write)
             elif fate is WriteFate.UNKNOWN:
                 self._counters.leader_ack_unknown += 1
-        self._ledger = kept
+        self._appended = kept
         if lost:
             self._counters.leader_ack_lost += len(lost)
             logger.error(
@@ -284,12 +287,12 @@ class LeaderAcks:
             write.future.set_exception(OutcomeUnknown("the leader changed before its disk had the write"))
 
     def expire(self, now_s: float) -> None:
-        """Fail what has waited until its deadline."""
+        """Fail the writes whose deadline has passed."""
         for future in self._deadlines.pop_due(now_s):
             if future.done():
                 continue
             if any(write.future is future for write in self._fresh):
-                # The log has not been given it, and never will be.
+                # It was not appended to the log, and never will be.
                 text = "not acknowledged by the leader alone: timed out before it reached the log"
                 future.set_exception(LeaderAckRefused(text))
             else:
@@ -298,12 +301,12 @@ class LeaderAcks:
                 )
 
     def fail_all(self, fault: BaseException | None = None) -> None:
-        """Fail everything, because this node stops: by itself, if `fault` is given."""
+        """Fail all pending writes, because this node is stopping. `fault` is the fatal error, if any."""
         fresh, self._fresh = self._fresh, []
         for write in fresh:
             if not write.future.done():
                 write.future.set_exception(Stopping.after(fault))
-        for write in self._ledger:
+        for write in self._appended:
             if not write.future.done():
                 text = "this node stopped before its disk had the write; it may yet be applied"
                 write.future.set_exception(OutcomeUnknown(text).because_of(fault))
@@ -325,8 +328,8 @@ class FateLog(Protocol):
 
 
 def fate_of(core: FateLog, term: Term, index: LogIndex) -> WriteFate:
-    """Return what became of the entry of `term` at `index`, by what is committed here. After a read barrier
-    this holds for the whole cluster."""
+    """Return what became of the entry of `term` at `index`, according to what is committed here. After a read
+    barrier this holds for the whole cluster."""
     commit_index = core.commit_index
     if index <= commit_index:
         found = core.term_at(index)

@@ -2,12 +2,13 @@
 
 This says nothing about majorities, which `Leadership` counts.
 
-The result is monotone: if a member has more, the index never falls. Each member counts once: a forged,
-duplicate or older answer replaces its own, and a match never falls (fault matrix A10).
+The result is monotonic: when a member makes progress, the index never decreases. Each member counts once: a
+forged, duplicate or stale reply affects only its own progress, and a match index never decreases (fault
+matrix A10).
 
-The voters of the configuration count; in a joint one, those that it leads to. Departing members do not count,
-since their copy leaves with them. Learners count if the policy says so. Recovering members never count: they
-may have lost what they had (raft.py).
+The voters of the configuration count; in a joint configuration, the incoming voters. Departing members do not
+count, since their copy leaves with them. Learners count if the policy says so. Recovering members never
+count: they may have lost what they had (raft.py).
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ class AckView(NamedTuple):
     """The leader's term. This view says nothing about entries of another term."""
     leader: NodeId
     membership: Membership
-    """Decides who counts, with which labels, and the policy. For the gate this is the configuration at the
-    entry; for waiting writes it is the committed one."""
+    """Decides who counts, with which labels, and the policy. For the commit gate (tracker.py) this is the
+    configuration at the entry; for waiting writes it is the committed one."""
     members: Mapping[NodeId, MemberAcks]
     """Empty until the leader has reported."""
 
@@ -45,7 +46,7 @@ class Judgement(NamedTuple):
     acked: int
     """Members other than the leader that have the entry and count."""
     is_possible: bool
-    """Whether the members that are heard from could meet the requirement."""
+    """Whether the active members (those that the leader hears from) could meet the requirement."""
 
 
 def policy_index(requirement: AckRequirement, view: AckView) -> LogIndex:
@@ -55,7 +56,7 @@ def policy_index(requirement: AckRequirement, view: AckView) -> LogIndex:
 
 
 def judge(requirement: AckRequirement, view: AckView, index: LogIndex) -> Judgement:
-    """Judge the entry at `index`."""
+    """Check whether the entry at `index` meets `requirement`."""
     has = indexes(requirement.stage, view)
     counts = counting(requirement, view.membership) - {view.leader}
     acked = sum(1 for member in counts if has.get(member, 0) >= index)
@@ -95,7 +96,7 @@ def strengthened(base: AckRequirement, by: AckRequirement) -> AckRequirement:
 
 
 def indexes(stage: AckStage, view: AckView) -> dict[NodeId, LogIndex]:
-    """Return how far each member is in the given stage. Entries that are applied but not known to be durable
+    """Return each member's index for the given stage. Entries that are applied but not known to be durable
     there do not count as applied: the later stage never asks for less than the earlier one."""
     members = view.membership.members
     if stage is AckStage.PERSISTED:
@@ -110,8 +111,8 @@ def indexes(stage: AckStage, view: AckView) -> dict[NodeId, LogIndex]:
 def _met_index(
     requirement: AckRequirement, view: AckView, has: Mapping[NodeId, LogIndex], leader_index: LogIndex
 ) -> LogIndex:
-    """Return the highest index for which `requirement` is met, by what members have. `leader_index`: through
-    which the leader's own disk has the log, whatever the stage."""
+    """Return the highest index for which `requirement` is met, given each member's index in `has`.
+    `leader_index` is the leader's own persisted index, whatever the stage."""
     counts = counting(requirement, view.membership)
     found = {member: index for member, index in has.items() if member in counts}
     if requirement.is_nothing:
@@ -137,7 +138,7 @@ def _leader_index(view: AckView) -> LogIndex:
 def _label_indexes(
     label: str, membership: Membership, has: Mapping[NodeId, LogIndex]
 ) -> dict[str, list[LogIndex]]:
-    """Return, for each value of `label`, how far the members with that value are."""
+    """Return, for each value of `label`, the indexes of the members with that value."""
     found: dict[str, list[LogIndex]] = {}
     for member, labels in membership.labels:
         for name, value in labels:

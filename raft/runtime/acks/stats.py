@@ -58,7 +58,7 @@ class AckCounters:
     leader_ack_lost: int = 0
     """Writes of that kind that are certainly lost."""
     leader_ack_unknown: int = 0
-    """Writes of that kind that the log no longer reaches."""
+    """Writes of that kind whose fate is unknown, because the log was compacted past them."""
 
     def waited(self, wait_s: float) -> None:
         """Count a write that was subject to a policy and has ended."""
@@ -86,9 +86,9 @@ class AckStats:
     status: AckState | None
     """None: no policy is on."""
     clients: int
-    """Members other than the leader that count, and are heard from."""
+    """Members other than the leader that count toward the policy and are active."""
     wait_sessions: int
-    """Writes that wait now."""
+    """Writes that are currently waiting."""
     no_times: int
     """Changes to DEGRADED that were committed, as seen here."""
     state_changes_total: int
@@ -155,7 +155,7 @@ def _lags(
 
 def _bytes_between(spans: Sequence[SegmentSpan], low: LogIndex, high: LogIndex) -> int:
     """Return about how many bytes the entries (low, high] take in the log: each segment counts by its share,
-    and what was cut off the log does not count."""
+    and compacted entries do not count."""
     total = 0.0
     for span in spans:
         count = span.last_index - span.first_index + 1

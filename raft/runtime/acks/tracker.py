@@ -1,16 +1,17 @@
-"""The ack policy beside the core: it may hold a commit back, and tells members who has what (ADR 0015).
+"""Enforces the ack policy outside the core: it may hold a commit back, and reports each member's progress
+(ADR 0015).
 
 With `before_apply`, in the state SYNC, the policy is a gate before a commit:
 
     commit index = min(what a majority has, max(what the policy allows, the last control entry))
 
 A control entry is any entry but a command. The core knows nothing of this rule: it is given the result, by
-`Raft.limit_commits`. The limit must be set at the latest when a Ready hands out the policy's entry, or a new
+`Raft.limit_commits`. The limit must be set at the latest when a Ready contains the policy's entry, or a new
 leader's first entry. Before that no disk has the entry, so it cannot be committed.
 
-Everything else is information. The leader tells the members by Acks what each of them has, and each member
-judges its own waiting writes (waits.py). What a follower knows comes from the leader of this very term: an
-Acks of an older term may refer to entries that no log has any more.
+Everything else is reporting. The leader sends each member's progress in Acks messages, and each member
+evaluates its own waiting writes against that (waits.py). What a follower knows comes from the leader of this
+very term: an Acks of an older term may refer to entries that no log has any more.
 
 The leader changes the policy's state by a MEMBERSHIP entry. The state applies to the entries after it, and
 also to earlier ones once a majority has it. It changes no quorum, so it need not wait for a change of the
@@ -24,8 +25,9 @@ members.
 committed just now. Otherwise a replica that is 100 ms away would never seem to keep up with a steady load.
 
 A command begins to wait when a majority has it: before that, the policy holds nothing up. So a leader without
-a majority does not append that it gave up (fault matrix A3). If it loses the majority while commands wait, it
-appends that, and cannot commit it. A flapping member causes one pair of entries per hold time at most (A4).
+a majority does not append a change to DEGRADED (fault matrix A3). If it loses the majority while commands
+wait, it appends that change, but cannot commit it. A flapping member causes one pair of entries per hold time
+at most (A4).
 
 A crash loses nothing: policy, state and labels are in the log, and members are asked again for what they
 have. The next leader keeps the state and restarts the timers.
@@ -59,18 +61,20 @@ class AckCounts:
     state_changes: int = 0
     degrades: int = 0
     late_acks: int = 0
-    """Acknowledgements that a later one has overtaken. A leader counts them while it has a policy or is
-    asked."""
+    """Acknowledgements that arrived after a later one. A leader counts them while a policy is on or a member
+    has requested reports."""
 
 
-def member_acks(core: Raft, leadership: Leadership, *, tells_applied: bool = True) -> list[MemberAcks]:
+def member_acks(core: Raft, leadership: Leadership, *, includes_applied: bool = True) -> list[MemberAcks]:
     """Return what a leader knows of each member, by id. Members that a new leader has not heard from yet
-    count as heard: it cannot know that they are missing. `tells_applied`: include what the leader has
-    applied."""
+    count as active: it cannot know that they are missing. `includes_applied`: include the leader's own
+    applied index."""
     found = []
     for member, p in sorted(leadership.progress.items()):
         if member == core.node_id:
-            found.append(MemberAcks(member, p.match_index, core.applied_index if tells_applied else 0, True))
+            found.append(
+                MemberAcks(member, p.match_index, core.applied_index if includes_applied else 0, True)
+            )
         else:
             is_heard = p.was_heard_lately or (leadership.is_young and not p.recovering_run)
             found.append(MemberAcks(member, p.counted_index, p.applied_index, is_heard))
@@ -78,8 +82,8 @@ def member_acks(core: Raft, leadership: Leadership, *, tells_applied: bool = Tru
 
 
 class AckTracker:
-    """One member's part in ack policies: what it knows about the entries that each member has, and whom it
-    tells. It is as pure as the core, so the simulator and tests drive it too.
+    """One member's part in ack policies: it tracks each member's replication progress, and exchanges progress
+    reports with the others. It is as pure as the core, so the simulator and tests drive it too.
 
     The driver passes ticks and messages to the core through it; only Propose may go there directly. It calls
     `append_done` and `apply_done` after the core's, takes a Ready also if `has_work`, and shows each Ready to
@@ -92,25 +96,25 @@ class AckTracker:
         self._config = core.config
         self.counts = AckCounts()
         self.is_needed = False
-        """A policy is on, somebody asks what members have, or commits are held back."""
+        """A policy is on, somebody has requested progress reports, or commits are held back."""
         self.has_work = False
         """`take` may have a view to return, or messages to send."""
         self.watch: AckWatch | None = None
-        """Set at a leader with a policy, or one that was asked."""
+        """Set at a leader with a policy, or one that was asked for reports."""
         self._is_active = False
-        """A policy is on, or somebody here or elsewhere asks what members have; or this was so at the last
-        tick."""
+        """A policy is on, or somebody here or elsewhere has requested progress reports; or this was so at the
+        last tick."""
         self._heard: Mapping[NodeId, MemberAcks] = {}  # replaced, never changed
-        """At a follower: what the leader of this term said last."""
+        """At a follower: the last report from the leader of this term."""
         self._last_view: AckView | None = None
         self._interest_left_ticks = 0
-        """For how long somebody at this node still wants to know."""
+        """How much longer this node wants progress reports."""
         self._asked: tuple[Term, bool] | None = None
         """The term of the leader that was asked, and whether it was asked for applied indexes too."""
         self._ask_again_ticks = 0
-        self._telling_left_ticks = 0
-        """For how long the leader still wants to know what is applied here."""
-        self._told_applied: LogIndex = 0
+        self._report_left_ticks = 0
+        """How much longer the leader wants reports of this node's applied index."""
+        self._reported_applied: LogIndex = 0
         # The core, as it was last seen
         self._leader = (core.term, core.leader)
         self._newest: Configuration | None = None
@@ -121,7 +125,7 @@ class AckTracker:
 
     @property
     def view(self) -> AckView:
-        """What each member has: as the leader knows it, or as it last told this follower.
+        """Each member's progress: as the leader knows it, or as it last reported to this follower.
 
         The committed configuration decides who counts and with which labels. An appended change may be rolled
         back after a client was told that its write is where it should be.
@@ -145,8 +149,9 @@ class AckTracker:
         return found.index
 
     def want(self, *, applied: bool) -> None:
-        """Somebody at this node wants to know what members have, or have applied. To be called again at least
-        every election timeout while that is so: the question or the leader may be lost."""
+        """Request reports of each member's persisted index and, if `applied`, its applied index. Call this at
+        least once per election timeout while they are needed: the request may be lost, or the leader may
+        change."""
         self._follow()
         core, (term, leader) = self._core, self._leader
         self._interest_left_ticks = 2 * self._config.election_timeout_ticks
@@ -163,12 +168,12 @@ class AckTracker:
         self._is_active = self.is_needed = True
 
     def _watching(self, leadership: Leadership) -> AckWatch:
-        """Return the leader's watch. Make one if there is none yet."""
+        """Return the leader's AckWatch, creating it if needed."""
         if self.watch is None:
             self.watch = AckWatch(self._core, leadership)
         return self.watch
 
-    # What happens in the core
+    # Events in the core
 
     def _follow(self) -> None:
         """Catch up with the core's leader and configurations."""
@@ -178,7 +183,8 @@ class AckTracker:
             self._configured()
 
     def _follow_leader(self) -> None:
-        """What was known about the members belongs to one leader in one term."""
+        """Discard the known progress if the leader or the term has changed: it is valid only for one term's
+        leader."""
         leader = (self._core.term, self._core.leader)
         if leader != self._leader:
             self._leader = leader
@@ -186,7 +192,7 @@ class AckTracker:
             self.watch = None
             self._heard = {}
             self._asked = None
-            self._telling_left_ticks = self._told_applied = 0
+            self._report_left_ticks = self._reported_applied = 0
 
     def _configured(self) -> None:
         """Another configuration was appended or committed, or there is another leader."""
@@ -207,18 +213,18 @@ class AckTracker:
         self.has_work = self._is_active
 
     def append_done(self) -> None:
-        """The core was told that an append is durable. The policy may have waited for this disk."""
+        """Handle an append that became durable. The policy may have waited for this disk."""
         self._follow()
         if self.watch is not None:
             self.watch.commit()
 
     def apply_done(self) -> None:
-        """The core was told that more is applied. Others may want to know."""
+        """Handle a new applied index, which may have to be reported."""
         self._follow()
-        self.has_work |= self._is_active and (self._telling_left_ticks > 0 or self.watch is not None)
+        self.has_work |= self._is_active and (self._report_left_ticks > 0 or self.watch is not None)
 
     def tick(self) -> None:
-        """Let one tick pass, in the core and here. The leader may change the policy's state."""
+        """Advance the core and the tracker by one tick. The leader may change the policy's state."""
         core = self._core
         core.tick()
         self._follow()
@@ -228,10 +234,10 @@ class AckTracker:
 
     def _tick(self, membership: Membership) -> None:
         self._interest_left_ticks = max(0, self._interest_left_ticks - 1)
-        self._telling_left_ticks = max(0, self._telling_left_ticks - 1)
+        self._report_left_ticks = max(0, self._report_left_ticks - 1)
         self._ask_again_ticks -= 1
         if self._ask_again_ticks <= 0:
-            # The question may be lost.
+            # The request may have been lost.
             self._asked = None
         watch = self.watch
         if watch is not None:
@@ -239,7 +245,7 @@ class AckTracker:
         self._is_active = (
             membership.ack.policy.is_on
             or self._interest_left_ticks > 0
-            or self._telling_left_ticks > 0
+            or self._report_left_ticks > 0
             or (watch is not None and watch.is_wanted)
         )
         self.has_work = self._is_active and (self.has_work or watch is not None)
@@ -247,7 +253,7 @@ class AckTracker:
     # Messages
 
     def step(self, message: Message) -> None:
-        """Give the core a message, and take in what it says about acknowledgements."""
+        """Step the core with a message, and process the acknowledgements that it carries."""
         core = self._core
         self._follow()
         core.step(message)
@@ -275,24 +281,24 @@ class AckTracker:
                 self.has_work = True
 
     def _step_acks(self, message: Acks) -> None:
-        """The leader says what each member has."""
+        """Handle the leader's report of each member's progress."""
         self._heard = {one.node_id: one for one in message.members}
         if message.wants_applied:
-            self._telling_left_ticks = 2 * self._config.election_timeout_ticks
+            self._report_left_ticks = 2 * self._config.election_timeout_ticks
             self._activate()
             said = self._heard.get(self._core.node_id)
             # Our last message may be lost. If it is only late, resending it costs one message.
-            self._told_applied = min(self._told_applied, said.applied_index if said else 0)
+            self._reported_applied = min(self._reported_applied, said.applied_index if said else 0)
         self.has_work = self._is_active
 
     # Ready
 
     def take(self, ready: Ready) -> AckView | None:
-        """Add what is to be sent to `ready.messages`, and return what each member has; None if that has not
+        """Add outgoing messages to `ready.messages`, and return each member's progress; None if that has not
         changed since the last call.
 
-        The leader's messages to the members come before all others: appends and heartbeats may tell of a
-        commit, and a member must not judge it by older knowledge.
+        The leader's messages to the members come before all others: appends and heartbeats may carry a new
+        commit index, and a member must not evaluate the committed writes against a stale report.
         """
         self._follow()
         if not self._is_active:
@@ -301,12 +307,15 @@ class AckTracker:
         if core.leadership is not None:
             self._check(core.leadership)
             if ready.append is not None and ready.append.entries:
-                # Somebody waits for what the members do once they know of the commit.
+                # Writes wait for what the members do after the commit, so send the commit index without
+                # delay.
                 core.leadership.prompt_index = core.last_index
         if self.watch is not None:
             ready.messages[:0] = self.watch.take(core.configurations.newest.membership)
-        elif self._telling_left_ticks and core.leader != NO_NODE and core.applied_index > self._told_applied:
-            self._told_applied = index = core.applied_index
+        elif (
+            self._report_left_ticks and core.leader != NO_NODE and core.applied_index > self._reported_applied
+        ):
+            self._reported_applied = index = core.applied_index
             ready.messages.append(Applied(sender=core.node_id, to=core.leader, term=core.term, index=index))
         self.has_work = False
         view = self.view
@@ -331,7 +340,7 @@ class AckTracker:
 
 
 class AckWatch:
-    """The leader's part: the gate, the changes of the state, and the messages to those who want to know."""
+    """The leader's side of the ack policy: the commit gate, state transitions, and progress reports."""
 
     def __init__(self, core: Raft, leadership: Leadership) -> None:
         self._core = core
@@ -353,7 +362,7 @@ class AckWatch:
         self._begin_index = begin_index
         """Nobody waits for entries up to here."""
         self._marks: deque[tuple[int, LogIndex]] = deque()
-        """(tick, index): when a majority was first seen to have this command of the leader. Both rise."""
+        """(tick, index): when a majority was first seen to have this command of the leader. Both increase."""
         self._commits: deque[LogIndex] = deque()
         """The commit index at each of the last ticks."""
         self._streak_is_met = False
@@ -379,7 +388,7 @@ class AckWatch:
 
     def commit(self) -> None:
         """Let the core commit what the policy allows. The limit never runs ahead of the commit index, since
-        what is allowed can fall again: a member may lose its data."""
+        what is allowed can decrease: a member may lose its data."""
         if self.is_gating:
             commit_index = self._core.commit_index
             allowed_index = self.gated(self._leadership.quorum_commit_index(), commit_index)
@@ -387,7 +396,7 @@ class AckWatch:
                 self._core.limit_commits(allowed_index)
 
     def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
-        """Return how far of `majority_index`, which a majority has, may be committed.
+        """Return the highest index that may be committed, given that a majority has `majority_index`.
 
         The configuration at `majority_index` decides, not the newest one: a configuration that lifts the gate
         does so for earlier entries only when a majority has it. Control entries are never held up, and
@@ -402,10 +411,11 @@ class AckWatch:
         met_index = policy_index(membership.ack.policy.requirement, self.view(membership))
         return max(commit_index, min(majority_index, met_index), *released)
 
-    # Who wants to know
+    # Progress reports
 
     def want(self, member: NodeId, *, applied: bool) -> None:
-        """`member` wants Acks for the next two election timeouts. It asks again before they end."""
+        """Subscribe `member` to Acks for the next two election timeouts. It renews the request before
+        then."""
         self._interest.setdefault(member, {})[applied] = self.ticks + 2 * self._config.election_timeout_ticks
         self.is_due = True
 
@@ -421,7 +431,7 @@ class AckWatch:
                 del self._interest[member]
 
     def take(self, membership: Membership) -> list[Acks]:
-        """Return the messages to be sent now, before any that tells of a commit."""
+        """Return the messages to be sent now, before any that carries a new commit index."""
         policy = membership.ack.policy
         is_on = policy.is_on
         wants_applied = (is_on and policy.requirement.stage is AckStage.APPLIED) or any(
@@ -429,7 +439,7 @@ class AckWatch:
         )
         # Only a member itself can say what it has applied, so all of them are asked.
         targets = membership.members if is_on or wants_applied else self._interest.keys()
-        members = tuple(member_acks(self._core, self._leadership, tells_applied=wants_applied))
+        members = tuple(member_acks(self._core, self._leadership, includes_applied=wants_applied))
         if not (targets and (self.is_due or self._sent != (members, wants_applied))):
             return []
         self.is_due = False
@@ -450,7 +460,7 @@ class AckWatch:
     # Time
 
     def tick(self, membership: Membership) -> None:
-        """Let one tick pass, and append a change of the state if one is due."""
+        """Advance by one tick, and append a state transition if one is due."""
         self.ticks += 1
         if self.ticks % self._config.heartbeat_ticks == 0:
             self.is_due = True
@@ -484,7 +494,7 @@ class AckWatch:
             case AckState.RECOVERING:
                 hold_ticks = self._ticks_of(ack.policy.recover_hold_ms)
                 if is_met is None:
-                    # This leader does not know yet how it was before.
+                    # This leader has too little history to tell.
                     self._begin_streak(False)
                     self._recovering_begin_ticks = self.ticks
                     return None
@@ -506,7 +516,7 @@ class AckWatch:
     def _settled_index(self, view: AckView) -> LogIndex:
         """Return the index up to which nobody waits when another policy begins.
 
-        Writes that wait go on waiting, now by the new policy. Otherwise, after a change from `fail` to
+        Waiting writes keep waiting, now under the new policy. Otherwise, after a change from `fail` to
         `degrade`, only later writes would let the state degrade, and the waiting ones would time out.
         """
         if not self._policy.is_on:
@@ -519,14 +529,14 @@ class AckWatch:
         self._recovering_begin_ticks = self.ticks
         self._begin_streak(state is AckState.RECOVERING)
         if state is AckState.DEGRADED:
-            # What was committed before says nothing about the entries that were given up.
+            # What was committed before says nothing about the entries that timed out.
             self._commits.clear()
 
     def _begin_streak(self, is_met: bool) -> None:
         self._streak_begin_ticks, self._streak_is_met = self.ticks, is_met
 
     def _wait_for_policy(self, ack: AckSettings, view: AckView, met_index: LogIndex) -> bool:
-        """Note which commands wait only for the policy. Return whether one has waited too long to stay in
+        """Record which commands wait only for the policy. Return whether one has waited too long to stay in
         SYNC."""
         policy, marks = ack.policy, self._marks
         gives_up = policy.on_timeout is OnTimeout.DEGRADE or policy.wait_point is WaitPoint.BEFORE_APPLY
@@ -552,6 +562,6 @@ class AckWatch:
         )
         self._commits.append(commit_index)
         if len(self._commits) <= lag_ticks:
-            # This leader is too young to know what was committed then.
+            # This leader has not been in office long enough to know what was committed `lag_ticks` ago.
             return None
         return met_index >= self._commits.popleft()

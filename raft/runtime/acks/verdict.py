@@ -1,7 +1,7 @@
 """Decides whether writes that share one ack request still have to wait.
 
     MET       enough members have the write
-    LIFTED    they do not, but the cluster has committed that it goes on without them; the answer says so
+    LIFTED    they do not, but a committed entry has degraded the policy to a majority; the response says so
     UNMET     they do not, and the time is up, or it cannot happen any more
     UNKNOWN   the leader that appended the write no longer leads, so nobody knows for certain who has it
 
@@ -40,7 +40,8 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """Verdict for all entries of one kind. `rule` makes a new one whenever something changes."""
+    """The thresholds that decide the verdict for all writes with the same ack request. `rule` makes a new one
+    whenever its inputs change."""
 
     request: AckRequest | None
     settings: AckSettings
@@ -51,13 +52,13 @@ class Ruling:
     full: AckRequirement
     """What the cluster and the caller ask for together."""
     met_index: LogIndex
-    """Through which index that is met."""
+    """The index up to which `full` is met."""
     base_index: LogIndex
-    """Through which index the cluster's part of it is met."""
+    """The index up to which the cluster's part of it is met."""
     own_index: LogIndex | None
-    """Through which index the caller's part of it is met; None if the caller asks for nothing."""
+    """The index up to which the caller's part of it is met; None if the caller asks for nothing."""
     possible_index: LogIndex | None
-    """Through which index the members that are heard from could meet it. None: this does not matter."""
+    """The index up to which the active members could meet it. None if that is not to be considered."""
 
     @property
     def policy(self) -> AckPolicy:
@@ -84,11 +85,11 @@ class Ruling:
             return Verdict.LIFTED if degrades else Verdict.UNMET
         if not is_over:
             return None
-        has_own_wish = not is_own_met or (self.request is not None and self.request.timeout_ms is not None)
-        if degrades and not has_own_wish and index > self.base_index:
-            # The leader will declare it by an entry, and cannot degrade if it cannot commit that. It judges
-            # only by what the cluster asks for, and does nothing if just the combination with the caller's
-            # request is unmet.
+        has_own_demand = not is_own_met or (self.request is not None and self.request.timeout_ms is not None)
+        if degrades and not has_own_demand and index > self.base_index:
+            # Keep waiting for the leader's entry that degrades the policy; it cannot degrade unless that
+            # commits. The leader considers only the cluster's requirement, and does nothing if just the
+            # combination with the caller's request is unmet.
             return None
         return Verdict.UNMET
 
@@ -116,8 +117,8 @@ def rule(
 ) -> Ruling:
     """Make the ruling for writes with `request`.
 
-    `settings` must be committed: a policy that is only appended may be rolled back after it has let a write
-    go. `applied_index`: this member's own, which the leader learns later.
+    `settings` must be committed: a policy that is only appended may be rolled back after it has released a
+    write. `applied_index`: this member's own, which the leader learns later.
     """
     base = settings.policy.requirement
     own: AckRequirement | None = None
@@ -147,7 +148,7 @@ def rule(
 
 
 def _at_best(view: AckView) -> AckView:
-    """Return the best case: members that are heard from get everything, the others nothing more."""
+    """Return the best case: active members get everything, the others nothing more."""
     best = {
         node_id: member._replace(persisted_index=INDEX_MAX, applied_index=INDEX_MAX)
         if member.is_heard

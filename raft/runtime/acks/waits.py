@@ -3,9 +3,10 @@ request.
 
     proposals -> begin -> waiting -> one of Verdict: the caller gets the result, or PolicyUnmet
 
-They are judged once a turn, after its entries were applied, and only if something changed: a member's
-progress, the policy or its state, the term, or what this member has applied. The leader reports each member's
-progress before it reports that an entry is committed, so a write is never judged by older information.
+They are evaluated once per turn of the driver, after its entries were applied, and only if something changed:
+a member's progress, the policy or its state, the term, or what this member has applied. The leader reports
+each member's progress before it reports that an entry is committed, so a write is never evaluated against a
+stale report.
 
 A write waits from its application until the timeout of the policy, or of its caller. It never waits beyond
 the deadline of the proposal, when the caller is gone. Under `degrade`, a write without a request of its own
@@ -43,7 +44,7 @@ class _Kind(NamedTuple):
     request: AckRequest | None
     """With its own timeout, if any, replaced by 1 ms."""
     is_free: bool
-    """The cluster's policy does not apply to it."""
+    """The write is exempt from the cluster's policy."""
 
 
 _SOME_TIMEOUT: Final = AckRequest(timeout_ms=1)
@@ -98,14 +99,15 @@ class _Waiter:
         self.has_waited = self.is_overdue = False
 
     def overdue_s(self, wait_timeout_ms: int) -> float:
-        """Return when its time to wait is over."""
+        """Return the time at which its wait times out."""
         request = self.request
         own_ms = None if request is None else request.timeout_ms
         return self.begin_s + (own_ms or wait_timeout_ms) / 1000.0
 
 
 class AckWaits:
-    """Owned by the driver. All methods on the event loop's thread."""
+    """The applied writes that wait for acknowledgements. Owned by the driver; all methods run on the event
+    loop's thread."""
 
     def __init__(
         self,
@@ -142,12 +144,12 @@ class AckWaits:
         self._groups: dict[_Kind, dict[int, _Waiter]] = {}
         """Writes that share a ruling. Each may have a timeout of its own."""
         self._overdue: dict[int, _Waiter] = {}
-        """Writes whose time is over, but which wait for the entry that declares the cluster degraded."""
+        """Writes that have timed out, but still wait for the entry that declares the cluster degraded."""
         self._fresh: list[_Waiter] = []
         self._rulings: dict[_Kind, Ruling] = {}
-        """Made since the last report."""
+        """A cache, cleared whenever an input of the rulings changes."""
         self.count = 0
-        """Writes that wait."""
+        """The number of waiting writes."""
         self.bytes = 0
         """Size of their commands. Their results are also held, of whatever size."""
         self._asking = 0
@@ -157,20 +159,20 @@ class AckWaits:
         self._applied_index: LogIndex = 0
         self._net_since_s = self._last_tick_s = 0.0
 
-    # Interest
+    # Requests for progress reports
 
     def request_began(self, request: AckRequest) -> None:
         """Count a new proposal with a request of its own."""
-        self._note(request, 1)
+        self._count_request(request, 1)
         if self._asking == 1 or (request.wants_applied and self._asking_applied == 1):
-            self.ask_for_news()
+            self.request_reports()
 
     def request_ended(self, request: AckRequest) -> None:
-        """Stop counting it: it was applied here, or has ended otherwise."""
-        self._note(request, -1)
+        """Stop counting a proposal's request: it was applied here, or has ended otherwise."""
+        self._count_request(request, -1)
 
-    def ask_for_news(self) -> None:
-        """Ask the leader for reports again if anybody waits: it forgets after an election timeout."""
+    def request_reports(self) -> None:
+        """Ask the leader for reports again if anybody waits: the leader lets such a request expire."""
         if self._asking:
             self._want(self._asking_applied > 0)
 
@@ -186,8 +188,8 @@ class AckWaits:
         size: int,
         due_s: float,
     ) -> None:
-        """Let a write wait, which was applied here with `result`. `request` None: the caller wants the bare
-        result. `due_s`: the deadline of the proposal, at which the owner calls `expired`."""
+        """Start the wait of a write that was applied here with `result`. `request` None: the caller wants the
+        bare result. `due_s`: the deadline of the proposal, at which the owner calls `expired`."""
         is_free = not self.is_on or command.index <= self._policy_begin_index
         if is_free and (request is None or not request.asks):
             future.set_result(self._reply_without_policy(command, result, request))
@@ -200,7 +202,7 @@ class AckWaits:
         self.count += 1
         self.bytes += size
         if request is not None:
-            self._note(request, 1)
+            self._count_request(request, 1)
         self.needs_judging = True
 
     def _reply_without_policy(self, command: Command, result: object, request: AckRequest | None) -> object:
@@ -219,7 +221,7 @@ class AckWaits:
     # Reports from the leader
 
     def progress_reported(self, view: AckView) -> None:
-        """Take over what the leader says of each member's progress."""
+        """Handle the leader's report of each member's progress."""
         if view.leader == NO_NODE:
             # No leader is known. What the last one said is still true, but without its id its own copy would
             # count as an acknowledgement.
@@ -240,10 +242,10 @@ class AckWaits:
             self.counters.net_waits += 1
             self.counters.net_wait_time_us += max(int((now_s - self._net_since_s) * 1e6), 0)
             self._net_since_s = now_s
-        self._is_news()
+        self._invalidate_rulings()
 
     def policy_committed(self, settings: AckSettings, index: LogIndex) -> None:
-        """Take over the policy and its state, which the entry at `index` committed."""
+        """Adopt the policy and its state, which the entry at `index` committed."""
         if settings == self.settings:
             return
         before, self.settings = self.settings, settings
@@ -259,13 +261,13 @@ class AckWaits:
         if settings.state is not before.state:
             level = logging.WARNING if settings.state is AckState.DEGRADED else logging.INFO
             logger.log(level, "the ack policy's state is %s", settings.state.value)
-        self._is_news()
+        self._invalidate_rulings()
 
     def term_began(self, term: Term) -> None:
-        """Note the newest term."""
+        """Record the newest term."""
         if term > self._term:
             self._term = term
-            self._is_news()
+            self._invalidate_rulings()
 
     def judge(self) -> None:
         """Answer the callers of all writes that need not wait any longer. To be called after each turn in
@@ -279,7 +281,7 @@ class AckWaits:
                 ended += reversed(_ended(ruling, reversed(waiters.values())))
             if ended:
                 self._end_all(ruling, ended)
-        # A write with a shorter timeout may stand behind others that wait on.
+        # A write with a shorter timeout may be queued behind others that are still waiting.
         for waiter in list(self._overdue.values()):
             self._judge_one(waiter)
         fresh, self._fresh = self._fresh, []
@@ -288,10 +290,11 @@ class AckWaits:
                 self._wait(waiter)
 
     def applied_here(self, index: LogIndex) -> None:
-        """Note what this member has applied, which matters only if somebody waits for applications."""
+        """Record this member's applied index, which matters only to writes that wait for the APPLIED
+        stage."""
         self._applied_index = index
         if self._asking_applied or self.settings.policy.requirement.stage is AckStage.APPLIED:
-            self._is_news()
+            self._invalidate_rulings()
 
     def seen_ago_ms(self, node_id: NodeId) -> int | None:
         """Return how long ago a member last made progress; None if it has made none yet."""
@@ -301,7 +304,8 @@ class AckWaits:
     # Time
 
     def tick(self, now_s: float) -> None:
-        """Let a tick pass. After its turn, so that reports which came before a deadline count."""
+        """Advance by one tick. Called after the driver's turn, so that reports which came before a deadline
+        count."""
         if now_s < self._last_tick_s:
             self.counters.timefunc_failures += 1
         self._last_tick_s = now_s
@@ -309,10 +313,10 @@ class AckWaits:
         self._want_in_ticks -= 1
         if self._want_in_ticks <= 0:
             self._want_in_ticks = self._want_ticks
-            self.ask_for_news()
+            self.request_reports()
 
     def overdue(self, sequences: Sequence[int]) -> None:
-        """Judge writes whose time to wait is over."""
+        """Evaluate the writes whose wait has timed out."""
         for sequence in sequences:
             waiter = self._waiters.get(sequence)
             if waiter is None or waiter.is_overdue:
@@ -339,20 +343,21 @@ class AckWaits:
         self._end_all(ruling, [(waiter, verdict)])
 
     def fail_all(self) -> None:
-        """End all writes, because this node stops. They are committed, but who has them remains unknown."""
+        """End all writes, because this node is stopping. They are committed, but who has them remains
+        unknown."""
         for waiter in list(self._waiters.values()):
             self._end(waiter, Verdict.UNKNOWN, self._rule(waiter.kind), 0)
 
-    # Inside
+    # Internals
 
-    def _note(self, request: AckRequest, count: int) -> None:
+    def _count_request(self, request: AckRequest, count: int) -> None:
         if request.asks:
             self.is_needed = True
             self._asking += count
             if request.wants_applied:
                 self._asking_applied += count
 
-    def _is_news(self) -> None:
+    def _invalidate_rulings(self) -> None:
         self._rulings.clear()
         self.needs_judging = bool(self._waiters)
 

@@ -1,7 +1,8 @@
 """Pending membership changes that were requested at this node.
 
     waiting    No leader is known, or another change, an election or a transfer is in the way. Retried at each
-    tick. asked      The leader was asked. It answers where the change stands in the log, or why it refuses.
+               tick.
+    asked      The leader was asked. It replies with the change's position in the log, or why it refuses.
     appended   The change has an index and a term. What is committed at that index decides. If it is the same
                entry, the change is done, or half done if it led into a joint configuration. If it is another
                entry, the change never happens, and is retried.
@@ -35,7 +36,7 @@ from raft.core.types import Entry, EntryKind, LogIndex, MembershipChange, Term
 
 CHANGES_WAITING_MAX: Final = 64
 
-_TRY_AGAIN: Final = frozenset(
+_RETRYABLE: Final = frozenset(
     {
         ChangeRefusal.NOT_LEADER,
         ChangeRefusal.NOT_READY,
@@ -43,8 +44,8 @@ _TRY_AGAIN: Final = frozenset(
         ChangeRefusal.TRANSFERRING,
     }
 )
-"""Reasons that soon pass by themselves. A learner that is behind, or members that are not heard from, may
-take long: the caller is told, and may want something else then."""
+"""Transient refusals. A lagging learner or inactive members may take long to recover, so those refusals go to
+the caller, who may prefer to do something else."""
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +64,7 @@ class _Waiter:
 
 
 class MembershipChanges:
-    """Owned by the driver; all methods on the event loop's thread."""
+    """The pending membership changes. Owned by the driver; all methods run on the event loop's thread."""
 
     def __init__(self, propose: Callable[[MembershipChange], Proposed], view: MembershipView) -> None:
         """`propose` is the core's propose_change."""
@@ -74,17 +75,17 @@ class MembershipChanges:
     def submit(
         self, change: MembershipChange, due_s: float, loop: asyncio.AbstractEventLoop
     ) -> asyncio.Future[None]:
-        """Begin a change. The future ends when it is committed and no joint configuration remains. Raises
+        """Begin a change. The future resolves when it is committed and no joint configuration remains. Raises
         Overloaded."""
         if len(self.waiting) >= CHANGES_WAITING_MAX:
-            raise Overloaded(f"{len(self.waiting)} changes of the membership are waiting here already")
+            raise Overloaded(f"{len(self.waiting)} membership changes are already pending on this node")
         waiter = _Waiter(change, loop.create_future(), due_s)
         self.waiting.append(waiter)
         self._try(waiter)
         return waiter.future
 
     def tick(self, now_s: float) -> None:
-        """Retry what waits, and fail what has reached its deadline."""
+        """Retry the waiting changes, and fail those whose deadline has passed."""
         for waiter in list(self.waiting):
             if waiter.future.done():
                 self.waiting.remove(waiter)
@@ -94,7 +95,7 @@ class MembershipChanges:
                 self._try(waiter)
 
     def answered(self, answer: ChangeAnswer) -> None:
-        """Note the leader's answer."""
+        """Handle the leader's reply."""
         for waiter in self.waiting:
             if waiter.ticket == answer.ticket:
                 waiter.ticket = 0
@@ -105,7 +106,7 @@ class MembershipChanges:
                 return
 
     def unsent(self, ticket: int) -> None:
-        """Ask again with the next tick, since the request `ticket` certainly never left."""
+        """Retry at the next tick, since the request `ticket` was certainly never sent."""
         for waiter in self.waiting:
             if waiter.ticket == ticket:
                 waiter.ticket = 0
@@ -121,14 +122,14 @@ class MembershipChanges:
                     # Another leader's entry took its place, so the change is in no valid log.
                     waiter.term = waiter.index = 0
                     self._try(waiter)
-        self._end_those_done()
+        self._resolve_completed()
 
     def membership_changed(self, view: MembershipView) -> None:
-        """Note that another configuration is in force, or committed."""
+        """Handle a new effective or committed configuration."""
         self._view = view
-        self._end_those_done()
+        self._resolve_completed()
 
-    def _end_those_done(self) -> None:
+    def _resolve_completed(self) -> None:
         view = self._view
         for waiter in list(self.waiting):
             done = waiter.is_committed and view.committed_index >= waiter.index
@@ -138,7 +139,7 @@ class MembershipChanges:
                     waiter.future.set_result(None)
 
     def skipped(self, index: LogIndex) -> None:
-        """Fail changes of which a snapshot at `index` hides the outcome."""
+        """Fail the changes whose outcome is hidden by a snapshot at `index`."""
         for waiter in list(self.waiting):
             if 0 < waiter.index <= index and not waiter.is_committed:
                 self._fail(
@@ -147,7 +148,7 @@ class MembershipChanges:
                 )
 
     def fail_all(self, fault: BaseException | None = None) -> None:
-        """Fail everything, because this node stops: by itself, if `fault` is given."""
+        """Fail all pending changes, because this node is stopping. `fault` is the fatal error, if any."""
         for waiter in list(self.waiting):
             if waiter.ticket or waiter.index:
                 text = "this node stopped; see the list of members"
@@ -168,7 +169,7 @@ class MembershipChanges:
             )
 
     def _refused(self, waiter: _Waiter, error: RaftError) -> None:
-        if isinstance(error, ChangeRefused) and error.refusal not in _TRY_AGAIN:
+        if isinstance(error, ChangeRefused) and error.refusal not in _RETRYABLE:
             self._fail(waiter, error)
         else:
             waiter.refused = error

@@ -1,17 +1,18 @@
-"""Decides when a member that has just started may vote. It may have lost its promises without knowing it.
+"""Decides when a member that has just started may vote. It may have lost votes or acknowledged entries
+without knowing it.
 
-    its log has entries:  it asks    until all other voters have answered, or an election timeout has passed
-    it never had a log:   it founds  until all initial members have met, or entries of a leader have come
+    restart (its log has entries):   once all other voters have answered, or an election timeout has passed
+    bootstrap (it never had a log):  once all initial members have connected, or a leader has sent entries
 
-Asking: in every handshake, members tell each other which start of the other they met last
+Restart: in every handshake, members tell each other which of the other's process starts they saw last
 (raft/storage/starts.py). A member whose peers remember a start that it does not know itself is recovering. A
 single voter has nobody to ask, and votes at once, unless its data directory was copied since the last start:
 the copy may be from a time when the cluster had one member. Then it waits once, for others that may know it.
 
-Founding (bootstrapping a new cluster): an emptied disk looks like a new one. If a majority could bootstrap a
-cluster, a member with an emptied disk and one that comes late could bootstrap it again, while the third has
-acknowledged writes. A member refuses a peer that it knows with another data directory, and the refused one
-ends (raft/transport/handshake.py).
+Bootstrap: a wiped disk looks like a new one. If a majority could bootstrap a cluster, a member with a wiped
+disk and one that starts late could bootstrap it again, while the third has acknowledged writes. A member
+refuses a peer that it knows with another data directory, and the refused one exits
+(raft/transport/handshake.py).
 """
 
 from __future__ import annotations
@@ -27,12 +28,13 @@ from raft.transport.handshake import StartMemory
 
 logger = logging.getLogger(__name__)
 
-COPY_DOUBTED_S: Final = 15.0
+WAIT_AFTER_COPY_S: Final = 15.0
 """How long a single voter waits, once, after its data directory was copied."""
 
 
 class FirstVote(StartMemory):
-    """Owned by the driver. All methods on the event loop's thread."""
+    """Withholds a member's votes after its start. Owned by the driver; all methods run on the event loop's
+    thread."""
 
     def __init__(self, config: NodeConfig, core: Raft, directory: DataDirectory) -> None:
         self._core = core
@@ -42,18 +44,18 @@ class FirstVote(StartMemory):
         self._is_founding = is_new and not config.founds_by_majority
         others = directory.members if is_new else core.membership.effective.voters
         self._awaited = set(others) - {config.node_id}
-        self._told: tuple[str, ...] = ()
+        self._logged_missing: tuple[str, ...] = ()
         """The missing members that were logged last."""
         self._left_ticks = config.election_timeout_ticks
         is_copy = directory.starts.is_copied and not self._awaited
         if is_copy:
-            self._left_ticks = round(COPY_DOUBTED_S / config.tick_interval_s)
+            self._left_ticks = round(WAIT_AFTER_COPY_S / config.tick_interval_s)
             logger.warning(
                 "%s was copied since the last start, and this member knows of no other voter. If the "
                 "cluster has grown since the copy was made, its members can say so for %g s; then this one "
                 "serves alone",
                 directory.path,
-                COPY_DOUBTED_S,
+                WAIT_AFTER_COPY_S,
             )
         if self._awaited or is_copy:
             core.hold_votes()
@@ -66,8 +68,8 @@ class FirstVote(StartMemory):
         return tuple(self._directory.members[node_id].name for node_id in sorted(self._awaited))
 
     def tick(self, connected: frozenset[NodeId]) -> None:
-        """Let one tick pass while the core holds back its votes. `connected`: members to which there is a
-        stream. They have told what they remember."""
+        """Advance by one tick while the core withholds its votes. `connected`: members to which there is a
+        stream. Their handshakes have reported which start of this member they saw last."""
         self._left_ticks -= 1
         were_awaited = bool(self._awaited)
         self._awaited -= connected
@@ -79,10 +81,11 @@ class FirstVote(StartMemory):
             if self._directory.starts.is_copied:
                 self._directory.trust_copy()
             self._core.release_votes()
-        elif self._is_founding and self._left_ticks <= 0 and self.missing != self._told:
-            self._told = self.missing
+        elif self._is_founding and self._left_ticks <= 0 and self.missing != self._logged_missing:
+            self._logged_missing = self.missing
             logger.info(
-                "a new cluster begins when all its members have met; not met yet: %s", ", ".join(self._told)
+                "a new cluster begins when all its members have met; not met yet: %s",
+                ", ".join(self._logged_missing),
             )
 
     # What members remember of each other's starts
@@ -96,22 +99,23 @@ class FirstVote(StartMemory):
 
     def peer_remembers(self, start: int) -> None:
         if start and self._directory.peer_remembers(start):
-            self._warn("another member has met this one at a start that is not known here")
+            self._warn("another member remembers a start of this member that it has no record of")
             self._core.set_back()
 
     def set_back(self) -> None:
-        """Note that this member has an older disk, which the core learned from its leader."""
+        """Record that this member's data directory is an older copy of itself, which the core learned from
+        its leader."""
         self._directory.note_set_back()
         self._warn("it has less than this member acknowledged to its leader")
 
     def _warn(self, reason: str) -> None:
         logger.warning(
-            "%s is an older copy: %s. What was acknowledged since may be missing. This member has no vote, "
-            "and counts for nothing, until it has caught up with a leader",
+            "%s is an older copy: %s. What was acknowledged since may be missing. This member cannot vote, "
+            "and counts toward no quorum, until it has caught up with a leader",
             self._directory.path,
             reason,
         )
 
     def recovered(self) -> None:
-        """Note that this member durably has everything again that it ever acknowledged."""
+        """Record that everything this member ever acknowledged is durable here again."""
         self._directory.note_recovered()

@@ -1,4 +1,4 @@
-"""Follows the group for the driver: who belongs to it, how that changes, and who leads it next.
+"""Tracks the group for the driver: its members, membership changes and leadership transfers.
 
 The core decides all of this. Here its reports become connections and answers to waiting callers. The leader
 also makes one change that nobody asks for: it records in the configuration which data directory each member
@@ -31,7 +31,8 @@ REMOVED_TEXT: Final = (
 
 
 class Group:
-    """Owned by the driver. All methods on the event loop's thread."""
+    """Acts on the core's membership and leadership reports. Owned by the driver; all methods run on the event
+    loop's thread."""
 
     def __init__(
         self,
@@ -63,7 +64,7 @@ class Group:
     def start(self) -> None:
         """Connect to the members, now that the network is up."""
         self._connect()
-        self._maybe_end()
+        self._stop_if_removed()
 
     # What the user asks
 
@@ -72,9 +73,10 @@ class Group:
         return self.changes.submit(change, due_s, asyncio.get_running_loop())
 
     def transfer(self, target: NodeId) -> asyncio.Future[None]:
-        """Begin to hand over to `target`, NO_NODE for the fittest. Raises NotLeader, TransferFailed."""
+        """Begin to transfer leadership to `target`; NO_NODE picks the most up-to-date voter. Raises
+        NotLeader, TransferFailed."""
         target = self._core.transfer_leadership(target)
-        logger.info("leadership is being handed over to %x", target)
+        logger.info("transferring leadership to %x", target)
         return self._transfers.wait(target, self._core.term, asyncio.get_running_loop())
 
     @property
@@ -90,14 +92,14 @@ class Group:
         return self.members.describe(self._config.cluster_id, self._application_note)
 
     def note_incarnation(self, node_id: NodeId, incarnation: int) -> None:
-        """Note the incarnation of a member's data directory, which its handshake showed."""
+        """Record the incarnation of a member's data directory, which its handshake showed."""
         if node_id in self.members.effective:
             self._greeted[node_id] = incarnation
 
     # What the core reports
 
     def membership_changed(self, view: MembershipView) -> None:
-        """Note that another configuration is in force, or committed."""
+        """Handle a new effective or committed configuration."""
         self.members.update(view)
         members = ", ".join(
             f"{info.node_id:x}{' (learner)' if info.is_learner else ''}"
@@ -111,19 +113,19 @@ class Group:
             logger.info("the members are %s", members)
         self._connect()
         self.changes.membership_changed(view)
-        self._maybe_end()
+        self._stop_if_removed()
 
     @property
     def leader(self) -> NodeId:
-        """The leader by the last report of the core."""
+        """The leader, as of the core's last report."""
         return self._soft_state.leader
 
     def leadership_changed(self, state: SoftState) -> None:
-        """Note that role, leader or term changed."""
+        """Handle a change of role, leader or term."""
         self._soft_state = state
         if self.members.view.committed.removed:
             self._connect()
-        self._maybe_end()
+        self._stop_if_removed()
         self._check_transfers()
 
     def tick(self, now_s: float) -> None:
@@ -144,8 +146,8 @@ class Group:
     def _connect(self) -> None:
         self._transport.set_peers(*self.members.peers(self._core.leader))
 
-    def _maybe_end(self) -> None:
-        # A removed leader first hands over.
+    def _stop_if_removed(self) -> None:
+        # A removed leader transfers leadership first.
         if self.members.is_removed and self._core.role is not Role.LEADER:
             self._failed(MemberRemoved(REMOVED_TEXT))
 
@@ -166,4 +168,4 @@ class Group:
         try:
             self._core.propose_change(MembershipChange(details=details, is_strict=False))
         except (ChangeRefused, NotLeader) as error:
-            logger.debug("the incarnations wait: %s", error)
+            logger.debug("recording the incarnations is deferred: %s", error)

@@ -2,7 +2,7 @@
 
 The core carries a few bytes for each member and never looks at them. They hold the peer URLs and, as soon as
 another member has seen it, the incarnation of the data directory. So a member that comes back under its old
-id with another disk is refused even by members that never met it (trap 47).
+id with another disk is refused even by members that were never connected to it (trap 47).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 PEER_URLS_MAX: Final = ADDRESSES_MAX
 
-PARTED_KEPT_MAX: Final = 16
+FORMER_MEMBERS_MAX: Final = 16
 
 _ID_MAX: Final = (1 << 64) - 1
 
@@ -122,7 +122,7 @@ def infos_of(membership: Membership) -> dict[NodeId, MemberInfo]:
 
 def logged_membership(found: Inspection) -> Membership:
     """Return the newest configuration in a data directory, committed or not."""
-    assert found.directory is not None, "nobody began here"
+    assert found.directory is not None, "the data directory is not initialized"
     known = found.memberships()
     return known[-1][1] if known else initial_membership(found.directory.members)
 
@@ -148,16 +148,16 @@ class Members:
         self._names = {node_id: member.name for node_id, member in initial.items()}
         self._initial = infos_of(initial_membership(initial))
         self._all: dict[NodeId, MemberInfo] = {}
-        self._parted: dict[NodeId, MemberInfo] = {}
+        self._former: dict[NodeId, MemberInfo] = {}
         """The latest former members. One of them may still lead."""
         self.update(view)
 
     def update(self, view: MembershipView) -> None:
-        """Take over the core's report."""
+        """Update from the core's report."""
         before = self._all
         self.view = view
         self.committed: Mapping[NodeId, MemberInfo] = infos_of(view.committed)
-        """The members by the last committed configuration, which cannot be rolled back."""
+        """The members in the last committed configuration, which cannot be rolled back."""
         if view.effective_index == view.committed_index:
             self.effective = self.committed
         else:
@@ -165,12 +165,12 @@ class Members:
         self.is_learner = not view.effective.is_voter(self._own_id)
         """Whether this node has no vote. Also true before it learns that it is a member."""
         self._all = {**self.committed, **self.effective}
-        self._parted = {
-            **self._parted,
+        self._former = {
+            **self._former,
             **{node_id: info for node_id, info in before.items() if node_id not in self._all},
         }
-        for node_id in list(self._parted)[:-PARTED_KEPT_MAX]:
-            del self._parted[node_id]
+        for node_id in list(self._former)[:-FORMER_MEMBERS_MAX]:
+            del self._former[node_id]
 
     @property
     def is_removed(self) -> bool:
@@ -185,12 +185,12 @@ class Members:
     def peers(self, leader: NodeId) -> tuple[list[Peer], frozenset[NodeId]]:
         """Return which members to connect to, and which ids to refuse as removed.
 
-        The leader is neither disconnected nor refused, even if it was removed: it is just handing over. A
-        member stays connected as long as its removal may be rolled back.
+        The leader is neither disconnected nor refused, even if it was removed: it is still transferring
+        leadership. A member stays connected as long as its removal may be rolled back.
         """
         infos = self._all
-        if leader in self._parted and leader not in infos:
-            infos = {**infos, leader: self._parted[leader]}
+        if leader in self._former and leader not in infos:
+            infos = {**infos, leader: self._former[leader]}
         peers = [
             Peer(node_id, self._names.get(node_id, ""), self._addresses(info))
             for node_id, info in sorted(infos.items())
@@ -203,14 +203,14 @@ class Members:
         return tuple(dict.fromkeys(map(stored_address_of, urls)))
 
     def known_incarnation(self, node_id: NodeId) -> int:
-        """Return a member's incarnation by the configuration, 0 if it has none."""
+        """Return a member's incarnation according to the configuration, 0 if it has none."""
         info = self.effective.get(node_id) or self.committed.get(node_id)
         return info.incarnation if info is not None else 0
 
     def describe(self, cluster_id: int, application: bytes) -> ClusterDescription:
         """Return what a new member needs to know in order to join.
 
-        A single voter also tells what it has not committed yet. To commit the addition of a second voter,
+        A single voter also reports its uncommitted configuration. To commit the addition of a second voter,
         that one must run, and nobody else could roll back the log of the only voter.
         """
         members = self.effective if len(self.view.committed.voters) == 1 else self.committed

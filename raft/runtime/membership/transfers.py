@@ -29,8 +29,8 @@ class TransferWaiters:
         return future
 
     def answer_ended(self, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> None:
-        """Answer callers whose transfer has ended, by the leader known here and the target of the transfer
-        under way."""
+        """Resolve the transfers that have ended, given the leader known here and the target of the transfer
+        in progress."""
         if not self._waiting:
             return
         waiting, self._waiting = self._waiting, []
@@ -45,7 +45,7 @@ class TransferWaiters:
                 self._waiting.append(waiter)
 
     def fail_all(self, fault: BaseException | None = None) -> None:
-        """Fail everything, because this node stops: by itself, if `fault` is given."""
+        """Fail all pending transfers, because this node is stopping. `fault` is the fatal error, if any."""
         waiting, self._waiting = self._waiting, []
         for waiter in waiting:
             if not waiter.future.done():
@@ -53,7 +53,7 @@ class TransferWaiters:
 
 
 def _failure(waiter: _Waiter, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> RaftError | None:
-    """Return why a transfer failed; None if it is still under way."""
+    """Return why a transfer failed; None if it is still in progress."""
     if state.term > waiter.term and state.leader != NO_NODE:
         whom = "this member leads again" if state.leader == own_id else f"{state.leader:x} leads now"
         return TransferFailed(f"leadership went elsewhere: {whom}")

@@ -1,10 +1,10 @@
-"""Replaces the present state by one that has arrived from another member. One at a time.
+"""Installs a snapshot that has arrived from another member, one at a time.
 
     idle -> offered -> finishing -> switching -> marking -> idle
               |            the applier finishes what it was given
               |                        `installing.json` is written, then the state is switched, durably
               |                                     the log writer lets the log start after the snapshot
-              '--> not needed: thrown away
+              '--> not needed: discarded
 
 The core decides whether the snapshot also replaces the log. If so, the append that says this, and all that
 follow, are held back until the state is switched: a log that starts after the end of its state could not be
@@ -13,13 +13,14 @@ replayed. If not, a snapshot is only of use if the state here is lost; then the 
 What each crash leaves (the state machine's own steps are atomic):
 
     offered, finishing      the old state; the state machine removes what has arrived
-    noted, not switched     the old state, and a note of an index that it does not have: removed at the start
-    switched, not marked    the new state, and a log that may not reach it: the note has the term, and the
-                            start lets the log begin after the snapshot (startup.py)
-    marked                  the new state and the log after it; the note is removed
+    intent written,         the old state, and an intent record (`installing.json`) for an index that it does
+      not switched          not have: removed at the next start
+    switched, not marked    the new state, and a log that may not reach it: the intent record has the term,
+                            and the next start resets the log to begin after the snapshot (startup.py)
+    marked                  the new state and the log after it; the intent record is removed
 
 The results of the skipped entries are never seen here. So a caller whose proposal may be among them cannot be
-given one (Proposals.skipped). Linearizable reads go on as if the entries had been applied.
+given one (Proposals.skipped). Linearizable reads proceed as if the entries had been applied.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ logger = logging.getLogger(__name__)
 
 
 class InstallNotes(Protocol):
-    """Where the note is kept: raft.storage.directory.DataDirectory."""
+    """Where the intent record of an installation is stored: raft.storage.directory.DataDirectory."""
 
     def note_installing(self, index: LogIndex, term: Term, membership: Membership) -> None: ...
 
@@ -66,7 +67,8 @@ class Phase(Enum):
 
 
 class Installer:
-    """Owned by the driver. All methods on the event loop's thread."""
+    """Replaces the state with a received snapshot. Owned by the driver; all methods run on the event loop's
+    thread."""
 
     def __init__(
         self,
@@ -86,8 +88,7 @@ class Installer:
         failed: Callable[[BaseException], None],
     ) -> None:
         """`is_lost`: nothing may be applied before a snapshot is installed. `wake`: asks for a turn of the
-        loop. `installed` is called when the core knows of the new state, `failed` with an error after which
-        this node must not go on."""
+        loop. `installed` is called when the core knows of the new state, `failed` with a fatal error."""
         self._machine = machine
         self.is_lost = is_lost
         self._core = core
@@ -119,7 +120,7 @@ class Installer:
 
     @property
     def needed_index(self) -> LogIndex:
-        """The lowest index of a state that can replace a lost one. If it was the log that lost its end
+        """The lowest index of a state that can replace a lost one. If it was the log that lost its tail
         (startup.py), the state here may be the newest there is, and must not be replaced by an older one."""
         own_index = 0 if getattr(self._machine, "is_lost", False) else self._machine.applied_index
         return max(self._log.first_index - 1, own_index, 1)
@@ -132,7 +133,7 @@ class Installer:
 
     def compare(self, sender: NodeId, terms: TermHistory) -> LogsDiverged | None:
         """Return None if `sender`, which offers a snapshot, has everything that is committed here, as far as
-        the terms of its log tell. If not, this node ends."""
+        the terms of its log tell. If not, stop this node and return the error."""
         own = self._notes.terms.through(self._core.commit_index, self._core.log)
         index = own.first_difference(terms)
         if not index:
@@ -142,8 +143,8 @@ class Installer:
         return error
 
     def offer(self, meta: SnapshotMeta, terms: TermHistory, sink: SnapshotSink) -> asyncio.Future[Outcome]:
-        """Take over a state that is complete and durable. `terms`: of the log that led to it. The future says
-        what became of it; if the node stops first, it is cancelled."""
+        """Take ownership of a received snapshot that is complete and durable. `terms`: of the log that led to
+        it. The future says what became of it; if the node stops first, it is cancelled."""
         outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if self._stopped or self.is_busy:
             self._worker.submit(sink.discard, _ignore)
@@ -156,7 +157,7 @@ class Installer:
             outcome.cancel()
             return outcome
         if not self._replaces_log and not (self.is_lost and meta.index >= self.needed_index):
-            logger.info("the snapshot at %d is not needed: the log here is as long", meta.index)
+            logger.info("the snapshot at %d is not needed: the local log already covers it", meta.index)
             self._worker.submit(sink.discard, _ignore)
             outcome.set_result(Outcome.NOT_NEEDED)
         else:
@@ -166,11 +167,11 @@ class Installer:
         return outcome
 
     def append_held_back(self) -> None:
-        """Note that the log writer has the append with the snapshot, and holds it back."""
+        """Record that the log writer has the append with the snapshot, and holds it back."""
         self.phase = Phase.FINISHING
 
     def poll(self) -> None:
-        """Go on if the applier has come to rest. To be called after each turn in phase FINISHING."""
+        """Switch the state once the applier is idle. To be called after each turn in phase FINISHING."""
         if self.phase is not Phase.FINISHING or not (self.is_lost or self._applier.is_idle):
             return
         meta = self._meta
@@ -201,7 +202,7 @@ class Installer:
         self._finish()
 
     def stop(self) -> None:
-        """Begin nothing new. A switch under way is finished, since the state machine must learn of it."""
+        """Begin nothing new. A switch in progress is finished, since the state machine must learn of it."""
         self._stopped = True
         if self.phase in (Phase.OFFERED, Phase.FINISHING) and self._sink is not None:
             self._worker.submit(self._sink.discard, _ignore)
@@ -217,7 +218,7 @@ class Installer:
                 raise error
             self._machine.restore(sink, meta.index)
             if self._machine.applied_index != meta.index:
-                raise StateMachineError("the state machine is not where the snapshot was taken")
+                raise StateMachineError("the state machine is not at the snapshot's index")
         except BaseException as raised:
             # The next start will see which of the two states is there.
             wrapped = StateMachineError(f"the state could not be replaced: {type(raised).__name__}")
@@ -227,11 +228,11 @@ class Installer:
         if self._stopped:
             return
         try:
-            self._go_on(meta)
+            self._resume(meta)
         except Exception as raised:
             self._failed(raised)
 
-    def _go_on(self, meta: SnapshotMeta) -> None:
+    def _resume(self, meta: SnapshotMeta) -> None:
         self.is_lost = False
         self._stats.snapshots_installed += 1
         logger.info("the state is that of entry %d now, by a snapshot", meta.index)

@@ -1,19 +1,19 @@
-"""Receives the state that another member sends.
+"""Receives a snapshot from another member.
 
     no attempt -> receiving -> complete -> checked, durable -> offered to the core: see installer.py
                      |  ^
                      v  |  the same snapshot again, soon enough
-                   broken off: the received part is kept
+                   interrupted: the received part is kept
 
-A complete state no longer needs its sender. The larger it is the longer the check takes, at some size longer
-than any sender waits. It must not be thrown away because of that, or no attempt would ever succeed.
+A complete snapshot no longer needs its sender. Verifying a large one can take longer than any sender waits.
+It must not be discarded because of that, or no attempt would ever succeed.
 
-Only one snapshot is received at a time; other senders are told to come back later. A piece is taken from the
+Only one snapshot is received at a time; other senders are told to retry later. A piece is taken from the
 network only when the sink has the one before it, so that one piece is in memory at a time. The sink's calls
 run in a thread of their own, in order. A piece counts only once the sink's call has returned.
 
 Nothing is trusted: pieces have numbers and checksums, their count and size are compared at the end, and the
-sink checks their content. A snapshot that does not fit is thrown away whole, and the sender begins again.
+sink checks their content. A snapshot that fails a check is discarded entirely, and the sender starts over.
 
 A crash leaves the received part behind, which the state machine removes when it next builds a state.
 """
@@ -59,7 +59,7 @@ class _Refused(Exception):
 class _Part:
     """The received part of a snapshot."""
 
-    __slots__ = ("data_bytes", "expiry", "header", "is_whole", "meta", "number", "position", "sink")
+    __slots__ = ("data_bytes", "expiry", "header", "is_complete", "meta", "number", "position", "sink")
 
     def __init__(self, header: SnapshotHeader, sink: SnapshotSink) -> None:
         self.header = header
@@ -69,13 +69,14 @@ class _Part:
         """Number of the last piece that the sink has."""
         self.position = b""
         self.data_bytes = 0
-        self.is_whole = False
+        self.is_complete = False
         """It is complete, and the sink checks it."""
         self.expiry: asyncio.TimerHandle | None = None
 
 
 class SnapshotReceiver:
-    """Owned by the driver. All methods on the event loop's thread."""
+    """Receives snapshots, and passes them to the installer. Owned by the driver; all methods run on the event
+    loop's thread."""
 
     def __init__(
         self,
@@ -102,7 +103,7 @@ class SnapshotReceiver:
 
     @property
     def _is_checking(self) -> bool:
-        return self._part is not None and self._part.is_whole
+        return self._part is not None and self._part.is_complete
 
     async def serve(self, node_id: NodeId, pipe: Pipe) -> None:
         """Receive what `node_id` sends. Raises PipeBroken."""
@@ -113,9 +114,9 @@ class SnapshotReceiver:
             # The other side's fault, not an error of this node. It is told so.
             raise PipeBroken(str(error)) from None
         if not isinstance(header, SnapshotHeader):
-            raise PipeBroken("a pipe that does not begin with a snapshot's header")
+            raise PipeBroken("the pipe does not begin with a snapshot header")
         if self.is_receiving or self._installer.is_busy or self._stopped:
-            result = SnapshotResult(Outcome.BUSY, "another snapshot is coming in")
+            result = SnapshotResult(Outcome.BUSY, "another snapshot is being received")
         else:
             self._serving = True
             try:
@@ -128,12 +129,12 @@ class SnapshotReceiver:
     def stop(self) -> None:
         """Receive nothing more, and remove what has arrived."""
         self._stopped = True
-        self._throw_away()
+        self._discard()
 
     async def _take(self, node_id: NodeId, header: SnapshotHeader, pipe: Pipe) -> SnapshotResult:
         meta = header.meta
         if not self._installer.is_wanted(meta):
-            return SnapshotResult(Outcome.NOT_NEEDED, "this member has as much already")
+            return SnapshotResult(Outcome.NOT_NEEDED, "this member does not need the snapshot")
         if (diverged := self._installer.compare(node_id, header.history)) is not None:
             return SnapshotResult(Outcome.FAILED, str(diverged))
         try:
@@ -147,19 +148,19 @@ class SnapshotReceiver:
             await self._take_pieces(part, pipe)
             return await asyncio.shield(self._finish(node_id, part))
         except _Refused as refused:
-            self._throw_away()
+            self._discard()
             logger.warning("the snapshot of member %x at %d: %s", node_id, meta.index, refused.text)
             return SnapshotResult(refused.outcome, refused.text)
         except TimeoutError:
-            self._keep_a_while()
-            raise PipeBroken("no piece of the snapshot came") from None
+            self._keep_for_resume()
+            raise PipeBroken("timed out waiting for the next piece of the snapshot") from None
         except BaseException:
-            self._keep_a_while()
+            self._keep_for_resume()
             raise
 
     async def _begin(self, header: SnapshotHeader) -> _Part:
         """Resume after the received part of this same snapshot, or start over."""
-        # The sink may still be busy with the last piece of an attempt that broke off.
+        # The sink may still be busy with the last piece of an interrupted attempt.
         await self._call(lambda: None)
         part = self._part
         if part is not None:
@@ -168,17 +169,17 @@ class SnapshotReceiver:
                 part.expiry = None
             if part.header == header:
                 return part
-            self._throw_away()
+            self._discard()
 
         def begun(sink: SnapshotSink) -> None:
             # Here and not after the await, for the same reason as in _write.
             self._part = _Part(header, sink)
             if self._stopped or not self._serving:
-                self._keep_a_while()
+                self._keep_for_resume()
 
         await self._call(self._machine.begin_restore, begun)
         if self._part is None:
-            raise _Refused(Outcome.FAILED, "this member stops")
+            raise _Refused(Outcome.FAILED, "this member is stopping")
         return self._part
 
     async def _take_pieces(self, part: _Part, pipe: Pipe) -> None:
@@ -196,7 +197,7 @@ class SnapshotReceiver:
                     raise _Refused(Outcome.DAMAGED, "pieces are missing")
                 break
             if not isinstance(frame, SnapshotPiece) or frame.number != part.number + 1:
-                raise _Refused(Outcome.DAMAGED, f"not what comes after piece {part.number}")
+                raise _Refused(Outcome.DAMAGED, f"unexpected frame after piece {part.number}")
             await self._write(part, frame)
 
     async def _write(self, part: _Part, piece: SnapshotPiece) -> None:
@@ -222,16 +223,16 @@ class SnapshotReceiver:
                 result.cancel()
             elif error is not None:
                 refused = _refusal(error)
-                self._throw_away()
+                self._discard()
                 logger.warning("the snapshot of member %x at %d: %s", node_id, part.meta.index, refused.text)
                 result.set_result(SnapshotResult(refused.outcome, refused.text))
             else:
                 self._stats.snapshots_received += 1
                 # From here on it belongs to the installer.
                 self._part = None
-                self._installer.offer(part.meta, part.header.history, part.sink).add_done_callback(told)
+                self._installer.offer(part.meta, part.header.history, part.sink).add_done_callback(offer_done)
 
-        def told(outcome: asyncio.Future[Outcome]) -> None:
+        def offer_done(outcome: asyncio.Future[Outcome]) -> None:
             if outcome.cancelled():
                 result.cancel()
             else:
@@ -241,10 +242,11 @@ class SnapshotReceiver:
             part.sink.finish()
             index = getattr(part.sink, "index", None)
             if index is not None and index != part.meta.index:
-                # Once in use, it would be ahead of the log or behind it, and no start could go on from it.
-                raise ValueError(f"it is at {index}, and was said to be at {part.meta.index}")
+                # Once in use, it would be ahead of the log or behind it, and the node could not restart from
+                # it.
+                raise ValueError(f"it is at index {index}, but its header says {part.meta.index}")
 
-        part.is_whole = True
+        part.is_complete = True
         self._worker.submit(check, finished)
         return result
 
@@ -266,22 +268,24 @@ class SnapshotReceiver:
         self._worker.submit(job, over)
         await future
 
-    def _keep_a_while(self) -> None:
+    def _keep_for_resume(self) -> None:
         part = self._part
-        if part is None or part.is_whole:
+        if part is None or part.is_complete:
             return
         if self._stopped:
-            self._throw_away()
+            self._discard()
         elif part.expiry is None:
             loop = asyncio.get_running_loop()
             part.expiry = loop.call_later(self._config.snapshot_keep_s, self._expire, part)
 
     def _expire(self, part: _Part) -> None:
         if self._part is part and not self._serving:
-            logger.info("the rest of the snapshot at %d did not come: it is removed", part.meta.index)
-            self._throw_away()
+            logger.info(
+                "discarding the partial snapshot at %d: its transfer was not resumed", part.meta.index
+            )
+            self._discard()
 
-    def _throw_away(self) -> None:
+    def _discard(self) -> None:
         part, self._part = self._part, None
         if part is not None:
             if part.expiry is not None:

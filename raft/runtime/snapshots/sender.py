@@ -3,19 +3,19 @@
     wanted -> attempt -> ended: the core is told, and probes the member
               |    ^
               v    |  after a backoff, or when a member that was away comes back
-              broken: the state is held for a while, and the next attempt resumes after the last piece
-                      that the other side has
+              interrupted: the snapshot is held for a while, and the next attempt resumes after the last
+                           piece that the receiver has
 
-There is one task for each member that is being sent a state, and none at other times. The state is that of
-the moment when the sending began. Until it has arrived, the log after it is kept (`pinned_index`), or the
-member would need the next snapshot right away. The log is kept a while longer, since the member has to read
-what was written meanwhile.
+There is one task for each member that is being sent a snapshot, and none at other times. The snapshot is
+taken when the transfer begins. Until it has arrived, the log after it is kept (`pinned_index`), or the member
+would need the next snapshot right away. The log is kept a while longer, since the member has to read what was
+written meanwhile.
 
-Each step of the sending is a short piece of work on the event loop, followed by a rest of at least the same
+Each step of a transfer is a short burst of work on the event loop, followed by a sleep of at least the same
 length. The state machine holds the state; only one piece is in memory at a time.
 
-If this node crashes, the other side keeps its part for a while and then throws it away, because the next
-snapshot has another number.
+If this node crashes, the receiver keeps the partial snapshot for a while and then discards it, because the
+next snapshot has another id.
 """
 
 from __future__ import annotations
@@ -48,36 +48,36 @@ from raft.transport.snapshot_codec import (
 logger = logging.getLogger(__name__)
 
 RETRY_S_MAX = 30.0
-"""The backoff doubles with each consecutive failure, up to this. An attempt that broke off on its way resets
-it, because the log is kept for it, and each attempt gets further."""
+"""The backoff doubles with each consecutive failure, up to this. An interrupted attempt that made progress
+resets it, because the log is kept for it, and each attempt gets further."""
 
-LIFE_SIGNS_PER_STALL = 4
-"""If a source has nothing to send for long, pieces without data show that this side is alive."""
+HEARTBEATS_PER_STALL = 4
+"""While a source has nothing to send, empty pieces serve as heartbeats: this many per `snapshot_stall_s`."""
 
 _FINAL = frozenset({Outcome.INSTALLED, Outcome.NOT_NEEDED})
 
 
 class _Held:
-    """A state that is being sent, or waits for the next attempt."""
+    """A snapshot that is being sent, or is kept for the next attempt."""
 
-    __slots__ = ("expiry", "has_moved", "header", "kept_until_s", "meta", "sent", "source")
+    __slots__ = ("expiry", "has_progressed", "header", "kept_until_s", "meta", "sent", "source")
 
     def __init__(self, source: SnapshotSource, header: SnapshotHeader, kept_until_s: float) -> None:
         self.source = source
         self.header = header
         self.meta = header.meta
         self.kept_until_s = kept_until_s
-        """Each piece that leaves moves this on, so that a state which makes no progress is not held for
-        ever."""
+        """Extended by each piece that is sent, so that only a transfer that makes no progress expires."""
         self.sent: list[tuple[int, int]] = [(0, 0)]
         """For each piece: the total of bytes up to its end, and a checksum of its position."""
-        self.has_moved = False
-        """Whether a piece has left in this attempt."""
+        self.has_progressed = False
+        """Whether a piece was sent in this attempt."""
         self.expiry: asyncio.TimerHandle | None = None
 
 
 class SnapshotSender:
-    """Owned by the driver. All methods on the event loop's thread."""
+    """Sends snapshots, and retries with backoff. Owned by the driver; all methods run on the event loop's
+    thread."""
 
     def __init__(
         self,
@@ -95,8 +95,8 @@ class SnapshotSender:
     ) -> None:
         """`log`: as the core sees it, which knows of a snapshot that is replacing the log. The log on disk
         may still have an entry of another term at that index. `is_lost`: whether the state here cannot be
-        used. `ended(member, index)` is called when an attempt is over: through which index the member says
-        that it has everything, or 0 after a failure, and then only after a backoff."""
+        used. `ended(member, index)` is called when an attempt is over: `index` is the index up to which the
+        member says that it has everything, or 0 after a failure, and then only after a backoff."""
         self._machine = machine
         self._log = log
         self._membership_at = membership_at
@@ -110,22 +110,23 @@ class SnapshotSender:
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._held: dict[NodeId, _Held] = {}
         self._arrived: dict[NodeId, tuple[LogIndex, asyncio.TimerHandle]] = {}
-        """For each state that has arrived: its index, and the timer until which the log after it is kept."""
+        """For each snapshot that has arrived: its index, and the timer until which the log after it is
+        kept."""
         self._absent: dict[NodeId, asyncio.Event] = {}
-        """Members that were away at the last attempt, and are waited for."""
+        """Members that were unreachable at the last attempt, and are waited for."""
         self._failures: dict[NodeId, int] = {}
-        """Failures in a row."""
+        """Consecutive failures."""
         self._last_failure: dict[NodeId, str] = {}
 
     @property
     def pinned_index(self) -> LogIndex | None:
-        """After which entry the log is still needed for a state that is being sent, or has just arrived;
+        """The index after which the log must be kept for a snapshot that is being sent, or has just arrived;
         None if there is none."""
         sending = (held.meta.index for held in self._held.values())
         return min((*sending, *(index for index, _ in self._arrived.values())), default=None)
 
     def want(self, node_id: NodeId, index: LogIndex = 0) -> None:
-        """Send a state of at least `index` to `node_id`, unless one is already on its way."""
+        """Send a snapshot of at least `index` to `node_id`, unless one is already on its way."""
         if node_id not in self._tasks:
             task = asyncio.get_running_loop().create_task(
                 self._send(node_id, index), name=f"raft snapshot to {node_id:x}"
@@ -133,13 +134,13 @@ class SnapshotSender:
             self._tasks[node_id] = task
 
     async def stop(self) -> None:
-        """End all attempts and release all states."""
+        """Cancel all attempts and release all snapshots."""
         tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         for node_id in list(self._held):
-            self._let_go(node_id)
+            self._release(node_id)
         for node_id in list(self._arrived):
             self._forget_arrived(node_id)
 
@@ -152,15 +153,15 @@ class SnapshotSender:
                 self._note_arrived(node_id, has_index)
                 self._failures.pop(node_id, None)
                 self._last_failure.pop(node_id, None)
-                self._let_go(node_id)
+                self._release(node_id)
             else:
                 held = self._held.get(node_id)
-                if outcome is None and held is not None and held.has_moved:
+                if outcome is None and held is not None and held.has_progressed:
                     self._failures.pop(node_id, None)
-                    held.has_moved = False
+                    held.has_progressed = False
                 if outcome is not None and outcome is not Outcome.BUSY:
-                    self._let_go(node_id)
-                self._let_go_later(node_id)
+                    self._release(node_id)
+                self._release_later(node_id)
                 await self._back_off(node_id, self._note_failure(node_id, text), until_connected=held is None)
         finally:
             del self._tasks[node_id]
@@ -169,12 +170,12 @@ class SnapshotSender:
     async def _back_off(self, node_id: NodeId, backoff_s: float, *, until_connected: bool) -> None:
         """Wait before the next attempt. `until_connected`: or until the member is back, if nothing was
         sent."""
-        is_there = asyncio.Event()
+        connected = asyncio.Event()
         if until_connected:
-            self._absent[node_id] = is_there
+            self._absent[node_id] = connected
         try:
             async with asyncio.timeout(backoff_s):
-                await is_there.wait()
+                await connected.wait()
         except TimeoutError:
             pass
         finally:
@@ -183,9 +184,9 @@ class SnapshotSender:
     def member_connected(self, node_id: NodeId) -> None:
         """End the backoff for a member to or from which a stream has come up. (Otherwise a member that was
         down for minutes would get its state half a minute after its start.)"""
-        is_there = self._absent.get(node_id)
-        if is_there is not None:
-            is_there.set()
+        connected = self._absent.get(node_id)
+        if connected is not None:
+            connected.set()
 
     async def _attempt(self, node_id: NodeId, index: LogIndex) -> tuple[Outcome | None, str]:
         """Return how the attempt ended, and why; None if the other side may have a part of the state."""
@@ -194,15 +195,16 @@ class SnapshotSender:
             async with self._transport.open_pipe(node_id) as pipe:
                 held = self._hold(node_id, index)
                 if held is None:
-                    return None, "there is no state here that it could use"
-                return await self._converse(pipe, held)
+                    return None, "this member has no state that it could use"
+                return await self._transfer(pipe, held)
         except TimeoutError:
-            return None, f"nothing moved for {self._config.snapshot_stall_s:g} s"
+            return None, f"no progress for {self._config.snapshot_stall_s:g} s"
         except (PipeBroken, CodecError) as error:
             return None, str(error)
         except Exception as error:
-            # From the state machine. If it is broken it will say so elsewhere. The text may quote data.
-            self._let_go(node_id)
+            # From the state machine. If it is broken, that will surface elsewhere. The error's text is left
+            # out, since it may quote data.
+            self._release(node_id)
             return None, f"the state could not be read: {type(error).__name__}"
 
     def _hold(self, node_id: NodeId, index: LogIndex) -> _Held | None:
@@ -215,7 +217,7 @@ class SnapshotSender:
             if held.meta.index >= max(index, self._log.first_index - 1) and now_s < held.kept_until_s:
                 return held
             # Too old, or the log after it is gone: the member would need another one right after it.
-            self._let_go(node_id)
+            self._release(node_id)
         applied_index = self._machine.applied_index
         if self._is_lost() or applied_index < max(index, 1):
             return None
@@ -230,7 +232,7 @@ class SnapshotSender:
         self._held[node_id] = held
         return held
 
-    async def _converse(self, pipe: Pipe, held: _Held) -> tuple[Outcome | None, str]:
+    async def _transfer(self, pipe: Pipe, held: _Held) -> tuple[Outcome | None, str]:
         stall_s = self._config.snapshot_stall_s
         async with asyncio.timeout(stall_s):
             await pipe.send(encode(held.header))
@@ -238,10 +240,10 @@ class SnapshotSender:
         if isinstance(reply, SnapshotResult):
             return reply.outcome, reply.text
         if not isinstance(reply, SnapshotAccept):
-            raise CodecError("an answer that is neither accept nor result")
+            raise CodecError("expected an accept or a result frame")
         number = reply.number
         if number >= len(held.sent) or held.sent[number][1] != crc32(reply.position):
-            return Outcome.DAMAGED, "it claims pieces that were not sent"
+            return Outcome.DAMAGED, "the receiver claims pieces that were not sent"
         if number:
             self._stats.snapshots_resumed += 1
         answer = asyncio.ensure_future(_receive(pipe))
@@ -269,7 +271,7 @@ class SnapshotSender:
         has_data = held.sent[number][0] > 0  # what has come may be only heartbeats
         chunks = held.source.chunks(position if has_data else None)
         worked_s = 0.0
-        life_s = clock()
+        last_sent_s = clock()
         del held.sent[number + 1 :]
         while not answer.done():
             begin_s = clock()
@@ -278,13 +280,13 @@ class SnapshotSender:
             if chunk is None:
                 return True
             if not chunk.data:
-                if clock() - life_s > self._config.snapshot_stall_s / LIFE_SIGNS_PER_STALL:
-                    # The source skips a large delete, say. The other side must not take that for a break.
+                if clock() - last_sent_s > self._config.snapshot_stall_s / HEARTBEATS_PER_STALL:
+                    # The source skips a large delete, say. The receiver must not take that for a stall.
                     number += 1
                     held.sent.append((held.sent[-1][0], crc32(position)))
                     async with asyncio.timeout(self._config.snapshot_stall_s):
                         await pipe.send(encode(SnapshotPiece(number, position, b"")))
-                    life_s = clock()
+                    last_sent_s = clock()
                 await asyncio.sleep(worked_s)
                 worked_s = 0.0
                 continue
@@ -296,16 +298,16 @@ class SnapshotSender:
             worked_s = sending_s - begin_s
             async with asyncio.timeout(self._config.snapshot_stall_s):
                 await pipe.send(frame)
-            life_s = clock()
-            held.kept_until_s = life_s + self._config.snapshot_keep_s
-            held.has_moved = True
+            last_sent_s = clock()
+            held.kept_until_s = last_sent_s + self._config.snapshot_keep_s
+            held.has_progressed = True
             self._stats.snapshot_bytes_sent += len(chunk.data)
             due_s = len(chunk.data) / self._config.snapshot_bytes_per_s_max
             await asyncio.sleep(max(worked_s, due_s - (clock() - sending_s)))
             worked_s = 0.0
         return False
 
-    def _let_go_later(self, node_id: NodeId) -> None:
+    def _release_later(self, node_id: NodeId) -> None:
         held = self._held.get(node_id)
         if held is not None:
             if held.expiry is not None:
@@ -316,9 +318,9 @@ class SnapshotSender:
 
     def _expire(self, node_id: NodeId, held: _Held) -> None:
         if self._held.get(node_id) is held:
-            self._let_go(node_id)
+            self._release(node_id)
 
-    def _let_go(self, node_id: NodeId) -> None:
+    def _release(self, node_id: NodeId) -> None:
         held = self._held.pop(node_id, None)
         if held is not None:
             if held.expiry is not None:
@@ -327,7 +329,7 @@ class SnapshotSender:
                 held.source.close()
             except Exception as error:
                 # The attempt must end like others, or the core would wait for it forever.
-                logger.warning("a state that was sent could not be released: %s", type(error).__name__)
+                logger.warning("an outgoing snapshot could not be released: %s", type(error).__name__)
 
     def _note_arrived(self, node_id: NodeId, index: LogIndex) -> None:
         self._forget_arrived(node_id)
@@ -345,7 +347,7 @@ class SnapshotSender:
         self._stats.snapshots_failed += 1
         if self._last_failure.get(node_id) != text:
             self._last_failure[node_id] = text
-            logger.warning("no snapshot for member %x: %s; trying again", node_id, text)
+            logger.warning("cannot send a snapshot to member %x: %s; retrying", node_id, text)
         count = self._failures[node_id] = self._failures.get(node_id, 0) + 1
         return min(self._config.snapshot_retry_s * 2.0 ** min(count - 1, 10), RETRY_S_MAX)
 
@@ -353,11 +355,11 @@ class SnapshotSender:
 async def _receive(pipe: Pipe) -> object:
     data = await pipe.receive()
     if data is None:
-        raise PipeBroken("it ended before the answer")
+        raise PipeBroken("the receiver closed the pipe without replying")
     return decode(data)
 
 
 def _result(reply: object) -> tuple[Outcome, str]:
     if not isinstance(reply, SnapshotResult):
-        raise CodecError("an answer that is not a result")
+        raise CodecError("expected a result frame")
     return reply.outcome, reply.text

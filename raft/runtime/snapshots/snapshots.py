@@ -1,6 +1,6 @@
 """Coordinates snapshots for the driver: sending, receiving and installing them, and asking for one.
 
-A member can lose its state while its log is whole. Any other member can replace that state, whatever its
+A member can lose its state while its log is intact. Any other member can replace that state, whatever its
 role, since what is committed is the same everywhere. The leader does not notice, because this member's log
 lacks nothing. So the member asks: the leader first, then the others in turn, until it has a state.
 """
@@ -30,11 +30,12 @@ from raft.transport.interface import Transport
 logger = logging.getLogger(__name__)
 
 ASK_TICKS: Final = 20
-"""Between two requests for a state. Asking a member again that is already sending one does no harm."""
+"""The interval between two requests for a snapshot. Asking a member again that is already sending one does no
+harm."""
 
 
 class Snapshots:
-    """Owned by the driver. All methods on the event loop's thread."""
+    """The driver's interface to snapshots. All methods run on the event loop's thread."""
 
     def __init__(
         self,
@@ -114,7 +115,7 @@ class Snapshots:
         return self._sender.pinned_index
 
     def tick(self) -> None:
-        """Ask for a state from time to time, if this member's is lost and nobody sends one."""
+        """Request a snapshot periodically, while this member's state is lost and none is arriving."""
         if not self.is_lost or self.installer.is_busy or self._receiver.is_receiving:
             return
         self._ask_in_ticks -= 1
@@ -132,12 +133,12 @@ class Snapshots:
         else:
             whom = others[turn // 2 % len(others)]
         if turn == 0:
-            logger.warning("the state here is lost: asking the other members for one")
+            logger.warning("the state here is lost: asking the other members for a snapshot")
         request = StateRequest(self._core.node_id, whom, self._core.term, self.needed_index)
         self._transport.send([request])
 
     def state_requested(self, request: StateRequest) -> None:
-        """Send the state to a member that has lost its own."""
+        """Send a snapshot to a member that has lost its state."""
         if request.to == self._core.node_id and request.sender in self._others():
             self._sender.want(request.sender, request.index)
 

@@ -133,7 +133,7 @@ async def test_each_condition_refuses_with_its_reason() -> None:
         t.submit()
     t.core.heard_quorum = True
     t.core.role = Role.FOLLOWER
-    with pytest.raises(LeaderAckRefused, match="does not lead"):
+    with pytest.raises(LeaderAckRefused, match="is not the leader"):
         t.submit()
     t.core.role = Role.LEADER
     t.append(1)

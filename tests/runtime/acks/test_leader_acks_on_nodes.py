@@ -121,7 +121,7 @@ async def test_each_condition_refuses_and_nothing_is_appended(tmp_path: Path) ->
         assert cluster.network is not None
         leader = await a_leader(cluster)
         other = others(cluster, leader)[0]
-        with pytest.raises(LeaderAckRefused, match="does not lead") as caught:
+        with pytest.raises(LeaderAckRefused, match="is not the leader") as caught:
             await put(cluster, other, "x")
         assert caught.value.applied == "no" and caught.value.retryable
         with pytest.raises(ProposalTooLarge):

@@ -414,7 +414,7 @@ async def test_lost_and_late_reports_make_answers_late_but_not_wrong(cluster: Gr
     assert seen > 15
 
 
-async def test_a_lost_request_for_reports_is_repeated(cluster: GrowingCluster) -> None:
+async def test_a_lost_request_for_reports_is_retried(cluster: GrowingCluster) -> None:
     """Without a policy the leader only reports if it is asked, and the request is a single message."""
     assert cluster.network is not None
     node = cluster.nodes[await cluster.a_follower()]

@@ -504,7 +504,7 @@ def test_members_get_acks_for_two_election_timeouts_after_they_asked() -> None:
     assert not [m for m in cluster.heard if isinstance(m, Acks)]
 
 
-def test_a_lost_question_is_repeated() -> None:
+def test_a_lost_report_request_is_retried() -> None:
     cluster = group(None)
     cluster.cut(2)
     cluster[2].tracker.want(applied=False)

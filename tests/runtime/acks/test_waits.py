@@ -137,13 +137,13 @@ async def test_a_callers_own_request_waits_without_a_policy() -> None:
     assert t.wanted == [False], "the leader is asked at once"
     future = t.apply(5, request=request)
     t.waits.request_ended(request)
-    t.waits.ask_for_news()
+    t.waits.request_reports()
     assert t.wanted == [False, False] and not future.done()
     t.hear({LEADER: 9, OWN: 9, OTHER: 4})
     assert not future.done() and t.waits.count == 1 and t.waits.bytes == 10
     t.hear({LEADER: 9, OWN: 9, OTHER: 5})
     assert met(future) == AckedResult("result 5", 5, 3, True, 2, 2, None)
-    t.waits.ask_for_news()
+    t.waits.request_reports()
     assert t.wanted == [False, False] and t.waits.count == t.waits.bytes == 0
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from raft.core.raft import Raft
 from raft.core.types import HardState
 from raft.runtime.config import NodeConfig
-from raft.runtime.membership.first_vote import COPY_DOUBTED_S, FirstVote
+from raft.runtime.membership.first_vote import WAIT_AFTER_COPY_S, FirstVote
 from raft.runtime.membership.members import initial_membership
 from raft.storage.directory import DataDirectory, InitialMember
 from raft.storage.memory_disk import MemoryDisk
@@ -75,7 +75,7 @@ def test_a_restarted_member_waits_for_others_but_not_for_long():
 
 def test_a_voter_alone_doubts_a_copied_directory():
     core, vote = starts(1, has_log=True, is_copied=True)
-    assert ticks_held(core, vote) == COPY_DOUBTED_S / 0.05
+    assert ticks_held(core, vote) == WAIT_AFTER_COPY_S / 0.05
     assert not vote._directory.starts.is_copied
     core, _ = starts(1, has_log=True)
     assert not core.holds_votes

@@ -140,7 +140,7 @@ async def test_a_node_that_stops_in_a_transfer_leaves_nothing_behind(tmp_path: P
 async def test_a_state_whose_acknowledgement_was_lost_is_not_sent_again(tmp_path: Path) -> None:
     """Replies and pipes travel apart. The leader heard only from the pipe, and took the member for one that
     still needs a state. The next one was not needed, as nothing had been written. This went on without a
-    pause, and the member never got an entry."""
+    backoff, and the member never got an entry."""
     async with Shelves(tmp_path) as cluster:
         assert cluster.network is not None
         leader, follower = await away(cluster)
@@ -176,8 +176,8 @@ class SlowSink(ShelfSink):
         machine.sinks += 1
 
     def finish(self) -> None:
-        patience = self.slow.sender_failures()
-        while self.slow.sender_failures() == patience and not self.slow.let_go.wait(0.005):
+        failures_before = self.slow.sender_failures()
+        while self.slow.sender_failures() == failures_before and not self.slow.let_go.wait(0.005):
             pass
         super().finish()
 

@@ -1,4 +1,4 @@
-"""How long the sender of a snapshot pauses after a failed attempt."""
+"""How long the sender of a snapshot backs off after a failed attempt."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Pipe:
 
 
 class Sender(SnapshotSender):
-    """Makes one attempt after the other, and records the pauses instead of waiting."""
+    """Makes one attempt after the other, and records the backoffs instead of waiting."""
 
     def __init__(self, scripts: list[list[object] | None]) -> None:
         members = {number: InitialMember(f"n{number}", (f"http://127.0.0.1:{number}",)) for number in (1, 2)}
@@ -64,8 +64,8 @@ class Sender(SnapshotSender):
             ended=lambda node_id, index: None,
         )
         self.scripts = scripts
-        self.pauses: list[float] = []
-        self.real_pause_s = 0.0
+        self.backoffs: list[float] = []
+        self.real_backoff_s = 0.0
 
     @contextlib.asynccontextmanager
     async def open_pipe(self, node_id: int) -> AsyncIterator[Pipe]:
@@ -75,23 +75,23 @@ class Sender(SnapshotSender):
         yield Pipe(script)
 
     def _note_failure(self, node_id: int, text: str) -> float:
-        self.pauses.append(super()._note_failure(node_id, text))
-        return self.real_pause_s
+        self.backoffs.append(super()._note_failure(node_id, text))
+        return self.real_backoff_s
 
     async def run(self) -> list[float]:
         while self.scripts:
             self.want(2)
             await asyncio.gather(*self._tasks.values())
         await self.stop()
-        return self.pauses
+        return self.backoffs
 
 
 ACCEPT = SnapshotAccept(0, b"")
 
 
-async def test_failures_in_a_row_double_the_pause_up_to_a_limit() -> None:
-    pauses = await Sender([None] * 8).run()
-    assert pauses == [1, 2, 4, 8, 16, RETRY_S_MAX, RETRY_S_MAX, RETRY_S_MAX]
+async def test_consecutive_failures_double_the_backoff_up_to_a_limit() -> None:
+    backoffs = await Sender([None] * 8).run()
+    assert backoffs == [1, 2, 4, 8, 16, RETRY_S_MAX, RETRY_S_MAX, RETRY_S_MAX]
 
 
 async def test_a_transfer_that_broke_off_on_its_way_resumes_soon() -> None:
@@ -99,46 +99,46 @@ async def test_a_transfer_that_broke_off_on_its_way_resumes_soon() -> None:
     assert await Sender([None, None, [ACCEPT], [ACCEPT], [ACCEPT], None]).run() == [1, 2, 1, 1, 1, 2]
 
 
-async def test_a_snapshot_refused_at_its_end_is_retried_with_growing_pauses() -> None:
+async def test_a_snapshot_refused_at_its_end_is_retried_with_growing_backoffs() -> None:
     """A full disk, say: each time the whole state is sent in vain."""
     failed = [ACCEPT, SnapshotResult(Outcome.FAILED, "OSError: No space left on device")]
     assert await Sender([failed] * 4).run() == [1, 2, 4, 8]
 
 
-async def test_breaks_before_the_first_piece_get_growing_pauses() -> None:
+async def test_breaks_before_the_first_piece_get_growing_backoffs() -> None:
     assert await Sender([[], [], []]).run() == [1, 2, 4]
 
 
-async def paused(sender: Sender, attempts: int) -> None:
-    """Wait until `attempts` have failed, and the pause after the last has begun."""
+async def backing_off(sender: Sender, attempts: int) -> None:
+    """Wait until `attempts` have failed, and the backoff after the last has begun."""
     for _ in range(100):
-        await asyncio.sleep(0 if len(sender.pauses) == attempts else 0.01)
-    assert len(sender.pauses) == attempts and sender._tasks
+        await asyncio.sleep(0 if len(sender.backoffs) == attempts else 0.01)
+    assert len(sender.backoffs) == attempts and sender._tasks
 
 
 async def test_a_member_that_was_away_gets_its_snapshot_when_it_is_back() -> None:
     sender = Sender([None, None, None])
-    sender.real_pause_s = 1000.0
+    sender.real_backoff_s = 1000.0
     sender.member_connected(2)  # which was before, and says nothing
     sender.want(2)
     for attempt in (1, 2):
-        await paused(sender, attempt)
+        await backing_off(sender, attempt)
         sender.member_connected(3)
         task = sender._tasks[2]
         sender.member_connected(2)
         await task
         sender.want(2)
-    await paused(sender, 3)
+    await backing_off(sender, 3)
     await sender.stop()
-    assert sender.pauses == [1, 2, 4]
+    assert sender.backoffs == [1, 2, 4]
 
 
-async def test_a_transfer_that_failed_on_its_way_pauses_even_if_its_receiver_restarts() -> None:
+async def test_a_transfer_that_failed_on_its_way_backs_off_even_if_its_receiver_restarts() -> None:
     """Otherwise a member that crashes because of the state would be sent it again at once, each time."""
     sender = Sender([[ACCEPT], None])
-    sender.real_pause_s = 1000.0
+    sender.real_backoff_s = 1000.0
     sender.want(2)
-    await paused(sender, 1)
+    await backing_off(sender, 1)
     task = sender._tasks[2]
     sender.member_connected(2)
     for _ in range(5):
