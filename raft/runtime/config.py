@@ -19,7 +19,7 @@ from raft.transport.options import TransportOptions
 MIB = 1024 * 1024
 
 _ANY_ID = 1
-"""A placeholder for an id that only the data directory knows, while the other settings are checked."""
+"""Stands for an id that only the data directory knows, while the other settings are checked."""
 
 LOG_STALL_TICKS_MIN = 4
 """Twice the number of ticks that the core gets after a process pause, so that a write which completed during
