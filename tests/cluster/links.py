@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Collection
 from typing import Any
 
-from quorumlog_cli.faults.client import Question
+from quorumlog_cli.faults.client import PendingRequest
 from tests.cluster.cluster import HANG_S, ClusterError, LocalCluster
 from tests.cluster.cuts import Link
 
@@ -51,7 +51,7 @@ async def _tell(cluster: LocalCluster, requests: dict[int, Any]) -> None:
 
     def ask() -> list[dict[str, Any]]:
         questions = [
-            Question(str(cluster.members[index].data_dir), request, HANG_S)
+            PendingRequest(str(cluster.members[index].data_dir), request, HANG_S)
             for index, request in requests.items()
         ]
         return [question.answer() for question in questions]
