@@ -20,12 +20,12 @@ from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.suite import Result, Settings, Suite
 from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.cluster.scratch import scratch_directory
+from quorumlog_cli.cluster.temporary import Nodes
 from quorumlog_cli.commands.exits import Exit, complain
 from quorumlog_cli.commands.output import Output, OutputError
 from quorumlog_cli.commands.progress import Progress
 from quorumlog_cli.commands.runner import report_output_failure
-from quorumlog_cli.demo.nodes import Nodes
-from quorumlog_cli.demo.scratch import scratch_directory
 from quorumlog_cli.server.descriptors import raise_limit
 
 T = TypeVar("T")
@@ -41,9 +41,8 @@ def run(settings: Settings, directory: Path | None, output: Output) -> Exit:
     """Run the benchmark with its data below `directory`, and return the exit status."""
     raise_limit()  # each saga in flight takes up to four file descriptors
     try:
-        # scratch_directory() uses the temporary directory of the process.
-        tempfile.tempdir = str(directory or first_on_disk([Path(tempfile.gettempdir()), _ON_DISK]))
-        results = uvloop.run(_run(settings, output))
+        parent = directory or first_on_disk([Path(tempfile.gettempdir()), _ON_DISK])
+        results = uvloop.run(_run(settings, parent, output))
     except asyncio.CancelledError:
         complain(_COMMAND, "interrupted; the temporary cluster and its data are removed")
         return Exit.INTERRUPTED
@@ -63,7 +62,7 @@ def first_on_disk(directories: Sequence[Path]) -> Path:
     return directories[0]
 
 
-async def _run(settings: Settings, output: Output) -> list[Result]:
+async def _run(settings: Settings, parent: Path, output: Output) -> list[Result]:
     def show(*lines: str) -> None:
         if not output.is_json:
             for line in lines:
@@ -72,7 +71,7 @@ async def _run(settings: Settings, output: Output) -> list[Result]:
 
     _cancel_on_signals()
     results = []
-    with scratch_directory() as directory, Nodes(directory, settings.nodes) as nodes:
+    with scratch_directory(parent) as directory, Nodes(directory, settings.nodes) as nodes:
         conditions = Conditions(directory)
         show(*report.introduction(settings, conditions.report()), "")
         suite = Suite(settings, nodes)

@@ -24,7 +24,7 @@ from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.idle_participant import IdleParticipant
 from quorumlog_cli.bench.loops import Tally
 from quorumlog_cli.bench.workload import Mix, ValueSize
-from quorumlog_cli.demo.nodes import Nodes
+from quorumlog_cli.cluster.temporary import Nodes
 
 Workload: TypeAlias = Literal["put", "get", "semi-sync put", "saga"]
 _Counts: TypeAlias = tuple[float, int, Histogram, Counter[str]]

@@ -14,7 +14,9 @@ of the nodes.
     ports        who holds a port, and which are free
     names        resolves the node names that users type
     launch       starts a node
-    child        starts processes that do not outlive this one, for demonstrations and tests
+    child        starts processes that do not outlive this one, for temporary clusters and tests
+    temporary    a cluster that ends with this process, for demos and the benchmark
+    scratch      its data directory
     restore      makes the nodes of a new cluster from a backup
     probe        checks whether nodes serve requests, and finds the leader
     members      the members that the cluster lists

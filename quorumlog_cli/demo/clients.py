@@ -21,7 +21,7 @@ import grpc.aio
 from kvstore.checking.history import Operation, Put, Range, Request
 from kvstore.pb.rpc_pb2 import PutResponse
 from quorumlog_cli.cluster.node import ClusterError
-from quorumlog_cli.demo.nodes import Nodes, wait_until
+from quorumlog_cli.cluster.temporary import Nodes, wait_until
 from quorumlog_cli.demo.record import Answer, Kind, Outcome, Recording, Role, RoleSample
 from quorumlog_cli.history.calls import perform
 from quorumlog_cli.history.rpc import Rpc

@@ -22,10 +22,10 @@ from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.cluster.scratch import scratch_directory
+from quorumlog_cli.cluster.temporary import Nodes, wait_until
 from quorumlog_cli.demo.clients import KEYS, Clients, is_told_applied
-from quorumlog_cli.demo.nodes import Nodes, wait_until
 from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
-from quorumlog_cli.demo.scratch import scratch_directory
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.history.calls import past
 from quorumlog_cli.history.rpc import Rpc, raw

@@ -10,8 +10,8 @@ from itertools import groupby
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
-from quorumlog_cli.demo.nodes import wait_until
 from quorumlog_cli.demo.record import (
     Answer,
     Figure,

@@ -22,10 +22,10 @@ from quorumlog import (
     create_table,
 )
 from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.cluster.scratch import scratch_directory
+from quorumlog_cli.cluster.temporary import Nodes, wait_until
 from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
 from quorumlog_cli.commands.tx.story import describe, is_over
-from quorumlog_cli.demo.nodes import Nodes, wait_until
-from quorumlog_cli.demo.scratch import scratch_directory
 from quorumlog_cli.demo.screen import Screen
 
 NODES: Final = 3

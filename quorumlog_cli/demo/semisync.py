@@ -13,8 +13,8 @@ import grpc.aio
 
 from kvstore.pb import ack_pb2
 from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
-from quorumlog_cli.demo.nodes import wait_until
 from quorumlog_cli.demo.record import Column, Figure, Kind, Outcome, Recording, Section, Span, by_hand, count
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.history.rpc import Rpc

@@ -16,7 +16,9 @@ ROOT = Path(__file__).parents[2]
 def test_the_list_names_every_page_and_example_file() -> None:
     lines = quorumlog("manual").text.splitlines()[1:]
     word = re.compile(r"[\u4e00-\u9fff]|\S+")  # Chinese has no spaces between words
-    assert [line for line in lines if len(word.findall(line)) < 4] == [], "a page does not say what it is about"
+    assert [line for line in lines if len(word.findall(line)) < 4] == [], (
+        "a page does not say what it is about"
+    )
     listed = [line.split("  ")[0] for line in lines]
     pages = {path.stem for path in (ROOT / "docs").glob("*.md")}
     schemas = {path.name for path in (ROOT / "docs").glob("*.json")}

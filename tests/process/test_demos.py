@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.checking.history_file import read_history
-from quorumlog_cli.demo.scratch import scratch_directory
+from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.history.rpc import Rpc
 from tests.cluster.cluster import wait_until
 
@@ -202,7 +202,7 @@ async def test_the_next_demonstration_removes_the_files_of_a_killed_one(
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     source = (
-        "from quorumlog_cli.demo.scratch import *\n"
+        "from quorumlog_cli.cluster.scratch import *\n"
         "with scratch_directory() as d: print(d, flush=True); input()"
     )
     living = await asyncio.create_subprocess_exec(
@@ -215,9 +215,9 @@ async def test_the_next_demonstration_removes_the_files_of_a_killed_one(
     assert living.stdout is not None
     left = Path((await living.stdout.readline()).decode().strip())
     (left / "n1").mkdir()
-    foreign = tmp_path / "quorumlog-demo-of-somebody"
+    foreign = tmp_path / "quorumlog-scratch-of-somebody"
     foreign.mkdir()
-    link = tmp_path / "quorumlog-demo-link"
+    link = tmp_path / "quorumlog-scratch-link"
     link.symlink_to(left)
     try:
         with scratch_directory() as own:

@@ -1,4 +1,4 @@
-"""The nodes of a demonstration: a local cluster whose processes end with this one."""
+"""A temporary local cluster for a demo or the benchmark. Its processes end when this one does."""
 
 from __future__ import annotations
 
