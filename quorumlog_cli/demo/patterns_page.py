@@ -142,7 +142,9 @@ def as_html(runs: Mapping[Fault, Sequence[Outcome]], chosen: Fault) -> str:
 <footer><p>Every cell comes from a run. <b>quorumlog</b>: its own coordinator on three nodes, and its barrier
 (the table that makes calls idempotent) in the services' databases; time, network and the locks of XA are
 simulated. <b>model</b>: the textbook's protocol, with a single coordinator. A service dies with its database.
-None refuses the order.</p></footer> </body> </html>
+None refuses the order.</p></footer>
+</body>
+</html>
 """
 
 

@@ -453,22 +453,25 @@ def _reported(facts: Facts) -> Iterator[Finding]:
         for line in status.errors:
             if line.startswith(NO_LEADER):  # `_majority` covers that
                 continue
-            where, _, what = line.partition(": ")
+            where, _, rest = line.partition(": ")
+            what = rest
             if line.startswith(ACK_POLICY):  # the whole cluster has one policy
                 where, what = "", line
             elif where not in names:  # the line is about the member that reports it
                 where, what = _name(facts, seen), line
             if (where, what) not in reported:
                 reported.add((where, what))
-                advice, section = next(
-                    (found for beginning, found in ADVICE.items() if what.startswith(beginning)),
-                    ("See its log.", None),
-                )
+                # A line may begin with the name or id of a member that is not among `names`.
+                advice, section = _advice_for(what) or _advice_for(rest) or ("See its log.", None)
                 if line.startswith(NO_CLUSTER_YET) and status.unreached:
                     what += f" ({'; '.join(status.unreached.values())})"
                     if OTHER_CLUSTER in what:
                         advice = f"{START_OVER} But if the others have a leader: quorumlog member replace"
                 yield Finding(where, what, advice, section)
+
+
+def _advice_for(problem: str) -> tuple[str, Section | None] | None:
+    return next((found for beginning, found in ADVICE.items() if problem.startswith(beginning)), None)
 
 
 def _lagging(facts: Facts) -> Iterator[Finding]:

@@ -274,6 +274,7 @@ def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
         ("slow disk: a sync of the log takes 2 s", Section.SLOW),
         ("slow member recovering-2: it has a write on its disk after 2 s", Section.SLOW),
         ("recovering-2: no space for new writes", Section.NO_SPACE),
+        ("8378625e483b2a95: no space for new writes", Section.NO_SPACE),
         (f"recovering-2: {Differences(frozenset({2}), frozenset()).about(2)}", Section.DIFFERS),
         (f"recovering-2: {Differences(frozenset(), frozenset({2})).about(2)}", Section.DIFFERS),
     ],

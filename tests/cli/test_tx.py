@@ -142,9 +142,9 @@ def test_show_says_for_whom_a_transaction_waits(run: Run, fake: FakeCoordinator)
     assert "nobody yet: the coordinator continues by itself\n" in shown
     waiting["waits_for"] = participant("http://127.0.0.1:8082/ship", waiting=40)
     shown = ok(run("show", "order-4712", at=fake))
-    assert "http://127.0.0.1:8082/ship, which is at its concurrency limit, with 40 queued\n" in shown
-    assert "continues when the participant has a free slot\n" in shown
-    assert "is at its concurrency limit, with 40 queued\n" in ok(run("list", at=fake))
+    assert "http://127.0.0.1:8082/ship, which is busy, with 40 queued\n" in shown
+    assert "continues when it leaves the queue\n" in shown
+    assert "is busy, with 40 queued\n" in ok(run("list", at=fake))
 
 
 def test_show_tells_why_a_fallback_is_called(run: Run, fake: FakeCoordinator) -> None:
@@ -170,6 +170,14 @@ def test_show_lists_no_compensation_for_a_step_that_has_none(run: Run, fake: Fak
     shown = ok(run("show", "t", at=fake))
     assert re.findall(r"^0\d/\w+", shown, re.M) == ["01/compensate", "01/action", "02/action"]
     assert "being rolled back, 0 of 1 steps done" in shown
+
+
+def test_show_lists_the_rollback_of_a_workflow_although_it_has_no_url(
+    run: Run, fake: FakeCoordinator
+) -> None:
+    calls = [call("01", "rollback", "", attempts=1, status="succeed")]
+    fake.add(transaction("t", type="workflow", status="aborting", calls=calls))
+    assert re.findall(r"^0\d/\w+", ok(run("show", "t", at=fake)), re.M) == ["01/rollback"]
 
 
 PAUSED = {"is_paused": True}

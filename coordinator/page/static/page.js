@@ -172,7 +172,7 @@ function problem({ failing_since: since, reason, is_open: isOpen, running, limit
 /** Say for which participant a transaction waits, and why; "" if it waits for none. */
 function holdUp({ waits_for: participant }) {
   if (!participant) return "";
-  const busy = `is at its concurrency limit, with ${participant.waiting} queued`;
+  const busy = `is busy, with ${participant.waiting} queued`;
   return `waits for ${participant.address}, which ${participant.failing_since ? problem(participant) : busy}`;
 }
 
@@ -203,7 +203,7 @@ function nextEvent(transaction) {
   const waiting = open.filter((call) => call.next_attempt);
   const participant = transaction.waits_for;
   if (participant && !waiting.some((call) => Date.parse(call.next_attempt) > now)) {
-    if (!participant.failing_since) return "continues when the participant has a free slot";
+    if (!participant.failing_since) return "continues when it leaves the queue";
     return `continues when the participant recovers; its circuit breaker allows a probe ${until(participant.paused_until)}`;
   }
   if (waiting.length) {
@@ -236,9 +236,10 @@ function stepState(call, transaction) {
  * step that has none. */
 function relevantCalls(transaction) {
   const goesBack = ["aborting", "failed"].includes(transaction.status);
+  const isWorkflow = transaction.type === "workflow"; // its steps run in a worker, and need no URL
   return transaction.calls
     .filter((call) => call.attempts || call.status !== "prepared" || COMPENSATIONS.includes(call.op) === goesBack)
-    .filter((call) => call.url || !COMPENSATIONS.includes(call.op));
+    .filter((call) => call.url || isWorkflow || !COMPENSATIONS.includes(call.op));
 }
 
 // --- the overview ------------------------------------------------------------------------------------------

@@ -119,7 +119,7 @@ _STOP_HELP = f"""\
 End transactions as failed, without rolling them back. The coordinator makes no further call for them:
 completed steps are not compensated, TCC reservations are not cancelled, and prepared XA branches keep their
 locks (`tx orphans` finds them). A call that is already in flight may still take effect. You have to clean up
-by hand; --dry-run lists what is left behind.
+by hand; for a single ID, --dry-run lists what is left behind.
 
 This is final: a stopped transaction can be neither retried nor rolled back. Use it only if a participant will
 never answer again. Otherwise wait, or use `retry`, `rollback`, `skip`, `done` or `redirect`.

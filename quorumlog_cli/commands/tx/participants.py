@@ -14,12 +14,12 @@ PARTICIPANTS_HEADER: Final = ("PARTICIPANT", "ROUTE", "CALLS", "WAITING", "STATE
 
 
 def why_blocked(participant: Json, now: datetime) -> str:
-    """Say why calls to a participant have to wait: it is failing, or it is at its concurrency limit."""
+    """Say why calls to a participant have to wait: it is failing, or other calls are queued for it."""
     if participant["failing_since"]:
         since = parse_time(participant["failing_since"])
         failing_for = duration((now - since).total_seconds())
         return f"has been failing for {failing_for}: {short(participant['reason'])}"
-    return f"is at its concurrency limit, with {participant['waiting']} queued"
+    return f"is busy, with {participant['waiting']} queued"
 
 
 def participant_rows(participants: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:

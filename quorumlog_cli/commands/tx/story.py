@@ -145,7 +145,7 @@ def next_event(transaction: Json, now: datetime) -> str:
     participant = transaction.get("waits_for")
     if participant and not any(parse_time(call["next_attempt"]) > now for call in waiting):
         if not participant["paused_until"]:
-            return "continues when the participant has a free slot"
+            return "continues when it leaves the queue"
         again = until(parse_time(participant["paused_until"]), now)
         return f"continues when the participant recovers; its circuit breaker allows a probe {again}"
     if waiting:
@@ -224,11 +224,12 @@ def _relevant(transaction: Json) -> list[Json]:
     """Return the calls worth showing. Omit those that were not made and, as things stand, never will be, and
     the empty compensation of a step that has none."""
     goes_back = transaction["status"] in ("aborting", "failed")
+    is_workflow = transaction["type"] == "workflow"  # its steps run in a worker, and need no URL
     return [
         call
         for call in transaction["calls"]
         if call["attempts"] or call["status"] != "prepared" or (call["op"] in _COMPENSATIONS) == goes_back
-        if call["url"] or call["op"] not in _COMPENSATIONS
+        if call["url"] or is_workflow or call["op"] not in _COMPENSATIONS
     ]
 
 
