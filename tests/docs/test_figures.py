@@ -1,0 +1,58 @@
+"""The headline figures of both READMEs and of docs/sizing.md are those of docs/bench.md, rounded."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.style.rules import ROOT
+
+BENCH = (ROOT / "docs" / "bench.md").read_text()
+
+
+def cells(row: str) -> list[str]:
+    """Return the figures in the first row of docs/bench.md that begins like this, without their ranges."""
+    found = re.search(rf"^\| {re.escape(row)} \| (\d[^|]* \| .*) \|$", BENCH, re.M)
+    assert found, row
+    return [cell.partition(" (")[0] for cell in found[1].split(" | ")]
+
+
+def ratios(kind: str, in_flight: int) -> list[str]:
+    return [cells(f"{kind} | {each}")[2] for each in (in_flight, 1)]
+
+
+@pytest.mark.parametrize(("page", "heading"), [("README.md", "Speed"), ("README.zh.md", "性能")])
+def test_the_headlines(page: str, heading: str) -> None:
+    section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    results = re.findall(r"^\|.* \| (.*) \|$", section, re.M)[1:]
+    measured = [
+        ratios("put", 256),
+        ratios("get", 256),
+        [cells("quorumlog")[0], cells("etcd")[0]],
+        ratios("durable function", 32),
+        ratios("saga", 32),
+    ]
+    for result, figures in zip(results, measured, strict=True):
+        for text, figure in zip(re.findall(r"\d+\.\d+", result), figures, strict=True):
+            assert is_rounded(text, figure), f"{text}, but docs/bench.md has {figure}"
+
+
+def test_the_rates_for_sizing() -> None:
+    text = " ".join((ROOT / "docs" / "sizing.md").read_text().split())
+    [(puts, sagas)] = re.findall(r"they reach (\S+) puts or (\S+) sagas a second, with 256 in flight", text)
+    assert is_rounded(puts, cells("put | 256")[0]) and is_rounded(sagas, cells("saga | 256")[0])
+
+
+def is_rounded(text: str, figure: str) -> bool:
+    """Whether `text` is the figure, rounded at the last digit of `text` that is not 0."""
+    number, _, unit = figure.replace(",", "").partition(" ")
+    exact = float(number) / (1000 if unit == "ms" else 1)
+    text = text.replace(",", "")
+    decimals = len(text.partition(".")[2]) or len(text.rstrip("0")) - len(text)
+    return round(exact, decimals) == float(text)
+
+
+def test_a_figure_that_is_wrong_is_seen() -> None:
+    assert is_rounded("300", "318") and is_rounded("0.1", "94 ms") and is_rounded("1.9", "1.87")
+    assert not is_rounded("400", "318") and not is_rounded("0.2", "94 ms") and not is_rounded("1.8", "1.87")
