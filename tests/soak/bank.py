@@ -54,7 +54,7 @@ from tests.cluster.coordinators import Coordinators
 from tests.cluster.faults import cut_off, kill, pause
 from tests.cluster.links import FAULT_INJECTION
 from tests.coordinator.bank import audit, ledger, transfers
-from tests.coordinator.bank.audit import Entry, Order, Outcome
+from tests.coordinator.bank.audit import Entry, Order, Report
 from tests.coordinator.bank.ledger import Effect
 from tests.coordinator.bank.transfers import Step
 from tests.coordinator.databases.servers import KINDS
@@ -312,14 +312,14 @@ class Faults:
         process.send_signal(signal.SIGCONT)
 
 
-async def _outcomes(coordinator: str) -> dict[str, Outcome]:
+async def _outcomes(coordinator: str) -> dict[str, Report]:
     """Return all transactions that a node exports."""
     outcomes = {}
     async with aiohttp.request("GET", f"{coordinator}/v1/export", read_bufsize=4 * MB) as response:
         response.raise_for_status()
         async for line in response.content:
             found = json.loads(line)
-            outcomes[found["gid"]] = Outcome(
+            outcomes[found["gid"]] = Report(
                 found["type"],
                 found["status"],
                 found["attempts"],
@@ -333,14 +333,14 @@ async def _outcomes(coordinator: str) -> dict[str, Outcome]:
     return outcomes
 
 
-def _audit(orders: dict[str, Order], outcomes: dict[str, Outcome], banks: list[Bank]) -> Iterator[str]:
+def _audit(orders: dict[str, Order], outcomes: dict[str, Report], banks: list[Bank]) -> Iterator[str]:
     effects: Counter[Effect] = Counter()
     with ExitStack() as stack:
         databases = [stack.enter_context(closing(bank.connect())) for bank in banks]
         for database in databases:
             effects += ledger.effects(database)
             for gid, state in ledger.select(database, "SELECT id, state FROM quorumlog_outbox"):
-                outcomes[gid] = Outcome("msg", "succeed" if state == "sent" else state, 0, {}, [])
+                outcomes[gid] = Report("msg", "succeed" if state == "sent" else state, 0, {}, [])
         yield from audit.check(orders, outcomes, effects)
         # A request is sent again if a reused connection breaks at once, so each counts only once.
         yield from audit.check_calls({call for database in databases for call in sent(database)})
