@@ -47,6 +47,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .errors import Refused
+from .tables import create_barrier
 from .values import NotStorable, to_json
 
 Json: TypeAlias = Any
@@ -62,21 +63,6 @@ _REFUSED: Final = "refused"
 _UNFINISHED: Final = "unfinished"
 _FORGET_ROWS: Final = 500
 """Rows to delete per transaction, so that calls do not wait long for its locks."""
-
-_TABLE: Final = """
-CREATE TABLE IF NOT EXISTS dtm_barrier (
-    gid VARCHAR(128) NOT NULL,
-    branch_id VARCHAR(128) NOT NULL,
-    op VARCHAR(45) NOT NULL,
-    barrier_id VARCHAR(45) NOT NULL,
-    trans_type VARCHAR(45) NOT NULL,
-    reason VARCHAR(45) NOT NULL,
-    answer TEXT NOT NULL,
-    created_unix_s BIGINT NOT NULL,
-    PRIMARY KEY (gid, branch_id, op, barrier_id)
-)"""
-"""The table must have no other unique index. When MySQL finds a duplicate in one, it takes a gap lock, and
-unrelated transactions deadlock."""
 
 
 class _Row(NamedTuple):
@@ -320,14 +306,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
             or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
             result.
     """
-    created: Awaitable[None] | None = use(connection, lambda database: transact(database, create_table_on))
+    created: Awaitable[None] | None = use(connection, lambda database: transact(database, create_barrier))
     return created
-
-
-async def create_table_on(database: Database) -> None:
-    """Create the barrier's table in a transaction that is already open."""
-    # Only MySQL compares text case-insensitively by default.
-    await database.execute(_TABLE + (" COLLATE utf8mb4_bin" if database.is_mysql else ""))
 
 
 @overload

@@ -41,9 +41,10 @@ from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, overload
 
-from .barrier import Json, check_name, create_table_on, parameter
+from .barrier import Json, check_name, parameter
 from .databases import AsyncSource, Database, Source, is_wrong_type, transact, use
 from .errors import Refused
+from .tables import create_reservations
 
 RESERVED_S: Final = 600
 """The default lifetime of a reservation, from `reserve` until its transaction begins."""
@@ -54,17 +55,6 @@ _ROWS: Final = 100
 
 _NAME: Final = r"[^\W\d]\w{0,62}"
 _PLACE: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
-_TABLE: Final = """
-CREATE TABLE IF NOT EXISTS quorumlog_reservations (
-    place VARCHAR(255) NOT NULL,
-    row_key VARCHAR(255) NOT NULL,
-    branch_id VARCHAR(128) NOT NULL,
-    gid VARCHAR(128) NOT NULL,
-    amount BIGINT NOT NULL,
-    expires_unix_s BIGINT NOT NULL,
-    PRIMARY KEY (place, row_key, branch_id, gid)
-)"""
-"""The order of the key's columns makes it cheap to find the expired reservations of one row."""
 
 
 class _Reservation(NamedTuple):
@@ -293,12 +283,9 @@ def create_table(connection: Source) -> Awaitable[None] | None:
             or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
             result.
     """
-
-    async def create(database: Database) -> None:
-        await create_table_on(database)
-        await database.execute(_TABLE + (" COLLATE utf8mb4_bin" if database.is_mysql else ""))
-
-    created: Awaitable[None] | None = use(connection, lambda database: transact(database, create))
+    created: Awaitable[None] | None = use(
+        connection, lambda database: transact(database, create_reservations)
+    )
     return created
 
 

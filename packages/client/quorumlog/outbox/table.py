@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar, overload
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
 from ..http import split_url
+from ..tables import create_outbox
 from ..transactions import new_gid, to_payload
 
 Result = TypeVar("Result")
@@ -29,31 +30,6 @@ WAITING: Final = "waiting"
 ASKING: Final = "asking"
 REVERSING: Final = "reversing"
 FINAL_STATES: Final = ("sent", "reversed", "dropped")
-
-_TABLE: Final = """
-CREATE TABLE IF NOT EXISTS quorumlog_outbox (
-    number {number} PRIMARY KEY,
-    id VARCHAR(128) NOT NULL,
-    message_key VARCHAR(128) NOT NULL,
-    url TEXT NOT NULL,
-    payload {payload} NOT NULL,
-    check_back TEXT NOT NULL,
-    reverse_url TEXT NOT NULL,
-    failures_max INTEGER NOT NULL,
-    state VARCHAR(16) NOT NULL,
-    is_open SMALLINT NOT NULL,
-    failures INTEGER NOT NULL,
-    may_have_arrived SMALLINT NOT NULL,
-    reason TEXT NOT NULL,
-    lease VARCHAR(32) NOT NULL,
-    due_unix_ms BIGINT NOT NULL,
-    created_unix_ms BIGINT NOT NULL{indexes}
-)"""
-_INDEXES: Final = {
-    "quorumlog_outbox_due": "is_open, due_unix_ms",
-    "quorumlog_outbox_key": "is_open, message_key, number",
-    "quorumlog_outbox_id": "id",
-}
 
 
 class Message(NamedTuple):
@@ -98,25 +74,7 @@ def create_table(connection: Source) -> Awaitable[None] | None:
             or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
             result.
     """
-
-    async def create(database: Database) -> None:
-        if database.is_mysql:  # MySQL has no CREATE INDEX IF NOT EXISTS, so the indexes are inline
-            indexes = "".join(f",\n    INDEX {name} ({columns})" for name, columns in _INDEXES.items())
-            number, payload = "BIGINT AUTO_INCREMENT", "LONGTEXT"
-            await database.execute(
-                _TABLE.format(number=number, payload=payload, indexes=indexes) + " COLLATE utf8mb4_bin"
-            )
-            return
-        number = "INTEGER" if database.is_sqlite else "BIGSERIAL"
-        await database.execute(_TABLE.format(number=number, payload="TEXT", indexes=""))
-        for name, columns in _INDEXES.items():
-            if database.is_postgres and await database.select(
-                f"SELECT 1 WHERE to_regclass('{name}') IS NOT NULL"
-            ):
-                continue  # CREATE INDEX would wait for all open transactions that add messages
-            await database.execute(f"CREATE INDEX IF NOT EXISTS {name} ON quorumlog_outbox ({columns})")
-
-    return run_transaction(connection, create)
+    return run_transaction(connection, create_outbox)
 
 
 @overload
