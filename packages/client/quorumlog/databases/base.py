@@ -70,7 +70,7 @@ class Database(ABC):
             )
         elif self.is_mysql and self.disconnects:
             limit = "@@SESSION.innodb_lock_wait_timeout"
-            await self.execute(f"SET {limit} = IF({limit} = 50, {LOCK_TIMEOUT_S}, {limit})")
+            await self.execute(f"SET {limit} = CAST(IF({limit} = 50, {LOCK_TIMEOUT_S}, {limit}) AS UNSIGNED)")
 
     @abstractmethod
     async def join(self) -> None:
