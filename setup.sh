@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Creates or updates .venv. `./setup.sh` installs the program, and `./setup.sh dev` also the tools for tests.
+# `./setup.sh drivers` adds the database drivers that only the slow tests use.
 #
 # cluster.sh and tests/run call this script, so you need not. It returns within milliseconds if
 # pyproject.toml, constraints.txt and the sources to compile have not changed. As root, it installs the Debian
@@ -85,6 +86,15 @@ ensure_ngrpc_builds() {
             "Install them, delete .venv/installed-*, and start again."
 }
 
+# Debian's PostgreSQL creates and starts a database cluster when it is first installed, unless this setting
+# forbids it. The tests need only the programs.
+debian_postgresql() (
+    [[ $EUID -eq 0 ]] && command -v apt-get >/dev/null || return 1
+    setting=/etc/postgresql-common/createcluster.d/quorumlog-setup.conf
+    trap 'rm -f "$setting"' EXIT
+    mkdir -p "${setting%/*}" && echo 'create_main_cluster = false' >"$setting" && debian postgresql
+)
+
 # The tests of power cuts record the store's disk operations with strace. Those of partitions cut networks of
 # their own with nft. `python -m tests.lab` changes the clocks of members with libfaketime. The tests of the
 # coordinator's page run it in chromium, and those of participants start databases of their own. The manual's
@@ -97,10 +107,11 @@ ensure_tools() {
     command -v ip >/dev/null || missing+=(iproute2)
     compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || missing+=(libfaketime)
     command -v chromium >/dev/null || missing+=(chromium)
-    command -v postgres >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
     [[ -x /usr/sbin/mariadbd ]] || command -v mariadbd >/dev/null || missing+=(mariadb-server-core)
     [[ ${#missing[@]} -eq 0 ]] || debian "${missing[@]}" ||
         say "without the Debian packages ${missing[*]} the tests of power cuts, partitions, databases and the coordinator's page are skipped."
+    command -v postgres >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || debian_postgresql ||
+        say "without the Debian package postgresql the tests on PostgreSQL are skipped."
 }
 
 # Identifies an installation by its requirements, sources to compile, interpreter and directory.
@@ -177,11 +188,22 @@ install() {
     fingerprint >"$venv/installed-$group"
 }
 
+# mysqlclient must be compiled. If that fails, the other drivers are installed all the same.
+install_drivers() {
+    local needed
+    needed=$(requirements drivers | grep -vxFf <(requirements runtime))
+    pip_install --no-index -r /dev/stdin <<<"$needed" 2>/dev/null && return # they are all there
+    pkg-config --exists libmariadb || pkg-config --exists mysqlclient || debian libmariadb-dev pkg-config || true
+    grep -v ^mysqlclient <<<"$needed" | pip_install -r /dev/stdin
+    pip_install -r /dev/stdin <<<"$needed"
+}
+
 main() {
     case ${1:-runtime} in
         runtime) set -- runtime dev ;; # either of them is enough
         dev) set -- dev; ensure_tools ;;
-        *) die "usage: ./setup.sh [dev]" ;;
+        drivers) main dev; install_drivers; return ;;
+        *) die "usage: ./setup.sh [dev | drivers]" ;;
     esac
     is_current "$@" && return
     exec 9<"$top"

@@ -14,7 +14,7 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 if TYPE_CHECKING:
-    from tests.coordinator.databases.servers import Server
+    from tests.coordinator.databases.servers import Process
 
 # No deadline, because a busy machine is not a bug. CI always uses the same examples, so runs can be
 # repeated. Developers' machines search for new ones, where the finder can examine them.
@@ -47,7 +47,7 @@ class OneClusterAtATime(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         directories = nodeid.split("::")[0].split("/")
-        if "databases" in directories:  # one worker starts PostgreSQL and MariaDB for all of them
+        if "databases" in directories:  # one worker starts the servers for all of them
             return "databases"
         return "processes" if {"process", "lab", "soak"} & set(directories) else nodeid
 
@@ -101,11 +101,11 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture(scope="session")
-def servers() -> Iterator[Callable[[type[Server]], Server]]:
-    """The database servers, which tests share. Each starts when the first test needs it."""
-    running: dict[type[Server], Server] = {}
+def servers() -> Iterator[Callable[[type[Process]], Process]]:
+    """The databases and brokers, which tests share. Each starts when the first test needs it."""
+    running: dict[type[Process], Process] = {}
 
-    def get(kind: type[Server]) -> Server:
+    def get(kind: type[Process]) -> Process:
         if kind.program is None:
             pytest.skip(f"{kind.__name__} is not installed")
         if kind not in running:

@@ -1,0 +1,89 @@
+"""MariaDB and MySQL 8. Each has the database `shop`, and the user `root` without a password."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from tests.coordinator.databases.servers.database import Server
+from tests.coordinator.databases.servers.process import IS_ROOT, find
+
+
+class _MysqlFamily(Server):
+    @classmethod
+    def connection(cls, directory: Path | str) -> Callable[[], Any]:
+        import pymysql
+
+        # Without `ssl_disabled`, it loads certificates, which takes 0.1 s.
+        options = {"unix_socket": f"{directory}/socket", "user": "root", "ssl_disabled": True}
+        return lambda: pymysql.connect(database="shop", **options)
+
+    def connecting_with(self, cursor_class: Callable[[type[Any]], type[Any]]) -> Callable[[], Any]:
+        from pymysql.cursors import Cursor
+
+        def connect() -> Any:
+            connection = self.connect()
+            connection.cursorclass = cursor_class(Cursor)
+            return connection
+
+        return connect
+
+    @property
+    def socket(self) -> str:
+        return f"{self.directory}/socket"
+
+    def prepared(self) -> list[str]:
+        return [data[:length].decode() for _, length, _, data in self.execute("XA RECOVER")]
+
+    def end_all(self) -> None:
+        with closing(self.connect()) as connection, connection.cursor() as cursor:
+            connection.autocommit(True)
+            cursor.execute("XA RECOVER FORMAT='SQL'")
+            for *_, xid in cursor.fetchall():
+                cursor.execute(f"XA ROLLBACK {xid}")
+
+    def _command(self) -> list[str]:
+        options = ["--no-defaults", "--skip-networking", f"--socket={self.socket}"]
+        options += [f"--datadir={self.directory}/data", *(["--user=root"] if IS_ROOT else [])]
+        return [str(self.program), *options]
+
+
+class Mariadb(_MysqlFamily):
+    program = find("mariadbd")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.shut_down()  # until its first graceful end, new files may be incomplete and not survive a crash
+        self.start()
+
+    def _create(self) -> None:
+        (self.directory / "data/shop").mkdir(parents=True)  # an empty database
+
+    def _command(self) -> list[str]:
+        # Without privileges, it needs no tables of its own, and starts at once.
+        return [*super()._command(), "--skip-grant-tables"]
+
+
+def _find_mysql() -> str | None:
+    """MariaDB also installs a `mysqld`, as a link to `mariadbd`."""
+    program = find("mysqld")
+    return program if program and Path(program).resolve().name == "mysqld" else None
+
+
+class Mysql(_MysqlFamily):
+    """Oracle's MySQL 8 with its default settings, including privileges and the binary log."""
+
+    program = _find_mysql()
+
+    def _create(self) -> None:
+        (self.directory / "init.sql").write_text("CREATE DATABASE shop;\n")
+        options = ["--initialize-insecure", f"--init-file={self.directory}/init.sql"]
+        subprocess.run([*self._command(), *options], check=True, capture_output=True)
+
+    def _command(self) -> list[str]:
+        # The logs are written at each commit, but not synced. That is enough to survive `kill`.
+        unsynced = ["--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0"]
+        return [*super()._command(), "--mysqlx=OFF", *unsynced]
