@@ -111,13 +111,13 @@ def test_a_request_may_have_several_pieces_of_work(bank: Bank) -> None:
 
 
 def test_the_first_answer_is_what_a_retry_will_get(bank: Bank) -> None:
-    answer = {"seats": (1, 2), 3: "ü 😀 \0 % ? 'quoted' \\"}
+    answer = {"seats": (1, 2), "3": "ü 😀 \0 % ? 'quoted' \\"}
     first = call(bank.connect, barrier(), lambda cursor: answer)
-    assert first == {"seats": [1, 2], "3": answer[3]}
+    assert first == {"seats": [1, 2], "3": answer["3"]}
     assert call(bank.connect, barrier(), lambda cursor: None) == first
 
 
-@pytest.mark.parametrize("answer", [object(), float("nan"), "x" * ANSWER_BYTES_MAX])
+@pytest.mark.parametrize("answer", [object(), {7: 30}, float("nan"), "x" * ANSWER_BYTES_MAX])
 def test_an_answer_that_cannot_be_kept_rolls_the_work_back(bank: Bank, answer: object) -> None:
     def work(cursor: Any) -> object:
         cursor.execute("UPDATE account SET balance = 0")

@@ -162,8 +162,8 @@ def test_a_model_as_payload() -> None:
         assert step("http://a", payload=[Order(item="apple")]).to_wire()["payloads"] == [
             '[{"item": "apple", "count": 1}]'
         ]
-    with pytest.raises(TypeError, match="the payload must be JSON, but has a set"):
-        Saga().step("http://a", payload={"apples"})
+    with pytest.raises(TypeError, match="the payload cannot be sent as JSON"):
+        Saga().step("http://a", payload=object())
 
 
 async def test_a_decision_of_xa_needs_no_free_thread(bank: Bank) -> None:
@@ -186,7 +186,7 @@ async def test_a_decision_of_xa_needs_no_free_thread(bank: Bank) -> None:
 
 
 def test_an_answer_that_is_no_json(bank: Bank) -> None:
-    with pytest.raises(TypeError, match="the answer must be JSON, but has a set"):
+    with pytest.raises(TypeError, match="the answer cannot be sent as JSON"):
         Barrier("g", "saga", "01", "action").call(bank.connect, lambda cursor: {"apples"})
 
 

@@ -5,6 +5,7 @@
   FastAPI. It runs behind a `Barrier`, which makes it idempotent. It raises `Refused` to reject the work.
 * `Workflows` runs durable functions, which resume after a crash.
 * `quorumlog.outbox` is a transactional outbox, and `quorumlog.reservations` has ready-made TCC participants.
+* `quorumlog.tables` has the DDL of the library's tables, for your migrations.
 * `quorumlog.testing` crashes your workflows and sagas at every point, and checks what is left.
 
 `quorumlog.errors` explains the exceptions.
@@ -14,7 +15,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from . import outbox, reservations
+from . import outbox, reservations, tables
 from .barrier import Barrier, create_table, forget
 from .errors import (
     NeedsAttention,
@@ -45,6 +46,7 @@ from .initiator import Coordinator, Found, SyncCoordinator, run_sync
 from .outcomes import Outcome, outcomes
 from .responses import Response, answer_call, answer_check_back
 from .transactions import Message, Saga, Tcc, Xa
+from .values import from_json
 from .workflows import Run, Schedule, SyncRun, SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from .xa import xa_branch
 
@@ -91,10 +93,12 @@ __all__ = [
     "flask_participant",
     "flask_reservations",
     "forget",
+    "from_json",
     "outbox",
     "outcomes",
     "reservations",
     "run_sync",
+    "tables",
     "xa_branch",
 ]
 

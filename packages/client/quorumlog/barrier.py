@@ -47,8 +47,9 @@ from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .errors import Refused
-from .tables import create_barrier
-from .values import NotStorable, to_json
+from .tables.creation import create
+from .tables.definitions import BARRIER
+from .values import UNKNOWN, NotStorable, from_json, result_type, to_json
 
 Json: TypeAlias = Any
 """Any JSON value: None, bool, int, float, str, and lists and dicts of them."""
@@ -124,15 +125,16 @@ class Barrier:
         """
         return cls(*(parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")))
 
-    def call(self, connection: Source, work: Work) -> Json:
+    def call(self, connection: Source, work: Work) -> Any:
         """Run `work` in a new database transaction and commit, unless the barrier says to skip it.
 
         Args:
             connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
                 engine or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous,
                 await the result. It must not be in a transaction.
-            work: Called with a cursor, connection or session. It returns a JSON value of up to 65,535 bytes,
-                and must neither commit nor roll back. After a deadlock it is rolled back and runs again.
+            work: Called with a cursor, connection or session. It must neither commit nor roll back. Its
+                result may have 65,535 bytes as JSON, and is restored by its annotation. After a deadlock it
+                is rolled back and runs again.
 
         Returns:
             The result of `work`, the recorded result for a duplicate, or None for a compensation that has
@@ -145,17 +147,17 @@ class Barrier:
                 retries, and nothing takes effect twice.
         """
 
-        return use(connection, lambda database: self.call_on(database, work))
+        return use(connection, lambda database: self.call_on(database, work, result_type(work)))
 
-    async def call_on(self, database: Database, work: Work) -> Json:
-        """Internal: `call` on an open `Database`."""
-        row = await transact(database, lambda database: self._apply(database, work))
+    async def call_on(self, database: Database, work: Work, returns: Any = UNKNOWN) -> Any:
+        """Internal: `call` on an open `Database`. The result is JSON, unless `returns` annotates it."""
+        row = await transact(database, lambda database: self._apply(database, work, returns))
         if row.reason == _REFUSED:
             raise Refused(json.loads(row.answer))
         if row.reason != self._op:
             raise Refused(f"too late, after {row.reason}")
         self._calls += 1
-        return json.loads(row.answer)
+        return from_json(row.answer, Any if returns is UNKNOWN or row.answer == "null" else returns)
 
     @overload
     def was_committed(self, connection: AsyncSource) -> Awaitable[bool]: ...
@@ -206,7 +208,7 @@ class Barrier:
             *self._key(self._op),
         )
 
-    async def _apply(self, database: Database, work: Work) -> _Row:
+    async def _apply(self, database: Database, work: Work, returns: Any) -> _Row:
         rows = await self._rows(database)
         if self._op in rows:
             compensation = next((op for op in rows if _COMPENSATES.get(op) == self._op), None)
@@ -220,11 +222,11 @@ class Barrier:
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
-        row = await self._run(database, work)
+        row = await self._run(database, work, returns)
         await self.end(database, row)
         return row
 
-    async def _run(self, database: Database, work: Work) -> _Row:
+    async def _run(self, database: Database, work: Work, returns: Any) -> _Row:
         await database.set_savepoint()
         try:
             answer = await database.do(work)
@@ -244,7 +246,7 @@ class Barrier:
                 "the work has ended its transaction. It must neither commit nor roll back, and MySQL also"
                 " commits at CREATE, ALTER, DROP and TRUNCATE: do that elsewhere"
             ) from error
-        return _Row(self._op, _to_json(answer))
+        return _Row(self._op, _to_json(answer, returns))
 
     @property
     def _may_refuse(self) -> bool:
@@ -305,9 +307,12 @@ def create_table(connection: Source) -> Awaitable[None] | None:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
             or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
             result.
+
+    Raises:
+        quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
+            work. If it exists, no privilege to create is needed. See docs/tables.md.
     """
-    created: Awaitable[None] | None = use(connection, lambda database: transact(database, create_barrier))
-    return created
+    return create(connection, BARRIER)
 
 
 @overload
@@ -379,8 +384,8 @@ def check_name(what: str, text: str, length_max: int) -> str:
     return text
 
 
-def _to_json(answer: Json) -> str:
-    text = to_json(answer, "the answer")
+def _to_json(answer: Any, annotation: Any = UNKNOWN) -> str:
+    text = to_json(answer, "the answer", annotation)
     if len(text) > ANSWER_BYTES_MAX:
         raise NotStorable(f"the answer has {len(text)} bytes as JSON, over {ANSWER_BYTES_MAX}")
     return text

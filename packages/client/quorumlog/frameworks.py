@@ -5,20 +5,16 @@ Each is a thin adapter around `quorumlog.responses`. A framework is imported onl
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from .barrier import Json
 from .databases import Source, check_source
-from .errors import Refused
 from .io import BlockingIo, LoopIo, run
 from .reservations import RESERVED_S, Column
 from .responses import Participant, Response, answer_call, answer_check_back, answer_reservation
 from .routes import check_order
-from .values import validator
 
 if TYPE_CHECKING:
     import aiohttp.web
@@ -313,43 +309,13 @@ def _participant(connect: Source, adapt: Callable[[Answer], View]) -> Callable[[
     def decorate(work: Participant) -> View:
         caller = sys._getframe(1)
         check_order(work, {**caller.f_globals, **caller.f_locals})
-        validated = _with_model(work)
-        view = adapt(lambda query, body: answer_call(connect, validated, query, body))
+        view = adapt(lambda query, body: answer_call(connect, work, query, body))
         # Flask and FastAPI need these. `functools.wraps` would also show them the parameters of the function.
         for name in ("__module__", "__name__", "__qualname__", "__doc__"):
             setattr(view, name, getattr(work, name, None) or getattr(view, name))
         return view
 
     return decorate
-
-
-def _with_model(work: Participant) -> Participant:
-    """Wrap `work` so that it gets its payload as the pydantic model in its annotation, if any, as in FastAPI.
-
-    An invalid payload is refused, since a retry would send the same one.
-    """
-    try:
-        _, payload, *_ = inspect.signature(work, eval_str=True).parameters.values()
-    except (NameError, TypeError, ValueError):  # it has no annotations, or none that exist at run time
-        return work
-    annotation = payload.annotation
-    validate = validator(annotation)
-    if validate is None:
-        return work
-    is_optional = type(None) in get_args(annotation)
-
-    def convert_and_work(handle: Any, content: Json) -> Any:
-        try:
-            # A call without a payload has an empty object, as in `to_payload`.
-            model = None if is_optional and content == {} else validate(content)
-        except ValueError as error:
-            faults: list[Any] = getattr(error, "errors", list)()  # the text of the error would show values
-            texts = (f"{'.'.join(map(str, fault['loc']))}: {fault['msg']}" for fault in faults)
-            name = getattr(annotation, "__name__", annotation)
-            raise Refused(f"the payload is not a valid {name}: {'; '.join(texts)}") from None
-        return work(handle, model)
-
-    return convert_and_work
 
 
 def _check_back(connect: Source, adapt: Callable[[Answer], View]) -> View:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, NamedTuple, TypeAlias, overload
+from typing import Any, NamedTuple, TypeAlias, get_args, overload
 
 from .answers import NEVER_CAME
 from .barrier import Barrier, Json, parameter
@@ -20,6 +20,7 @@ from .errors import Refused
 from .io import run
 from .outcomes import state
 from .reservations import Column
+from .values import InvalidValue, from_json, is_converted, parameter_types
 from .xa import Branch
 
 Participant: TypeAlias = Callable[[Any, Any], Any]
@@ -75,7 +76,7 @@ def answer_call(
     """
 
     def run_work(database: Database) -> Coroutine[Any, Any, Response]:
-        return _answer(database, query, lambda handle: work(handle, _parse(body)))
+        return _answer(database, query, lambda handle: work(handle, _parse(body, _payload_type(work))))
 
     response: Response | Awaitable[Response] = use(connect, run_work)
     return response
@@ -160,15 +161,24 @@ async def _answer(database: Database, query: Mapping[str, Any], work: Work) -> R
         return _respond(409, {"message": str(refusal)})
 
 
-def _parse(payload: bytes) -> Json:
-    """Parse a payload; None if it is empty. Raises Refused for invalid JSON, which a retry would send again.
+def _payload_type(work: Participant) -> Any:
+    """Return the annotation of a participant's second parameter."""
+    types = [*parameter_types(work).values()]
+    return types[1] if len(types) > 1 else Any
+
+
+def _parse(payload: bytes, annotation: Any = Any) -> Any:
+    """Decode a payload, which is None if it is empty. Raises Refused if it is invalid, as a retry would be.
 
     Call this inside the work, so that a null compensation succeeds whatever its payload is.
     """
+    # `to_payload` sends None as an empty object.
+    if payload.strip() == b"{}" and type(None) in get_args(annotation) and is_converted(annotation):
+        return None
     try:
-        return json.loads(payload) if payload else None
-    except (ValueError, RecursionError) as error:
-        raise Refused(f"the payload is not JSON: {error}") from None
+        return from_json(payload or b"null", annotation)
+    except InvalidValue as error:
+        raise Refused(f"the payload is {error}") from None
 
 
 def _respond(status: int, content: Json) -> Response:

@@ -163,7 +163,7 @@ async def test_a_result_that_is_not_json_blocks_retries_of_its_step(world: World
 
     for _ in range(2):
         async with running(world, order) as flow:
-            with pytest.raises(NeedsAttention, match=r"must be JSON, but has a set. Step 02 was executed"):
+            with pytest.raises(NeedsAttention, match=r"its set would arrive as list.*Step 02 was executed"):
                 await flow.run("1")
     assert diary.lines == ["a", "b"]
     world.flows["1"].release()

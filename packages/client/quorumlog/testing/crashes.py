@@ -12,9 +12,8 @@ from typing import Any, Final
 
 from ..errors import NeedsAttention
 from ..transactions import Saga
-from ..values import to_json
 from ..workflows import Run, SyncWorkflow, Workflow
-from ..workflows.models import restored_arguments
+from ..workflows.arguments import decode_arguments, encode_arguments
 from .simulation import CannotFinish, Event, Fault, Kind, Service, Simulation
 from .virtual_loop import run_virtually
 
@@ -155,14 +154,14 @@ class _Runner:
         self._is_saga = isinstance(what, Saga)
         self._function = _steps_of(what) if isinstance(what, Saga) else what.function
         # Even the first run gets its arguments after a round trip through JSON.
-        self._arguments = to_json(arguments, "an argument of a workflow")
+        self._arguments = encode_arguments(self._function, arguments, {})
         self._check = check
         self._fresh = fresh
         self._services = services
         self._events = events
 
     def _read_arguments(self) -> list[Any]:
-        positional, _ = restored_arguments(self._function, json.loads(self._arguments), {})
+        positional, _ = decode_arguments(self._function, self._arguments)
         return positional
 
     def run(self, faults: Sequence[Fault]) -> _RunResult:

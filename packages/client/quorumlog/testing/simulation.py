@@ -22,10 +22,11 @@ from ..barrier import Json
 from ..errors import Refused
 from ..http import Reply
 from ..responses import Response
+from ..values import result_type
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows, blocking
+from ..workflows.arguments import decode_arguments
 from ..workflows.execution import Branches, Execution, Making
 from ..workflows.journal import NO_LIMITS, Claim, Ended, Found, Limits, News, Schedule, Step, Stop, Times
-from ..workflows.models import restored_arguments
 from ..workflows.run import Run
 from .clocks import BiasedRandom, Clocks, in_step
 from .virtual_loop import VirtualLoop, run_virtually
@@ -148,7 +149,9 @@ class Simulation:
                 execution = _Observed(record.claim, self, is_saga=self._is_saga)
                 token = in_step.set(False)
                 try:
-                    await execution.run(partial(function, Run(execution), *positional, **named))
+                    await execution.run(
+                        partial(function, Run(execution), *positional, **named), result_type(function)
+                    )
                 finally:
                     in_step.reset(token)
         assert record.ended is not None
@@ -160,7 +163,7 @@ class Simulation:
 
         async def result(flows: Workflows, gid: str, name: str, arguments: str, limits: Limits) -> Ended:
             function = flows._functions[name]
-            positional, named = restored_arguments(function, *json.loads(arguments))
+            positional, named = decode_arguments(function, arguments)
             return await self.run(gid, function, positional, named)
 
         with (

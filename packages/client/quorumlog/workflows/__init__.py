@@ -11,7 +11,7 @@ the outcomes of its steps, and decides which worker owns it.
     threads.py    runs their workflow functions in threads
     steps.py      the thread pool for steps that block
     places.py     limits how many workflows run concurrently in a worker
-    models.py     restores pydantic models from stored JSON
+    arguments.py  encodes arguments and results by their annotations
 """
 
 from .blocking import SyncRun, SyncWorkflow, SyncWorkflows

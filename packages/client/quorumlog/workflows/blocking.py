@@ -17,7 +17,7 @@ from functools import partial, wraps
 from threading import Lock, RLock, Thread
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, TypeVarTuple
 
-from .models import HasFunction
+from .arguments import HasFunction
 from .run import Run
 from .service import Workflow, Workflows
 from .steps import may_wait_for
@@ -52,7 +52,7 @@ class SyncRun:
     Besides the methods listed below, it has these members, which `help(Run)` describes in full:
 
         transaction(connect, work, *arguments, undo=None)  run `work` exactly once, in your own database
-        post(url, payload=None, *, undo="")                call another service
+        post(url, payload=None, *, undo="", returns=Any)   call another service
         sleep(seconds)                                     sleep durably, across restarts
         event(name, *, timeout_s=None)                     wait for an event, or raise TimeoutError
         now(), uuid()                                      the time and a random UUID, the same on replay
@@ -76,7 +76,7 @@ class SyncRun:
             *arguments: *Arguments,
             undo: Callable[..., object] | None = None,
         ) -> Result: ...
-        def post(self, url: str, payload: Any = None, *, undo: str = "") -> Any: ...
+        def post(self, url: str, payload: Any = None, *, undo: str = "", returns: Any = Any) -> Any: ...
         def sleep(self, seconds: float) -> None: ...
         def event(self, name: str, *, timeout_s: float | None = None) -> Any: ...
         def now(self) -> datetime: ...

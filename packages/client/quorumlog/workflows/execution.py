@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -27,11 +26,13 @@ from contextvars import ContextVar
 from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeVar
 from urllib.parse import urlsplit
 
+from ..backoff import backoff_s
 from ..barrier import Json
 from ..databases import WrongUse
 from ..errors import NeedsAttention, OutcomeUnknown, Refused, Rejected, RolledBack, Unavailable
 from ..http import Reply
-from ..values import NotStorable, to_json
+from ..values import InvalidValue, NotStorable, to_json
+from .arguments import decode_result
 from .journal import Claim, Ended, Journal, Replaced, Step, Stop, Times
 
 Result = TypeVar("Result")
@@ -152,8 +153,8 @@ class _Undo(NamedTuple):
 
     branch: str
     name: str
-    make: Callable[[Json], Awaitable[Json]]
-    result: Json
+    make: Callable[[str], Awaitable[Json]]
+    result: str
     revision: float
     """The revision at which its step was recorded; infinite if it was not."""
 
@@ -164,11 +165,13 @@ class Making(NamedTuple):
     kind: str
     name: str
     make: Callable[[], Awaitable[Json]]
-    undo: Callable[[Json], Awaitable[Json]] | None = None
-    """The compensation. It gets the step's result, or None if that is unknown."""
+    undo: Callable[[str], Awaitable[Json]] | None = None
+    """The compensation. It gets the step's result as JSON, which is null if that is unknown."""
     undo_name: str = ""
     is_work: bool = True
     """Whether a graceful shutdown waits for it."""
+    returns: Any = Any
+    """The annotation of its result."""
 
 
 class Execution:
@@ -206,13 +209,17 @@ class Execution:
         self._computing = 0
         """The number of threads whose workflow functions are between two steps."""
 
-    async def run(self, function: Callable[[], Awaitable[Any]]) -> Ended:
-        """Run the function, and record how it ended. Raises Gone, or whatever blocks the workflow."""
+    async def run(self, function: Callable[[], Awaitable[Any]], returns: Any = Any) -> Ended:
+        """Run a function whose result is annotated as `returns`, and record how it ended.
+
+        Raises Gone, or whatever blocks the workflow.
+        """
         try:
             try:
                 result = await _uncancelled(function())
                 await self._come_to_the_end("its function returns")
-                data = "" if self.claim.is_aborting else self._to_data(result, "the result of the workflow")
+                what = "the result of the workflow"
+                data = "" if self.claim.is_aborting else self._to_data(result, what, returns)
             except (Refused, RolledBack, _Cancelled) as error:
                 reason = _text(error)
                 return await self._roll_back(self.claim.rollback_reason or reason)
@@ -291,11 +298,13 @@ class Execution:
                 f" {making.kind} {making.name}. A worker with the old code can resume it"
             )
         if known.status == "succeed":
-            result = json.loads(known.data)
-            self._add_undo(branch, making, result, known.revision)
-            return result
+            self._add_undo(branch, making, known.data, known.revision)
+            try:
+                return decode_result(known.data, making.returns)
+            except InvalidValue as error:
+                raise Halted(f"the recorded result of {making.name} in step {branch} is {error}") from None
         if known.is_unsure:
-            self._add_undo(branch, making, None, known.revision)
+            self._add_undo(branch, making, "null", known.revision)
         raise StepRefused(known.data, known.revision)
 
     async def _come_to_the_end(self, event: str) -> None:
@@ -320,7 +329,7 @@ class Execution:
         may_be_done = self.claim.start > 1 and row not in self._live
         if branches.is_closed:
             if may_be_done:
-                self._add_undo(branch, making, None, float("inf"))
+                self._add_undo(branch, making, "null", float("inf"))
             raise _Cancelled
         if self._steps >= STEPS_MAX:
             raise Halted(f"it has {STEPS_MAX} steps, which is the limit. Split it into several workflows")
@@ -332,7 +341,7 @@ class Execution:
         self._live.add(row)
         return step
 
-    def _add_undo(self, branch: str, making: Making, result: Json, revision: float) -> None:
+    def _add_undo(self, branch: str, making: Making, result: str, revision: float) -> None:
         if making.undo is not None:
             self._undos.append(_Undo(branch, making.undo_name, making.undo, result, revision))
 
@@ -376,7 +385,7 @@ class Execution:
             try:
                 await branches.unless_closed(pause)
             except _Cancelled:
-                self._add_undo(branch, making, None, float("inf"))
+                self._add_undo(branch, making, "null", float("inf"))
                 raise
         if attempts > self._attempts_max:
             await self.persist(lambda: self._journal.report(self.claim, ""))
@@ -413,13 +422,12 @@ class Execution:
         if attempts == self._attempts_max:
             trouble = f"{place}, {name}: {attempts} failures in a row, the last one: {text}"
             await self.persist(lambda: self._journal.report(self.claim, trouble))
-        pause_s = min(PAUSE_S_MIN * 2.0 ** min(attempts - 1, 10), PAUSE_S_MAX)
-        await self.world.sleep(pause_s * random.uniform(0.5, 1))
+        await self.world.sleep(backoff_s(attempts - 1, first_s=PAUSE_S_MIN, max_s=PAUSE_S_MAX))
 
-    def _to_data(self, value: Any, what: str) -> str:
+    def _to_data(self, value: Any, what: str, annotation: Any) -> str:
         """Serialize a result. Raises Halted if it is not JSON, or too large."""
         try:
-            data = to_json(value, what)
+            data = to_json(value, what, annotation)
         except NotStorable as error:
             raise Halted(str(error)) from None
         if len(data) > DATA_BYTES_MAX or self._bytes + len(data) > ALL_DATA_BYTES_MAX:
@@ -431,7 +439,7 @@ class Execution:
 
     def _to_result(self, value: Any, branch: str, making: Making) -> str:
         try:
-            return self._to_data(value, f"the result of {making.kind} {making.name}")
+            return self._to_data(value, f"the result of {making.kind} {making.name}", making.returns)
         except Halted as error:
             raise _ResultLost(
                 f"{error}. Step {branch} was executed, and a retry executes it again: fix the code, then run"

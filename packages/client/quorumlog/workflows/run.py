@@ -16,13 +16,14 @@ from urllib.parse import urlsplit
 
 from ..answers import verdict
 from ..barrier import Barrier, Json, create_table, lacks_table
-from ..databases import Source, check_source
+from ..databases import Source, check_source, use
 from ..errors import Refused
 from ..http import split_url
 from ..nodes import content_of, message_of
 from ..transactions import to_payload
+from ..values import UNKNOWN, InvalidValue, NotStorable, from_json
+from .arguments import decode_result, step_result_type, undo_result_type
 from .execution import WAIT, Branches, Execution, Making, raise_first
-from .models import restored
 from .places import transaction
 
 logger = logging.getLogger("quorumlog.workflows")
@@ -174,7 +175,8 @@ class Run:
             _check_call(undo, (None, *arguments), is_undo=True)
 
         def call(place: tuple[str, str], work: Callable[..., Any], **named: Json) -> Awaitable[Json]:
-            return self._transact(connect, *place, lambda handle: work(handle, *arguments, **named))
+            returns = step_result_type(work) if place[1] == "action" else UNKNOWN
+            return self._transact(connect, *place, lambda handle: work(handle, *arguments, **named), returns)
 
         return await self._work("transaction", work, undo, call)
 
@@ -186,29 +188,43 @@ class Run:
         call: Callable[..., Any],
     ) -> Any:
         """Execute a function as a step. `call` invokes the function or its compensation."""
-        branch = self._next()
+        branch, returns = self._next(), step_result_type(function)
+
+        def compensate(undo: Callable[..., Any], data: str) -> Any:
+            wanted = _with_result(undo, None) and {
+                "result": decode_result(data, undo_result_type(undo, returns))
+            }
+            return call((branch, "compensate"), undo, **wanted)
+
         making = Making(
             kind,
             name_of(function),
             lambda: call((branch, "action"), function),
-            undo and (lambda result: call((branch, "compensate"), undo, **_with_result(undo, result))),
+            undo and partial(compensate, undo),
             name_of(undo) if undo else "",
+            returns=returns,
         )
-        return restored(function, await self._step(making, branch))
+        return await self._step(making, branch)
 
-    async def _transact(self, connect: Source, branch: str, op: str, work: Callable[[Any], Any]) -> Json:
+    async def _transact(
+        self, connect: Source, branch: str, op: str, work: Callable[[Any], Any], returns: Any
+    ) -> Any:
         call = self._execution.world.call
         barrier = Barrier(self.id, KIND, branch, op)
+
+        def apply() -> Any:
+            return use(connect, lambda database: barrier.call_on(database, work, returns))
+
         with transaction():
             try:
-                return await call(lambda: barrier.call(connect, work))
+                return await call(apply)
             except Exception as error:
                 if not lacks_table(error):
                     raise
                 await call(lambda: create_table(connect))
-                return await call(lambda: barrier.call(connect, work))
+                return await call(apply)
 
-    async def post(self, url: str, payload: Any = None, *, undo: str = "") -> Json:
+    async def post(self, url: str, payload: Any = None, *, undo: str = "", returns: Any = Any) -> Any:
         """Call another service with POST as a step, and return its response.
 
         The call is retried with backoff until it succeeds or is refused, and each attempt times out after
@@ -221,6 +237,7 @@ class Run:
             payload: The body. Any JSON value or pydantic model. The default, None, is sent as `{}`.
             undo: The URL of the compensation, which gets the same payload if the workflow is rolled back. By
                 default there is none.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
 
         Returns:
             The body of the response as parsed JSON, as text if it is not JSON, or None if it is empty.
@@ -243,7 +260,12 @@ class Run:
                 raise Refused(message_of(reply))
             if found != "SUCCESS":
                 raise ConnectionError(f"{url}: {reply.status or 'no answer'}: {message_of(reply)[:200]}")
-            return content_of(reply) if reply.text else None
+            if op == "compensate" or not reply.text:
+                return None
+            try:
+                return content_of(reply) if returns is Any else from_json(reply.text, returns)
+            except InvalidValue as error:
+                raise NotStorable(f"the service has done it, but its response is {error}") from None
 
         making = Making(
             "post",
@@ -251,6 +273,7 @@ class Run:
             lambda: call(url, "action"),
             (lambda result: call(undo, "compensate")) if undo else None,
             undo,
+            returns=returns,
         )
         return await self._step(making, branch)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 import logging
 import os
 import random
@@ -26,10 +25,10 @@ from ..http import Reply
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..nodes import Nodes
-from ..values import to_json
+from ..values import result_type, to_json
+from .arguments import HasFunction, decode_arguments, decode_result, encode_arguments
 from .execution import WAIT, Execution, Gone, World
 from .journal import Busy, Claim, Ended, Found, HttpJournal, Journal, Limits, News, Schedule
-from .models import HasFunction, restored, restored_arguments
 from .places import Places
 from .run import Run
 from .steps import StepThreads
@@ -83,8 +82,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
     def _stored(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Serialize the arguments. Raises TypeError if the function does not accept them."""
-        inspect.signature(self.function).bind(None, *args, **kwargs)
-        return to_json([args, kwargs], "an argument of a workflow")
+        return encode_arguments(self.function, args, kwargs)
 
     async def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
@@ -108,7 +106,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         ended = await self._flows.result(gid, self.name, self._stored(args, kwargs), self._limits)
         if not ended.succeeded:
             raise (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
-        result: Result = restored(self.function, json.loads(ended.text))
+        result: Result = decode_result(ended.text, result_type(self.function))
         return result
 
     async def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> None:
@@ -162,7 +160,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
                 different value.
             ValueError: The value is not JSON.
         """
-        await self._flows.open_journal.send(gid, event, to_json(value, "an event"))
+        await self._flows.open_journal.send(gid, event, to_json(value, "an event", Any))
 
     async def cancel(self, gid: str, reason: str = "") -> None:
         """Request the rollback of a workflow, on whichever worker it runs. This does not wait for it.
@@ -557,12 +555,12 @@ class Workflows:
         async def call() -> Any:
             if function is None:
                 raise LookupError(f"this process has no workflow called {claim.function}")
-            args, kwargs = restored_arguments(function, *json.loads(claim.arguments))
+            args, kwargs = decode_arguments(function, claim.arguments)
             return await Run(execution).call(function, *args, **kwargs)
 
         try:
             async with self._places.one(claim.gid):
-                return await execution.run(call)
+                return await execution.run(call, result_type(function or call))
         except asyncio.CancelledError:
             if execution.rows:  # abandoned branches must end before they are compensated
                 for row in execution.rows:

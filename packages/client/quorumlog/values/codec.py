@@ -1,0 +1,209 @@
+"""Converts values to JSON and back."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from itertools import product
+from typing import Any, Final, TypeVar, overload
+
+from .adapters import adapter_for, is_converted, name_of
+from .equality import find_difference, is_model
+
+Value = TypeVar("Value")
+
+UNKNOWN: Final[Any] = object()
+"""The annotation of a receiver in another service, which the sender cannot see."""
+
+_INTEGER_DIGITS_MAX: Final = 100
+_FAULTS_MAX: Final = 5
+
+
+class NotStorable(TypeError, ValueError):
+    """A value cannot be sent or stored: JSON would change it, or it is too large. A retry would not help."""
+
+
+class InvalidValue(ValueError):
+    """What has arrived is not JSON, or does not match the receiver's annotation. A retry would not help."""
+
+
+# --- sending ------------------------------------------------------------------------------------------------
+
+
+def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
+    """Return a value as JSON. Raises NotStorable, which names it as `what`, unless it would arrive unchanged.
+
+    `annotation` is the one with which `from_json` will read it. If that is not known, each model, dataclass
+    or other object in the value must survive with its own class as the annotation.
+    """
+    try:
+        plain = _Encoder(is_for_this_codec=annotation is not UNKNOWN).encode(value, "")
+        text = json.dumps(plain, allow_nan=False)
+        if "\\ud" in text:  # perhaps a lone surrogate, which databases and the coordinator cannot store
+            json.dumps(plain, ensure_ascii=False).encode()
+        if annotation is not UNKNOWN:
+            _check_round_trip(value, text, annotation)
+        return text
+    except NotStorable as error:
+        raise NotStorable(f"{what} cannot be sent as JSON{error}") from None
+    except (TypeError, ValueError, RecursionError) as error:
+        raise NotStorable(f"{what} must be JSON: {error}") from None
+
+
+def _check_round_trip(value: Any, text: str, annotation: Any) -> None:
+    try:
+        received = from_json(text, annotation) if value is not None else None
+    except InvalidValue as error:
+        raise _refusal("", f"it is {error}") from None
+    if not is_converted(annotation):
+        if difference := find_difference(value, received, models_as_dicts=True):
+            raise _refusal(difference.path, f"{difference.change}. Annotate it with its exact type")
+    # A sender may also pass the JSON form of the annotated type, such as a dict for a model.
+    elif (difference := find_difference(value, received)) and find_difference(value, json.loads(text)):
+        raise _refusal(*difference)
+
+
+def _refusal(path: str, reason: str) -> NotStorable:
+    return NotStorable(f" at {path}: {reason}" if path else f": {reason}")
+
+
+class _Encoder:
+    """Converts a value to what `json.dumps` accepts, by the classes of its parts."""
+
+    def __init__(self, *, is_for_this_codec: bool) -> None:
+        """`from_json` reads a model's fields by their names. Other receivers may know only their aliases."""
+        self._by_name = is_for_this_codec or None
+
+    def encode(self, value: Any, path: str) -> Any:
+        if value is None or isinstance(value, str | int | float):
+            return value
+        if isinstance(value, list | tuple):
+            return [self.encode(item, f"{path}[{index}]") for index, item in enumerate(value)]
+        if isinstance(value, set | frozenset):  # sorted, so that every process gives the same text
+            return sorted((self.encode(item, f"{path}[...]") for item in value), key=json.dumps)
+        if isinstance(value, Mapping):
+            items = {self._key(key, path): self.encode(item, f"{path}[...]") for key, item in value.items()}
+            if len(items) < len(value):
+                raise _refusal(path, "two of its keys would become the same string")
+            return items
+        return self._object(value, path)
+
+    def _key(self, key: Any, path: str) -> str:
+        plain = self.encode(key, path)
+        if isinstance(plain, list | dict):
+            raise _refusal(path, f"a key of type {type(key).__name__} is not possible")
+        return plain if isinstance(plain, str) else json.dumps(plain, allow_nan=False)
+
+    def _object(self, value: Any, path: str) -> Any:
+        """Return the first form of an object that its class reads back. Names come before aliases."""
+        kind = type(value)
+        adapter = adapter_for(kind)
+        if adapter is None:
+            raise _refusal(path, f"pydantic does not know the class {kind.__name__}, or one of its fields")
+        refusals = []
+        for by_name, by_alias, round_trip in product(
+            (self._by_name, True), (None, True, False), (False, True)
+        ):
+            try:
+                [plain] = adapter.dump_python(
+                    [value], mode="json", by_alias=by_alias, round_trip=round_trip, warnings=False
+                )
+            except ValueError as error:  # its text could show the data
+                advice = ". For bytes in a model, use Base64Bytes" if "utf-8" in str(error) else ""
+                raise _refusal(path, f"pydantic cannot serialize its {kind.__name__}{advice}") from None
+            try:
+                received = _convert(plain, kind, by_name=by_name)
+            except InvalidValue as error:
+                refusals.append(_refusal(path, f"written and read back, it is {error}"))
+                continue
+            if difference := find_difference(value, received):
+                refusals.append(_refusal(path + difference.path, difference.change))
+            elif by_name or not _has_ignored_a_field(received):
+                return plain
+        raise refusals[-1]
+
+
+def _has_ignored_a_field(received: Any) -> bool:
+    """Return whether a model has used a default. Otherwise, a model's form would depend on its values."""
+    if not is_model(received):
+        return False
+    return bool(
+        received.model_dump(exclude_unset=True, warnings=False) != received.model_dump(warnings=False)
+    )
+
+
+# --- receiving ----------------------------------------------------------------------------------------------
+
+
+@overload
+def from_json(text: str | bytes, annotation: type[Value]) -> Value: ...
+@overload
+def from_json(text: str | bytes, annotation: Any = ...) -> Any: ...
+def from_json(text: str | bytes, annotation: Any = Any) -> Any:
+    """Parse JSON, and convert it to the annotated type, as a participant's decorator does with a payload.
+
+        order = from_json(message.body, Order)
+
+    Args:
+        text: The JSON, such as the body of a broker's message.
+        annotation: A pydantic model, dataclass, enum, `datetime`, `date`, `UUID`, `Decimal` or `bytes`, or a
+            container of them, such as `list[Order]`. An annotation that describes only JSON is not enforced.
+
+    Raises:
+        ValueError: The text is not JSON, or does not match the annotation. The message shows no values.
+        TypeError: pydantic cannot use the annotation.
+    """
+    numbers = _Numbers()
+    parse_float: Callable[[str], Any] | None = numbers.parse if is_converted(annotation) else None
+    try:
+        plain = json.loads(text, parse_float=parse_float)
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        raise InvalidValue(f"not JSON: {error}") from None
+    return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats)
+
+
+def _convert(plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: bool = True) -> Any:
+    adapter = adapter_for(annotation)
+    if adapter is None:
+        return plain
+    from pydantic import ValidationError
+
+    try:
+        try:
+            return adapter.validate_python([plain], by_name=by_name)[0]
+        except ValidationError:
+            if not fits_floats:  # pydantic's parser would round it
+                raise
+            # A strict model accepts the string for a date only from JSON.
+            return adapter.validate_json(json.dumps([plain]), by_name=by_name)[0]
+    except ValidationError as error:  # its text would show values
+        faults = (
+            f"{'.'.join(map(str, fault['loc'][1:]))}: {fault['msg']}".removeprefix(": ")
+            for fault in error.errors()[:_FAULTS_MAX]
+        )
+        raise InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(faults)}") from None
+
+
+class _Numbers:
+    """Parses the numbers with a fraction or an exponent in one JSON text, and keeps all their digits."""
+
+    fit_floats = True
+
+    def parse(self, digits: str) -> float:
+        number, exact = float(digits), Decimal(digits)
+        if Decimal(repr(number)) == exact:
+            return number
+        self.fit_floats = False
+        is_integer = exact.adjusted() < _INTEGER_DIGITS_MAX and exact == exact.to_integral_value()
+        return int(exact) if is_integer else _LongNumber(digits)
+
+
+class _LongNumber(float):
+    """A number with more digits than a float holds. `str` has them all, and pydantic makes a Decimal of it."""
+
+    def __init__(self, digits: str) -> None:
+        self._digits = digits
+
+    def __str__(self) -> str:
+        return self._digits

@@ -1,0 +1,65 @@
+"""Reads the annotations of a function."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections import abc
+from collections.abc import Callable
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Final, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+_STANDARD_NAMES: Final = {
+    kind.__name__: kind
+    for kind in (date, datetime, timedelta, Decimal, UUID, abc.Awaitable, abc.Mapping, abc.Sequence)
+}
+"""Names that annotations may use although their module imports them only under TYPE_CHECKING."""
+
+_KEEP_UNDEFINED_NAMES: dict[str, Any] = {}
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    _KEEP_UNDEFINED_NAMES["annotation_format"] = Format.FORWARDREF
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return a function's signature. One that has none, as some written in C, accepts any arguments."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, **_KEEP_UNDEFINED_NAMES)
+    except ValueError:
+        return inspect.signature(lambda *args, **kwargs: None)
+
+
+def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the annotation of each parameter, in order. It is Any if there is none at run time."""
+    parameters = signature_of(function).parameters
+    return {name: _resolve(function, parameter.annotation) for name, parameter in parameters.items()}
+
+
+def result_type(function: Callable[..., Any]) -> Any:
+    """Return the annotation of a function's result, once awaited; Any if there is none at run time."""
+    annotation = _resolve(function, signature_of(function).return_annotation)
+    return (
+        get_args(annotation)[-1] if get_origin(annotation) in (abc.Awaitable, abc.Coroutine) else annotation
+    )
+
+
+def _resolve(function: Callable[..., Any], annotation: Any) -> Any:
+    """Look up the names in one annotation. One that is missing at run time spoils no other annotation."""
+    if annotation is inspect.Signature.empty:
+        return Any
+    if annotation is None or type(annotation) is type:
+        return annotation
+    while isinstance(function := inspect.unwrap(function), partial):
+        function = function.func
+    names = getattr(function, "__globals__", None) or getattr(type(function).__call__, "__globals__", {})
+    fallback = {name: kind for name, kind in _STANDARD_NAMES.items() if name not in names}
+    annotated = SimpleNamespace(__annotations__={"value": annotation})
+    try:
+        return get_type_hints(annotated, names, fallback, include_extras=True)["value"]
+    except (AttributeError, NameError, SyntaxError, TypeError):
+        return Any

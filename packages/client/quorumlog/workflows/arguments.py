@@ -1,0 +1,79 @@
+"""Encodes the arguments and results of workflows and steps, by the annotations of their functions."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, repeat
+from typing import Any
+
+from ..values import from_json, has_model, parameter_types, result_type, signature_of, to_json
+
+
+class HasFunction:
+    """The base class of workflows, whose methods return the result of their `function`."""
+
+    function: Callable[..., Any]
+
+
+def step_result_type(function: Callable[..., Any]) -> Any:
+    """Return the annotation of a step's result. For `child.run`, it is that of the child's function."""
+    owner = getattr(function, "__self__", None)
+    return result_type(owner.function if isinstance(owner, HasFunction) else function)
+
+
+def undo_result_type(undo: Callable[..., Any], of_step: Any) -> Any:
+    """Return the type in which a compensation gets its step's result: its own annotation, or the step's.
+
+    Only a compensation that asks for a pydantic model gets one. Others may rely on getting a dict.
+    """
+    own = parameter_types(undo).get("result", Any)
+    return of_step if own is Any and not has_model(of_step) else own
+
+
+def decode_result(text: str, annotation: Any) -> Any:
+    """Return a stored result. None is possible whatever the annotation says. Raises InvalidValue."""
+    return None if text == "null" else from_json(text, annotation)
+
+
+def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the arguments of a workflow, those after `run`, as JSON: `[[positional...], {named...}]`.
+
+    Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
+    """
+    signature_of(function).bind(None, *args, **kwargs)
+
+    def encode(value: Any, name: str, annotation: Any) -> Any:
+        return json.loads(to_json(value, f"the argument {name} of a workflow", annotation))
+
+    return json.dumps(_map_arguments(function, args, kwargs, encode))
+
+
+def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any], dict[str, Any]]:
+    """Return the positional and named arguments that `encode_arguments` has stored. Raises InvalidValue."""
+    args, kwargs = json.loads(text)
+    return _map_arguments(
+        function, args, kwargs, lambda value, _, annotation: decode_result(json.dumps(value), annotation)
+    )
+
+
+def _map_arguments(
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    convert: Callable[[Any, str, Any], Any],
+) -> tuple[list[Any], dict[str, Any]]:
+    """Call `convert(value, parameter's name, annotation)` for each argument after `run`."""
+    types = parameter_types(function)
+    parameters = signature_of(function).parameters.values()
+    positional = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:]
+    more_positional = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), "")
+    more_named = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
+    names: Iterable[str] = chain(positional, repeat(more_positional))
+    return (
+        [convert(value, name, types.get(name, Any)) for value, name in zip(args, names, strict=False)],
+        {
+            name: convert(value, name, types.get(name, types.get(more_named, Any)))
+            for name, value in kwargs.items()
+        },
+    )
