@@ -21,10 +21,10 @@ from coordinator.api.messages import Request
 from coordinator.errors import BadRequest
 from coordinator.models import MODELS
 from coordinator.models.orders import Cycle, simplified
-from coordinator.participants import check_headers
 from coordinator.participants.protocol import check_query, is_json_rpc
 from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options, Status, Transaction
 from kvstore.text.words import plain
+from quorumlog.headers import check_headers
 
 GID_CHARACTERS_MAX: Final = 128
 STEPS_MAX: Final = 1_000

@@ -3,7 +3,7 @@
 from coordinator.participants.admission import LONG_QUEUE, Admission, Slot
 from coordinator.participants.allowed import AllowList
 from coordinator.participants.client import Participants
-from coordinator.participants.protocol import Answer, Request, check_headers
+from coordinator.participants.protocol import Answer, Request
 from coordinator.participants.reports import Participant, Reports, called_by, report
 from coordinator.participants.routes import address_of, route_of
 
@@ -19,7 +19,6 @@ __all__ = [
     "Slot",
     "address_of",
     "called_by",
-    "check_headers",
     "report",
     "route_of",
 ]

@@ -20,27 +20,10 @@ from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
 from quorumlog.answers import result_in
+from quorumlog.headers import check_headers
 
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 """Text that needs no percent-encoding. Most ids match, and matching is cheaper than quoting."""
-_HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_HEADER_VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
-_RESERVED_HEADERS: Final = frozenset(
-    (
-        "accept-encoding",
-        "connection",
-        "content-encoding",
-        "content-length",
-        "expect",
-        "host",
-        "keep-alive",
-        "te",
-        "trailer",
-        "transfer-encoding",
-        "upgrade",
-    )
-)
-"""The connection sets these headers, not the initiator of a transaction."""
 
 _DEFAULT_HEADERS: Final = {
     "accept": "Accept: */*\r\n",
@@ -96,17 +79,6 @@ class Answer:
     """Whether the request may have reached the participant. If not, its address failed, not its route."""
     retry_after_s: float = 0.0
     """The backoff that the participant asks for (`Retry-After`); 0 if it asks for none."""
-
-
-def check_headers(headers: Mapping[str, str]) -> None:
-    """Raise ValueError if an initiator may not send these headers to participants."""
-    for name, value in headers.items():
-        if not _HEADER_NAME.fullmatch(name):
-            raise ValueError(f"{name!r} is not a valid header name")
-        if name.lower() in _RESERVED_HEADERS or name.lower().startswith(("proxy-", "x-quorumlog-")):
-            raise ValueError(f"branch_headers may not set {name}")
-        if not _HEADER_VALUE.fullmatch(value):
-            raise ValueError(f"the header {name} has a line break or another control character")
 
 
 def is_json_rpc(protocol: str, url: str) -> bool:

@@ -185,14 +185,19 @@ def _message(
 ) -> h11.Request:
     query = "&".join(filter(None, (parts.query, urlencode(params))))
     target = quote(parts.path or "/", safe=_URL_CHARACTERS)
-    all_headers = {
+    defaults = {
         "Host": parts.netloc.encode("idna").decode(),
         "Accept": "*/*",
         "Content-Length": str(len(body)),
-        **headers,
     }
     return h11.Request(
         method=method,
         target=target + (f"?{quote(query, safe=_URL_CHARACTERS)}" if query else ""),
-        headers=list(all_headers.items()),
+        headers=[(name, value.strip(" \t").encode()) for name, value in merged(defaults, headers).items()],
     )
+
+
+def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:
+    """Return `headers`, and those of `defaults` that they do not override. Names are case-insensitive."""
+    given = {name.lower() for name in headers}
+    return {name: value for name, value in defaults.items() if name.lower() not in given} | dict(headers)

@@ -26,6 +26,7 @@ from .errors import (
     TransactionError,
     Unavailable,
 )
+from .headers import check_headers
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .transactions import Message, Saga, Tcc, Transaction, Xa
@@ -270,6 +271,10 @@ class Coordinator:
         return found and Found(found["status"], found.get("rollback_reason", ""))
 
     async def _post(self, path: str, body: Mapping[str, Any]) -> None:
+        try:
+            check_headers(body.get("branch_headers", {}))
+        except ValueError as error:
+            raise Rejected(body["gid"], str(error)) from None
         reply = await self._nodes.post(path, body)
         if reply.status == 200:
             if '"warnings"' in reply.text:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from .backoff import backoff_s
 from .errors import OutcomeUnknown, Unavailable
-from .http import HttpClient, Reply
+from .http import HttpClient, Reply, merged
 from .io import Io
 
 ANSWER_TIMEOUT_S: Final = 8.0
@@ -100,10 +100,22 @@ class Nodes:
         """Post to the coordinator's native API. Raises Unavailable or OutcomeUnknown."""
         return await self._request("POST", path, body.get("gid", ""), body=json.dumps(body))
 
-    async def call(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
-        """Call a participant once, without retries."""
+    async def call(
+        self,
+        url: str,
+        params: Mapping[str, str],
+        payload: str,
+        timeout_s: float,
+        headers: Mapping[str, str] | None = None,
+    ) -> Reply:
+        """Call a participant once, without retries. It gets `headers`, and never the coordinator's token."""
         return await self._http.request(
-            "POST", url, timeout_s=timeout_s, params=params, headers=_JSON, body=payload
+            "POST",
+            url,
+            timeout_s=timeout_s,
+            params=params,
+            headers=merged(_JSON, headers or {}),
+            body=payload,
         )
 
     async def _request(self, method: str, path: str, gid: str, **content: Any) -> Reply:

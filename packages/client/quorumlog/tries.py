@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from .answers import verdict
 from .errors import RollingBack
+from .headers import redact
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .transactions import Tcc, Xa, to_payload
@@ -43,6 +44,7 @@ class FirstPhase:
     def __init__(self, transaction: Tcc | Xa, nodes: Nodes) -> None:
         self._transaction = transaction
         self._nodes = nodes
+        self._headers: dict[str, str] = transaction.to_wire()["branch_headers"]
         self._numbers = count(1)
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""
@@ -57,10 +59,12 @@ class FirstPhase:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
         timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
-        reply = await self._nodes.call(url, params, content, timeout_s)
+        reply = await self._nodes.call(url, params, content, timeout_s, self._headers)
         result = verdict(reply.status, reply.text)
         if result != "SUCCESS":
             text = message_of(reply) or f"HTTP {reply.status}"
+            if result != "FAILURE":  # an error page may quote the request
+                text = redact(text, self._headers)
             refusal = PendingBranch(url, text, is_refused=result == "FAILURE")
             self.pending[branch_id] = refusal
             raise RollingBack(self._transaction.gid, refusal.reason)

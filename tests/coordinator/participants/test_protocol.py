@@ -9,7 +9,6 @@ import pytest
 
 from coordinator.participants.protocol import (
     Request,
-    check_headers,
     check_query,
     compose,
     judge,
@@ -18,6 +17,7 @@ from coordinator.participants.protocol import (
 )
 from coordinator.participants.target import parse_url
 from coordinator.transaction import Result
+from quorumlog.headers import check_headers
 
 
 def request_to(url, **others):
