@@ -97,6 +97,9 @@ class Database(ABC):
     async def command(self, sql: str) -> None:
         """Run a statement outside any transaction."""
 
+    def check_preparable(self) -> None:  # noqa: B027 - most have no objection
+        """Raise Unsupported if this transaction must not be prepared for XA."""
+
     async def disconnect(self) -> None:  # noqa: B027 - most end with their use
         """Take the connection out of its pool, and close it."""
 

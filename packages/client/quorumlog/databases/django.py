@@ -1,7 +1,14 @@
-"""The adapter for `django.db.connection`. Django's models share its transaction."""
+"""The adapter for Django's connections. Django's models share its transaction.
+
+The transaction and its savepoint are `atomic` blocks, so Django knows what is rolled back: it discards those
+`on_commit` callbacks, and accepts queries again after an error.
+"""
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from django import db
@@ -10,70 +17,120 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 
 from .base import Database, RowExists, WrongUse, bind
+from .prepared import Unsupported
+
+logger = logging.getLogger("quorumlog.client")
 
 
 class Django(Database):
-    """Django's connection. The work gets a cursor, whose parameter marker is %s for every database."""
+    """One of Django's databases. The work gets a cursor, whose parameter marker is %s for every database."""
 
     is_thread_local = True
 
     def __init__(self, connection: Any) -> None:
-        self._connection = connection
-        self._atomic: Any = None
+        self.alias: str = connection.alias
+        self._given = connection
+        # `connections["billing"]` belongs to the thread that evaluated it. The proxy finds this thread's.
+        self._connection: Any = ConnectionProxy(db.connections, self.alias)
+        self._blocks: list[Any] = []
+        """The `atomic` blocks that this adapter has entered: the transaction, and then its savepoint."""
         self.is_mysql = connection.vendor == "mysql"
         self.is_sqlite = connection.vendor == "sqlite"
         self.is_postgres = connection.vendor == "postgresql"
 
     async def begin(self) -> None:
-        if self._connection.errors_occurred and not self._connection.in_atomic_block:
-            self._connection.close_if_unusable_or_obsolete()  # Django does that only between requests
-        self._atomic = transaction.atomic(self._connection.alias, durable=True)
-        self._atomic.__enter__()
-        self.handle = self._connection.cursor()
-        if self.is_sqlite:
-            try:
-                self.handle.execute("ROLLBACK")
-                self.handle.execute("BEGIN IMMEDIATE")  # see dbapi.py
-            except BaseException:
-                await self.rollback()
+        connection = self._connection
+        if self._given.settings_dict != db.connections.settings.get(self.alias):
+            raise WrongUse("this connection is not one of Django's DATABASES: pass `connections[alias]`")
+        if not connection.in_atomic_block:
+            if connection.errors_occurred and connection.autocommit:
+                connection.close_if_unusable_or_obsolete()  # Django does that only between requests
+            if not connection.get_autocommit():  # `atomic` would set a savepoint, and commit nothing
+                raise WrongUse(
+                    f"Django's database {self.alias!r} has autocommit turned off, so it may hold uncommitted"
+                    " work. Use an alias that has AUTOCOMMIT on"
+                )
+        try:
+            self._enter(durable=True)
+        except RuntimeError as error:
+            if not connection.in_atomic_block:
                 raise
+            raise WrongUse(
+                f"Django's database {self.alias!r} is in a transaction already, so the work could not be"
+                " committed. Call this outside transaction.atomic(), and exempt the view from ATOMIC_REQUESTS"
+                f" with @transaction.non_atomic_requests(using={self.alias!r})"
+            ) from error
+        try:
+            if self.is_sqlite and not self._is_in_test_case:
+                await self.execute("ROLLBACK")
+                await self.execute("BEGIN IMMEDIATE")  # see dbapi.py
+            self.close()
+            self.handle = connection.cursor()
+        except BaseException:
+            await self.rollback()
+            raise
 
     async def restart(self) -> None:
         if not self.is_sqlite:  # which has only one writer
             await super().restart()
 
     async def join(self) -> None:
+        with suppress(db.DatabaseError):
+            self._given.validate_thread_sharing()
+            if self._given.connection is not None and not self._given.autocommit:
+                self._connection = self._given  # it may be one that `connections` does not know
         if self._connection.get_autocommit():
-            raise WrongUse("Django is in autocommit mode: use transaction.atomic() around it")
-        self.handle = self._connection.cursor()
+            raise WrongUse(
+                f"Django is in autocommit mode: use transaction.atomic(using={self.alias!r}) around it"
+            )
 
     async def commit(self) -> None:
-        atomic, self._atomic = self._atomic, None
-        atomic.__exit__(None, None, None)
+        callbacks = []
+        if not self._is_in_test_case:  # which never commits, and has `captureOnCommitCallbacks`
+            callbacks, self._connection.run_on_commit = self._connection.run_on_commit, []
+        self._leave()
+        for _, callback, _ in callbacks:
+            _run_after_commit(callback)
 
     async def rollback(self) -> None:
-        if self._atomic is not None:  # otherwise the commit has failed, and Django has rolled back
-            atomic, self._atomic = self._atomic, None
-            atomic.__exit__(db.Error, db.Error(), None)
+        while self._blocks:  # there is none if the commit has failed, and Django has rolled back
+            self._roll_back_block()
 
-    def close(self) -> None:
-        if self.handle is not None:
-            self.handle.close()
+    async def set_savepoint(self) -> None:
+        self._enter()
 
-    async def execute(self, sql: str, *values: str | int) -> int:
-        try:
-            self.handle.execute(*bind("format", sql, values))
-        except db.IntegrityError as error:
-            raise RowExists(str(error)) from error
-        return int(self.handle.rowcount)
-
-    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
-        await self.execute(sql, *values)
-        return list(self.handle.fetchall())
+    async def release_savepoint(self) -> None:
+        self._leave()
 
     async def roll_back_to_savepoint(self) -> None:
-        await super().roll_back_to_savepoint()
-        transaction.set_rollback(False, self._connection.alias)  # any error since then is rolled back
+        self._roll_back_block()
+
+    def check_preparable(self) -> None:
+        if self._is_in_test_case:
+            raise Unsupported("XA would prepare the transaction of a TestCase: use TransactionTestCase")
+        if self._connection.run_on_commit:
+            raise Unsupported(
+                "transaction.on_commit() cannot be used in an XA branch, which is committed by a later"
+                " request, perhaps in another process. Add a message to the outbox instead, or use TCC"
+            )
+
+    async def disconnect(self) -> None:
+        self._connection.close()  # Django opens another when it needs one
+        await self.rollback()
+
+    def close(self) -> None:
+        handle, self.handle = self.handle, None
+        if handle is not None:
+            with suppress(self._connection.Database.Error):  # its connection may be closed
+                handle.close()
+
+    async def execute(self, sql: str, *values: str | int) -> int:
+        with self._executed(sql, values) as cursor:
+            return int(cursor.rowcount)
+
+    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
+        with self._executed(sql, values) as cursor:
+            return list(cursor.fetchall())
 
     async def command(self, sql: str) -> None:
         with self._connection.cursor() as cursor:  # outside of `atomic`, Django commits each statement
@@ -81,6 +138,46 @@ class Django(Database):
 
     def driver_error(self, error: BaseException) -> BaseException | None:
         return error.__cause__ if isinstance(error, db.Error) else None
+
+    @contextmanager
+    def _executed(self, sql: str, values: tuple[str | int, ...]) -> Iterator[Any]:
+        with self._connection.cursor() as cursor:
+            try:
+                cursor.execute(*bind("format", sql, values))
+            except db.IntegrityError as error:
+                raise RowExists(str(error)) from error
+            yield cursor
+
+    @property
+    def _is_in_test_case(self) -> bool:
+        """Whether there is an outer `atomic` block. Around a durable one, Django allows only a TestCase's."""
+        return len(self._connection.atomic_blocks) > len(self._blocks)
+
+    def _enter(self, *, durable: bool = False) -> None:
+        block = transaction.atomic(self.alias, durable=durable)
+        block.__enter__()
+        self._blocks.append(block)
+
+    def _leave(self) -> None:
+        """End the innermost block and keep its changes. Raises where Django would roll back silently."""
+        if self._connection.needs_rollback:
+            raise transaction.TransactionManagementError(
+                "Django has marked the transaction for rollback, so nothing was committed: the work has"
+                " caught a database error, or called set_rollback(True). Raise Refused to reject the call,"
+                " or put transaction.atomic() around the statement that may fail"
+            )
+        self._blocks.pop().__exit__(None, None, None)
+
+    def _roll_back_block(self) -> None:
+        self._blocks.pop().__exit__(db.Error, db.Error(), None)
+
+
+def _run_after_commit(callback: Callable[[], object]) -> None:
+    """Run an `on_commit` callback as a robust one: its error must not make committed work look failed."""
+    try:
+        callback()
+    except Exception:
+        logger.exception("an on_commit callback has failed. The work is committed, and is reported as done")
 
 
 def recognize(connection: Any) -> Django | None:
