@@ -36,7 +36,7 @@ class Transaction:
     timeout_to_fail_s: int = 0
     request_timeout_s: int = 0
     retry_interval_s: int = 0
-    branch_headers: Mapping[str, str] = field(default_factory=dict)
+    branch_headers: Mapping[str, str] = field(default_factory=dict, repr=False)  # they may be credentials
     _steps: list[dict[str, str]] = field(default_factory=list, init=False)
     _payloads: list[str] = field(default_factory=list, init=False)
 
@@ -51,7 +51,7 @@ class Transaction:
             "timeout_to_fail": self.timeout_to_fail_s,
             "request_timeout": self.request_timeout_s,
             "retry_interval": self.retry_interval_s,
-            "branch_headers": dict(self.branch_headers),
+            "branch_headers": {name: text for name, text in self.branch_headers.items() if text is not None},
         }
 
 
@@ -73,7 +73,7 @@ class Saga(Transaction):
         request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 3.
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
-        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+        branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
         retry_limit: How often a failed action is retried before the saga is rolled back. The default, 0,
             means no limit.
         concurrent: Run the steps concurrently, except as their `after` says. Off by default.
@@ -190,7 +190,7 @@ class Tcc(Transaction):
             the first phase and 3 in the second.
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
-        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+        branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
     """
 
     KIND = "tcc"
@@ -212,7 +212,7 @@ class Xa(Transaction):
             the first phase and 3 in the second.
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
-        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+        branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
     """
 
     KIND = "xa"
@@ -233,7 +233,7 @@ class Message(Transaction):
         request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 3.
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
-        branch_headers: HTTP headers for each call that the coordinator makes. None by default.
+        branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
     """
 
     KIND = "msg"

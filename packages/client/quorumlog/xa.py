@@ -79,6 +79,7 @@ class Branch:
                 yield database.handle
                 await database.release_savepoint()
                 await self._barrier.end(database)
+                database.check_preparable()
                 await work.prepare()
             except BaseException:
                 await work.abort()
@@ -90,6 +91,7 @@ class Branch:
         """Check that the branch is undecided, register it with the coordinator, and begin its transaction."""
         try:
             work = prepared(database, self._name)
+            database.check_preparable()
             if row := await self._barrier.find(database, "action"):
                 raise Refused(f"too late, after {row.reason}")
             try:
