@@ -54,6 +54,7 @@ _COMMANDS: Final = {
     "service": ("service",),
     "tx.command": ("tx",),
     "outbox": ("outbox",),
+    "tables": ("tables",),
     "compact": ("compact", "defrag"),
     "status": ("status",),
     "top": ("top",),

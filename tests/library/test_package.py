@@ -40,6 +40,7 @@ PUBLIC = {
         (outbox, outbox.__all__),
         (testing, testing.__all__),
         (reservations, ["create_table", "return_expired"]),
+        (quorumlog.tables, ["UnusableTable", "ddl"]),
     ]
     for name in names
 }
@@ -95,7 +96,8 @@ def test_modules_of_a_service_may_have_the_names_of_the_server(tmp_path):
     assert output_of(sys.executable, "-c", USE, cwd=tmp_path) == "saga\n"
 
 
-def test_without_the_server_it_has_one_command(python_without_server):
+def test_without_the_server_it_has_two_commands(python_without_server):
+    assert "CREATE TABLE" in python_without_server("-m", "quorumlog", "tables", "sqlite").stdout
     assert "quorumlog outbox relay" in python_without_server("-m", "quorumlog", "outbox", "--help").stdout
     refused = python_without_server("-m", "quorumlog", "serve")
     assert (refused.returncode, "in a clone" in refused.stderr) == (1, True)

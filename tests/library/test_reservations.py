@@ -229,7 +229,7 @@ def test_a_service_is_killed_between_any_two_statements(tmp_path: Path) -> None:
     # What was free and reserved after each death, the last one after the commit, and after the retry.
     assert killed == [
         f"reserve: {'10+0 ' * 7}6+4, then 6+4",
-        f"try: {'6+4 ' * 13}6+4, then 6+4",
+        f"try: {'6+4 ' * 14}6+4, then 6+4",
         f"confirm: {'6+4 ' * 9}6+0, then 6+0",
         f"cancel: {'6+4 ' * 10}10+0, then 10+0",
         f"compensate: {'6+0 ' * 8}10+0, then 10+0",

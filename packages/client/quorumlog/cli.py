@@ -1,13 +1,16 @@
-"""The command line: all commands if the server is installed, and otherwise only `outbox`."""
+"""The command line: all commands if the server is installed, and otherwise only those of the library."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 from importlib.util import find_spec
 
 _WITHOUT_SERVER = """\
-quorumlog: only the library for services is installed, and it has one command: python -m quorumlog outbox.
+quorumlog: only the library for services is installed, and it has two commands:
+  python -m quorumlog outbox    relay messages from a service's transactional outbox
+  python -m quorumlog tables    print the DDL of the library's tables, for a service's migrations
 The others come with the server. To install it, run `pip install .` in a clone of quorumlog's repository."""
 
 
@@ -18,9 +21,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         from quorumlog_cli.main import main as run_command
 
         return run_command(arguments)
-    if arguments[:1] != ["outbox"]:
+    if arguments[:1] not in (["outbox"], ["tables"]):
         print(_WITHOUT_SERVER, file=sys.stderr)
         return 1
-    from .outbox.command import main as run_outbox_command
-
-    return run_outbox_command(arguments[1:], "python -m quorumlog outbox")
+    name, *rest = arguments
+    status: int = import_module(f".{name}.command", __package__).main(rest, f"python -m quorumlog {name}")
+    return status

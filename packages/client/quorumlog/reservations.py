@@ -36,15 +36,17 @@ first locks the row of the service's table, so several processes may do this con
 from __future__ import annotations
 
 import json
-import re
+import logging
 from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, overload
 
+from .amounts import Key, NotUnique, Place, Row
 from .barrier import Json, check_name, parameter
 from .databases import AsyncSource, Database, Source, is_wrong_type, transact, use
 from .errors import Refused
-from .tables import create_reservations
+from .tables.creation import create
+from .tables.definitions import BARRIER, RESERVATIONS
 
 RESERVED_S: Final = 600
 """The default lifetime of a reservation, from `reserve` until its transaction begins."""
@@ -52,9 +54,10 @@ _NUMBER_MAX: Final = 2**63 - 1
 _KEY_CHARACTERS_MAX: Final = 120
 _ROWS: Final = 100
 """Expired reservations to release in one batch, which keeps locks short. Further batches follow if needed."""
+_EXPIRED: Final = "branch_id = '' AND expires_unix_s <= ?"
+_WRONG_TYPE: Final = "the key is a string where the table has numbers, or the reverse"
 
-_NAME: Final = r"[^\W\d]\w{0,62}"
-_PLACE: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
+logger = logging.getLogger("quorumlog.reservations")
 
 
 class _Reservation(NamedTuple):
@@ -63,7 +66,8 @@ class _Reservation(NamedTuple):
     place: str
     """The names of the table, its key and the column, with spaces between them."""
     row_key: str
-    """The key as JSON, which tells 7 from "7"."""
+    """The key as JSON, which tells 7 from "7". It is spelled as in the request, so the reservations of one
+    row may differ in it."""
     branch_id: str
     """Empty until a transaction takes the reservation over."""
     gid: str
@@ -76,7 +80,7 @@ class _Reservation(NamedTuple):
 class _Request(NamedTuple):
     """A validated payload."""
 
-    key: str | int
+    key: Key
     amount: int
     reservation: str
     """The name of an earlier reservation, or ""."""
@@ -91,8 +95,7 @@ class Column:
             raise ValueError("reserved_s must be at least 1")
         self.name = f"reservations_{table.replace('.', '_')}_{column}"
         """The name of its view in a web framework."""
-        self._place = f"{table} {key} {column}"
-        _names(self._place)
+        self._place = Place.parse(f"{table} {key} {column}")
         self._reserved_s = reserved_s
 
     async def reserve(self, database: Database, payload: Json) -> Json:
@@ -105,7 +108,7 @@ class Column:
             await database.limit_lock_waits()
             await self._reserve(database, request)
             expires_unix_s = await _now(database) + self._reserved_s
-            await _insert(database, self._row(request, "", request.reservation, expires_unix_s))
+            await _insert(database, self._reservation(request, "", request.reservation, expires_unix_s))
             return {"expires_in_s": self._reserved_s}
 
         return await transact(database, take)
@@ -114,24 +117,27 @@ class Column:
         """Apply the operation that `query` names. The caller provides the barrier. Raises Refused."""
         gid, branch_id, op = (parameter(query, name) for name in ("gid", "branch_id", "op"))
         request = _parse(payload)
-        row = self._row(request, branch_id, gid, 0)
         if op == "try":
             await self._reserve(database, request)
-            await _insert(database, row)
+            await _insert(database, self._reservation(request, branch_id, gid, 0))
         elif op == "action":
             await self._reserve(database, request)
         elif op == "compensate":
-            await _give_back(database, row)
+            row = await Row.lock(database, self._place, request.key)
+            await row.give_back(request.amount)
         elif op in ("confirm", "cancel"):
-            await _lock(database, row.place, row.row_key)
-            if not await _end(database, row, is_returned=op == "cancel"):
+            row = await Row.lock(database, self._place, request.key)
+            tried = ("branch_id = ? AND gid = ? AND amount = ?", branch_id, gid, request.amount)
+            found = await _select(row, request.key, *tried) or await _select_in_any_spelling(row, *tried)
+            if not await _end(row, found, is_returned=op == "cancel"):
                 raise Refused("the reservation is missing in the table quorumlog_reservations")
         else:
             raise Refused(f"{op} is not something that a reservation can do")
 
-    def _row(self, request: _Request, branch_id: str, gid: str, expires_unix_s: int) -> _Reservation:
-        row_key = json.dumps(request.key, ensure_ascii=False)
-        return _Reservation(self._place, row_key, branch_id, gid, request.amount, expires_unix_s)
+    def _reservation(self, request: _Request, branch_id: str, gid: str, expires_unix_s: int) -> _Reservation:
+        return _Reservation(
+            *_address(self._place, request.key), branch_id, gid, request.amount, expires_unix_s
+        )
 
     async def _reserve(self, database: Database, request: _Request) -> None:
         """Release the earlier reservation, if any, and subtract the amount. Raises Refused."""
@@ -140,20 +146,19 @@ class Column:
         except Exception as error:
             if not is_wrong_type(database, error):
                 raise
-            raise Refused("the key is a string where the table has numbers, or the reverse") from None
+            raise Refused(_WRONG_TYPE) from None
 
     async def _take_amount(self, database: Database, request: _Request) -> None:
-        row = self._row(request, "", request.reservation, 0)
-        await _lock(database, row.place, row.row_key)
+        row = await Row.lock(database, self._place, request.key)
+        if row.is_wrong_type:
+            raise Refused(_WRONG_TYPE)
         if request.reservation:
-            for earlier in await _select(
-                database,
-                "place = ? AND row_key = ? AND branch_id = '' AND gid = ?",
-                *(row.place, row.row_key, row.gid),
-            ):
-                await _end(database, earlier, is_returned=True)
-        while not await _take(database, row):
-            if not await _return_expired(database, row.place, row.row_key):
+            earlier = await _select_in_any_spelling(row, "branch_id = '' AND gid = ?", request.reservation)
+            await _end(row, earlier, is_returned=True)
+        while not await row.take(request.amount):
+            due = (_EXPIRED, await _now(database))
+            expired = await _select(row, request.key, *due) or await _select_in_any_spelling(row, *due)
+            if not await _end(row, expired, is_returned=True):
                 raise Refused("not enough left")
 
 
@@ -194,78 +199,49 @@ async def _now(database: Database) -> int:
     return int(now)
 
 
-def _names(place: str) -> tuple[str, ...]:
-    """Return the names of the table, its key and the column. Raises ValueError if one is not safe in SQL."""
-    found = _PLACE.fullmatch(place)
-    if found is None:
-        raise ValueError(f"not the plain names of a table, its key and a column: {place}")
-    return found.groups()
+def _address(place: Place, key: Key) -> tuple[str, str]:
+    """Return the columns `place` and `row_key` of a reservation."""
+    return " ".join(place), json.dumps(key, ensure_ascii=False)
 
 
-async def _lock(database: Database, place: str, row_key: str) -> None:
-    """Lock a row of the service's table.
-
-    Every operation does this before it reads the row's reservations. So they cannot change meanwhile, and the
-    fixed lock order prevents deadlocks.
-    """
-    table, key, column = _names(place)
-    lock = "" if database.is_sqlite else " FOR UPDATE"  # SQLite has only one writer
-    await database.select(f"SELECT {column} FROM {table} WHERE {key} = ?{lock}", json.loads(row_key))  # noqa: S608
-
-
-async def _take(database: Database, row: _Reservation) -> bool:
-    """Subtract the amount from the column if enough is left, and return whether it was."""
-    table, key, column = _names(row.place)
-    changed = await database.execute(
-        f"UPDATE {table} SET {column} = {column} - ? WHERE {key} = ? AND {column} >= ?",  # noqa: S608 - checked
-        *(row.amount, json.loads(row.row_key), row.amount),
-    )
-    if changed > 1:
-        raise ValueError(f"{changed} rows of {table} have the {key} {row.row_key}: it must be unique")
-    return changed == 1
-
-
-async def _give_back(database: Database, row: _Reservation) -> None:
-    table, key, column = _names(row.place)
-    await database.execute(
-        f"UPDATE {table} SET {column} = {column} + ? WHERE {key} = ?",  # noqa: S608 - checked
-        *(row.amount, json.loads(row.row_key)),
-    )
-
-
-async def _select(database: Database, condition: str, *values: str | int) -> list[_Reservation]:
-    rows = await database.select(
+async def _select(row: Row, key: Key, condition: str, *values: str | int) -> list[_Reservation]:
+    """Return a batch of a row's reservations that were made with this spelling of its key."""
+    found = await row.database.select(
         f"SELECT {', '.join(_Reservation._fields)} FROM quorumlog_reservations"  # noqa: S608 - only names
-        f" WHERE {condition} LIMIT {_ROWS}",
+        f" WHERE place = ? AND row_key = ? AND {condition} LIMIT {_ROWS}",
+        *_address(row.place, key),
         *values,
     )
-    return [_Reservation(*row) for row in rows]
+    return [_Reservation(*each) for each in found]
 
 
-async def _insert(database: Database, row: _Reservation) -> None:
+async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) -> list[_Reservation]:
+    """Return a batch of a row's reservations for each spelling of its key. It scans those of the column."""
+    found = await row.database.select(
+        f"SELECT DISTINCT row_key FROM quorumlog_reservations WHERE place = ? AND {condition}",  # noqa: S608
+        " ".join(row.place),
+        *values,
+    )
+    keys = await row.spellings_among([json.loads(row_key) for (row_key,) in found])
+    return [each for key in keys for each in await _select(row, key, condition, *values)]
+
+
+async def _insert(database: Database, reservation: _Reservation) -> None:
     await database.execute(
-        f"INSERT INTO quorumlog_reservations ({', '.join(row._fields)}) VALUES (?, ?, ?, ?, ?, ?)",  # noqa: S608
-        *row,
+        f"INSERT INTO quorumlog_reservations ({', '.join(reservation._fields)})"  # noqa: S608 - only names
+        " VALUES (?, ?, ?, ?, ?, ?)",
+        *reservation,
     )
 
 
-async def _end(database: Database, row: _Reservation, *, is_returned: bool) -> bool:
-    """Delete exactly this reservation, and return whether it existed. Only then is its amount returned."""
-    conditions = " AND ".join(f"{name} = ?" for name in row._fields)
-    deleted = await database.execute(f"DELETE FROM quorumlog_reservations WHERE {conditions}", *row)  # noqa: S608
-    if deleted and is_returned:
-        await _give_back(database, row)
-    return deleted == 1
-
-
-async def _return_expired(database: Database, place: str, row_key: str) -> int:
-    """Release a batch of expired reservations of a locked row, and return their number."""
-    expired = await _select(
-        database,
-        "place = ? AND row_key = ? AND branch_id = '' AND expires_unix_s <= ?",
-        *(place, row_key, await _now(database)),
-    )
-    return sum([await _end(database, row, is_returned=True) for row in expired])
+async def _end(row: Row, reservations: list[_Reservation], *, is_returned: bool) -> int:
+    """Delete exactly these reservations, and return how many existed. Only their amounts are returned."""
+    conditions = " AND ".join(f"{name} = ?" for name in _Reservation._fields)
+    delete = f"DELETE FROM quorumlog_reservations WHERE {conditions}"  # noqa: S608 - only names
+    amounts = [each.amount for each in reservations if await row.database.execute(delete, *each)]
+    if amounts and is_returned:
+        await row.give_back(sum(amounts))
+    return len(amounts)
 
 
 # --- services -----------------------------------------------------------------------------------------------
@@ -282,11 +258,12 @@ def create_table(connection: Source) -> Awaitable[None] | None:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
             or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
             result.
+
+    Raises:
+        quorumlog.tables.UnusableTable: A table is missing and cannot be created, or its definition cannot
+            work. If it exists, no privilege to create is needed. See docs/tables.md.
     """
-    created: Awaitable[None] | None = use(
-        connection, lambda database: transact(database, create_reservations)
-    )
-    return created
+    return create(connection, BARRIER, RESERVATIONS)
 
 
 @overload
@@ -305,21 +282,28 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
             result.
     """
 
-    async def find(database: Database) -> set[tuple[str, str]]:
-        expired = await _select(database, "branch_id = '' AND expires_unix_s <= ?", await _now(database))
-        return {(row.place, row.row_key) for row in expired}
+    async def find(database: Database) -> list[tuple[str, str]]:
+        return await database.select(
+            f"SELECT DISTINCT place, row_key FROM quorumlog_reservations WHERE {_EXPIRED}",  # noqa: S608
+            await _now(database),
+        )
+
+    async def return_some(place: Place, key: Key, database: Database) -> int:
+        await database.limit_lock_waits()
+        row = await Row.lock(database, place, key)
+        return await _end(row, await _select(row, key, _EXPIRED, await _now(database)), is_returned=True)
 
     async def return_all(database: Database) -> int:
         total = 0
-        while rows := await transact(database, find):
-            for place, row_key in rows:
-                total += await transact(database, partial(return_some, place, row_key))
+        for place, row_key in await transact(database, find):
+            return_batch = partial(return_some, Place.parse(place), json.loads(row_key))
+            try:
+                while (some := await transact(database, return_batch)) == _ROWS:
+                    total += some
+                total += some
+            except NotUnique as error:  # it must not hold up the other rows
+                logger.warning("expired reservations cannot be released: %s", error)
         return total
-
-    async def return_some(place: str, row_key: str, database: Database) -> int:
-        await database.limit_lock_waits()
-        await _lock(database, place, row_key)
-        return await _return_expired(database, place, row_key)
 
     count: int | Awaitable[int] = use(connection, return_all)
     return count

@@ -1,0 +1,47 @@
+"""The command `quorumlog tables`, which prints the DDL of the library's tables.
+
+It also works without the server, as `python -m quorumlog tables`, so it imports nothing from its command
+line.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+
+from .definitions import DIALECTS, TABLES, ddl
+
+_DESCRIPTION = """\
+Print the SQL that creates the tables which the library keeps in a service's database, for the service's
+migrations. The statements leave existing tables as they are. This command connects to nothing.
+"""
+
+_EXAMPLES = """\
+examples:
+  PROGRAM postgresql > 0007_quorumlog.sql
+  PROGRAM mysql dtm_barrier quorumlog_outbox
+"""
+
+
+def main(arguments: Sequence[str], program: str) -> int:
+    """Run the command, and return the exit status. `program` is how users call it."""
+    purposes = "".join(f"  {table.name:24}for {table.purpose}\n" for table in TABLES.values())
+    parser = argparse.ArgumentParser(
+        prog=program,
+        description=_DESCRIPTION,
+        epilog=f"tables:\n{purposes}\n{_EXAMPLES.replace('PROGRAM', program)}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("dialect", metavar="DATABASE", nargs="?", help=", ".join(DIALECTS))
+    parser.add_argument("names", metavar="TABLE", nargs="*", help="the tables to print (default: all)")
+    args = parser.parse_args(arguments)
+    try:
+        if args.dialect is None:
+            raise ValueError(f"name the database: {', '.join(DIALECTS)}")
+        statements = ddl(args.dialect, *args.names)
+    except ValueError as error:
+        sys.stderr.write(f"{program}: {error} (try '{program} --help')\n")
+        return 2
+    sys.stdout.write("\n".join(f"{statement};\n" for statement in statements))
+    return 0
