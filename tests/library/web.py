@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import parse_qs
@@ -46,7 +45,7 @@ def ask_aiohttp(app: Any, request: Request) -> Reply:
     return asyncio.run(ask())
 
 
-def ask_asgi(app: Any, request: Request) -> Reply:
+def ask_asgi(app: Any, request: Request, headers: dict[str, str] | None = None) -> Reply:
     sent: list[dict[str, Any]] = []
 
     async def receive() -> dict[str, Any]:
@@ -55,9 +54,13 @@ def ask_asgi(app: Any, request: Request) -> Reply:
     async def send(message: dict[str, Any]) -> None:
         sent.append(message)
 
-    scope = {"type": "http", "method": request.method, "path": request.path, "headers": []}
-    with suppress(ZeroDivisionError):  # which comes after the response, for the server's log
+    lines = [(name.encode(), value.encode()) for name, value in (headers or {}).items()]
+    scope = {"type": "http", "method": request.method, "path": request.path, "headers": lines}
+    try:
         asyncio.run(app(scope | {"query_string": request.query.encode()}, receive, send))
+    except Exception:  # which comes after a 500, for the server's log
+        if not sent or sent[0]["status"] != 500:
+            raise
     return sent[0]["status"], b"".join(message["body"] for message in sent[1:]).decode()
 
 

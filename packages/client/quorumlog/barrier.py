@@ -111,6 +111,8 @@ class Barrier:
         self._op = check_name("op", op, 45)
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
+        self.has_worked = False
+        """Internal: whether the last attempt ran the work, and did not only find an earlier outcome."""
 
     @classmethod
     def from_query(cls, query: Mapping[str, Any]) -> Barrier:
@@ -209,6 +211,7 @@ class Barrier:
         )
 
     async def _apply(self, database: Database, work: Work, returns: Any) -> _Row:
+        self.has_worked = False
         rows = await self._rows(database)
         if self._op in rows:
             compensation = next((op for op in rows if _COMPENSATES.get(op) == self._op), None)
@@ -222,6 +225,7 @@ class Barrier:
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
+        self.has_worked = True
         row = await self._run(database, work, returns)
         await self.end(database, row)
         return row

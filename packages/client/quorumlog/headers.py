@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]*")
@@ -31,6 +31,11 @@ _SECRET_CHARACTERS_MIN: Final = 8
 """A shorter word, such as "Bearer" or "1", is no credential, and may occur in a text by chance."""
 
 
+def given_headers(headers: Mapping[str, str | None]) -> dict[str, str]:
+    """Return the headers without those whose value is None, which the coordinator also leaves out."""
+    return {name: value for name, value in headers.items() if value is not None}
+
+
 def redact(text: str, headers: Mapping[str, str]) -> str:
     """Return `text` without the words of the headers' values that may be credentials."""
     words = (word for value in headers.values() for word in value.split())
@@ -40,7 +45,7 @@ def redact(text: str, headers: Mapping[str, str]) -> str:
     return text
 
 
-def check_headers(headers: Mapping[str, str]) -> None:
+def check_headers(headers: Mapping[Any, Any]) -> None:
     """Raise ValueError if an initiator may not send these headers to participants.
 
     The message shows no value, and no invalid name either: that may be a whole line with its credentials.

@@ -193,7 +193,9 @@ def _message(
     return h11.Request(
         method=method,
         target=target + (f"?{quote(query, safe=_URL_CHARACTERS)}" if query else ""),
-        headers=[(name, value.strip(" \t").encode()) for name, value in merged(defaults, headers).items()],
+        headers=[
+            (name.encode(), value.strip(" \t").encode()) for name, value in merged(defaults, headers).items()
+        ],
     )
 
 

@@ -26,7 +26,7 @@ from .errors import (
     TransactionError,
     Unavailable,
 )
-from .headers import check_headers
+from .headers import check_headers, given_headers
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .transactions import Message, Saga, Tcc, Transaction, Xa
@@ -272,7 +272,7 @@ class Coordinator:
 
     async def _post(self, path: str, body: Mapping[str, Any]) -> None:
         try:
-            check_headers(body.get("branch_headers", {}))
+            check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
             raise Rejected(body["gid"], str(error)) from None
         reply = await self._nodes.post(path, body)

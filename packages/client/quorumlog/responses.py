@@ -23,9 +23,11 @@ from .reservations import Column
 from .values import InvalidValue, from_json, is_converted, parameter_types
 from .xa import Branch
 
-Participant: TypeAlias = Callable[[Any, Any], Any]
+Participant: TypeAlias = Callable[..., Any]
 """A participant's function. It gets a cursor, connection or session in an open transaction, and the payload.
 It returns the response body as a JSON value, and must neither commit nor roll back."""
+
+OnCommit: TypeAlias = Callable[[], object] | None
 
 
 class Response(NamedTuple):
@@ -44,12 +46,19 @@ class Response(NamedTuple):
 
 @overload
 def answer_call(
-    connect: AsyncSource, work: Participant, query: Mapping[str, Any], body: bytes
+    connect: AsyncSource,
+    work: Participant,
+    query: Mapping[str, Any],
+    body: bytes,
+    *,
+    on_commit: OnCommit = None,
 ) -> Awaitable[Response]: ...
 @overload
-def answer_call(connect: Source, work: Participant, query: Mapping[str, Any], body: bytes) -> Response: ...
 def answer_call(
-    connect: Source, work: Participant, query: Mapping[str, Any], body: bytes
+    connect: Source, work: Participant, query: Mapping[str, Any], body: bytes, *, on_commit: OnCommit = None
+) -> Response: ...
+def answer_call(
+    connect: Source, work: Participant, query: Mapping[str, Any], body: bytes, *, on_commit: OnCommit = None
 ) -> Response | Awaitable[Response]:
     """Handle one call to a participant, in a framework for which there is no decorator.
 
@@ -65,6 +74,8 @@ def answer_call(
             back.
         query: The query parameters of the request.
         body: The body of the request.
+        on_commit: Called once this call has committed `work`: not for a duplicate, a refusal or a null
+            compensation, and never in an XA transaction. By default there is none.
 
     Returns:
         The response to send: 200 with the result of `work`; 409 if the call is refused or the body is not
@@ -76,7 +87,9 @@ def answer_call(
     """
 
     def run_work(database: Database) -> Coroutine[Any, Any, Response]:
-        return _answer(database, query, lambda handle: work(handle, _parse(body, _payload_type(work))))
+        return _answer(
+            database, query, lambda handle: work(handle, _parse(body, _payload_type(work))), on_commit
+        )
 
     response: Response | Awaitable[Response] = use(connect, run_work)
     return response
@@ -147,18 +160,23 @@ def answer_reservation(
     return response
 
 
-async def _answer(database: Database, query: Mapping[str, Any], work: Work) -> Response:
+async def _answer(
+    database: Database, query: Mapping[str, Any], work: Work, on_commit: OnCommit = None
+) -> Response:
     try:
         is_xa = parameter(query, "trans_type") == "xa"
         call = Branch(query) if is_xa else Barrier.from_query(query)
     except ValueError as error:
         return _respond(400, {"message": str(error)})
     try:
-        return _respond(200, await call.call_on(database, work))
+        result = await call.call_on(database, work)
     except Unsupported as error:
         return _respond(400, {"message": str(error)})
     except Refused as refusal:
         return _respond(409, {"message": str(refusal)})
+    if on_commit is not None and isinstance(call, Barrier) and call.has_worked:
+        on_commit()
+    return _respond(200, result)
 
 
 def _payload_type(work: Participant) -> Any:

@@ -51,7 +51,7 @@ class Transaction:
             "timeout_to_fail": self.timeout_to_fail_s,
             "request_timeout": self.request_timeout_s,
             "retry_interval": self.retry_interval_s,
-            "branch_headers": {name: text for name, text in self.branch_headers.items() if text is not None},
+            "branch_headers": dict(self.branch_headers),
         }
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from .answers import verdict
 from .errors import RollingBack
-from .headers import redact
+from .headers import given_headers, redact
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .transactions import Tcc, Xa, to_payload
@@ -44,7 +44,7 @@ class FirstPhase:
     def __init__(self, transaction: Tcc | Xa, nodes: Nodes) -> None:
         self._transaction = transaction
         self._nodes = nodes
-        self._headers: dict[str, str] = transaction.to_wire()["branch_headers"]
+        self._headers = given_headers(transaction.branch_headers)
         self._numbers = count(1)
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""

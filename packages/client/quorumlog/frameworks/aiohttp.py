@@ -1,0 +1,106 @@
+"""Participants, check-backs and reservations for aiohttp."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from ..databases import Source
+from ..reservations import RESERVED_S, Column
+from ..responses import Participant
+from .calls import Answer, Call, check_back, participant, reservations
+from .parameters import Function
+
+if TYPE_CHECKING:
+    import aiohttp.web
+
+AiohttpView: TypeAlias = Callable[["aiohttp.web.Request"], Awaitable["aiohttp.web.Response"]]
+
+
+def aiohttp_participant(connect: Source) -> Callable[[Participant], AiohttpView]:
+    """Return a decorator that turns a function into the aiohttp handler of a participant.
+
+        @routes.post("/take")
+        @aiohttp_participant(connect)
+        def take(cursor, count): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the payload, converted to
+    its annotation. Its result is the response. It must neither commit nor roll back. It may raise `Refused`
+    to reject the work (409); after any other exception the coordinator retries. A `Barrier` makes it
+    idempotent, and needs the table of `create_table`.
+
+    Further parameters get the route's path parameters by name, and `request` gets the request.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`. With an asynchronous one, define the function with `async def`; otherwise
+            it runs in a thread.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
+            views is written below this decorator instead of above it.
+    """
+    return participant(connect, _view)
+
+
+def aiohttp_check_back(connect: Source) -> AiohttpView:
+    """Return an aiohttp handler that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
+    return check_back(connect, _view)
+
+
+def aiohttp_reservations(
+    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+) -> AiohttpView:
+    """Return an aiohttp handler: a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
+    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+
+
+def _view(answer: Answer, connect: Source, function: Function | None = None) -> AiohttpView:
+    from aiohttp import web
+
+    def read_exception(error: Exception) -> tuple[int, str] | None:
+        return (error.status, error.text or error.reason) if isinstance(error, web.HTTPException) else None
+
+    async def view(request: web.Request, /, *unnamed: Any, **named: Any) -> web.Response:
+        call = Call(
+            request.query,
+            await request.read(),
+            lambda function: function.bind({**request.match_info, **named}, unnamed, request),
+            read_exception,
+        )
+        status, text, content_type = await call.respond_on_loop(answer, connect)
+        return web.Response(status=status, text=text, content_type=content_type)
+
+    return view

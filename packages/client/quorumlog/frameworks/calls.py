@@ -1,0 +1,138 @@
+"""What the views of all frameworks share: one request, and the three ways to answer it."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias, TypeVar
+
+from ..databases import Source, check_source
+from ..errors import Refused
+from ..io import BlockingIo, LoopIo, run
+from ..reservations import Column
+from ..responses import Participant, Response, answer_call, answer_check_back, answer_reservation
+from ..values import result_type
+from .order import check_order
+from .parameters import Function, Roles
+
+View = TypeVar("View", bound=Callable[..., Any])
+
+Answer: TypeAlias = Callable[["Call", Source], Any]
+"""Returns the `Response` to a call, or an awaitable of it."""
+
+
+@dataclass
+class Call:
+    """One request from the coordinator or an initiator, in terms that all frameworks share."""
+
+    query: Mapping[str, Any]
+    body: bytes
+    bind: Callable[[Function], tuple[Roles, dict[str, Any]]]
+    """Returns the roles of a function's parameters, and the values that the framework supplies."""
+    read_exception: Callable[[Exception], tuple[int, str] | None] = lambda error: None
+    """Returns the status and text of one of the framework's HTTP exceptions, and None for any other."""
+    attempt: Callable[[], AbstractContextManager[None]] = nullcontext
+    """Surrounds each run of the function. After a conflict, there are several."""
+    is_committed: bool = field(default=False, init=False)
+    """Whether this call has run the function and committed its changes."""
+    _refusal: Exception | None = field(default=None, init=False)
+
+    def respond(self, answer: Answer, connect: Source) -> Response:
+        """Answer the call in this thread."""
+        return self._checked(run(BlockingIo().call(lambda: answer(self, connect))))
+
+    async def respond_on_loop(self, answer: Answer, connect: Source) -> Response:
+        """Answer the call in a thread, so that the event loop does not block.
+
+        An XA decision gets its own thread, because all pooled ones may wait for the locks that it releases.
+        """
+        threads = ThreadPoolExecutor(1) if self.query.get("op") in ("commit", "rollback") else None
+        return self._checked(await LoopIo().call(lambda: answer(self, connect), threads))
+
+    def run(self, function: Function, connect: Source) -> Any:
+        """Run a participant's function behind the barrier. Return the `Response`, or an awaitable of it."""
+        roles, named = self.bind(function)
+
+        async def finish(start: Callable[[], Awaitable[Any]]) -> Any:
+            with self._working():
+                return await start()
+
+        def work(handle: Any, payload: Any) -> Any:
+            if inspect.iscoroutinefunction(function.work):
+                return finish(lambda: function.call(roles, handle, payload, named))
+            with self._working():
+                result = function.call(roles, handle, payload, named)
+            return finish(lambda: result) if inspect.isawaitable(result) else result
+
+        payload_type = Any if roles.payload is None else function.type_of(roles.payload)
+        work.__annotations__ = {"payload": payload_type, "return": result_type(function.work)}
+        return answer_call(connect, work, self.query, self.body, on_commit=self._note_commit)
+
+    @contextmanager
+    def _working(self) -> Iterator[None]:
+        """Keep an HTTP exception from telling the coordinator an outcome that the barrier did not record."""
+        self._refusal = None
+        try:
+            with self.attempt():
+                yield
+        except Exception as error:
+            status, text = self.read_exception(error) or (500, "")
+            if status == 409:
+                self._refusal = error
+                raise Refused(text) from error
+            if 200 <= status < 300:
+                raise RuntimeError(
+                    f"the participant has raised an exception with status {status}, which means success, but"
+                    " an exception rolls its work back. Return the result instead"
+                ) from error
+            raise
+
+    def _note_commit(self) -> None:
+        self.is_committed = True
+
+    def _checked(self, response: Response) -> Response:
+        if response.status == 409 and self._refusal is not None:
+            raise self._refusal  # it is recorded now, and the framework renders it as usual
+        return response
+
+
+def participant(
+    connect: Source, adapt: Callable[[Answer, Source, Function], View]
+) -> Callable[[Participant], View]:
+    """Return the decorator of a participant. `adapt` makes the view of a framework."""
+    check_source(connect)
+
+    def decorate(work: Participant) -> View:
+        caller = sys._getframe(1)
+        check_order(work, {**caller.f_globals, **caller.f_locals})
+        function = Function(work, caller.f_locals)
+        view = adapt(lambda call, connect: call.run(function, connect), connect, function)
+        # Frameworks need these. `functools.wraps` would also show them the parameters of the function.
+        for name in ("__module__", "__name__", "__qualname__", "__doc__"):
+            setattr(view, name, getattr(work, name, None) or getattr(view, name))
+        if inspect.isfunction(work):  # some decorators only set an attribute, as `login_not_required` does
+            for name in vars(work).keys() - vars(view).keys() - {"__wrapped__", "__signature__"}:
+                setattr(view, name, getattr(work, name))
+        return view
+
+    return decorate
+
+
+def check_back(connect: Source, adapt: Callable[[Answer, Source], View]) -> View:
+    """Return the view that answers check-backs."""
+    check_source(connect)
+    view = adapt(lambda call, connect: answer_check_back(connect, call.query), connect)
+    view.__name__ = view.__qualname__ = "check_back"
+    return view
+
+
+def reservations(connect: Source, column: Column, adapt: Callable[[Answer, Source], View]) -> View:
+    """Return the view that reserves amounts from a column."""
+    check_source(connect)
+    view = adapt(lambda call, connect: answer_reservation(connect, column, call.query, call.body), connect)
+    view.__name__ = view.__qualname__ = column.name  # Flask needs a different one for each view
+    return view

@@ -1,0 +1,190 @@
+"""Has FastAPI supply the parameters of a participant's function that it supplies to any endpoint.
+
+The endpoint's signature lists those parameters, so FastAPI resolves them before the barrier is asked: also
+for a duplicate, a null compensation or an XA decision. It lists no parameter with a plain default, and not
+the payload, since the barrier must record an invalid one as refused.
+
+This module is imported on first use, and needs only Starlette.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from inspect import Parameter
+from typing import Annotated, Any, Final, get_args, get_origin
+
+from starlette.background import BackgroundTasks
+from starlette.exceptions import HTTPException
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import Response
+
+from ..databases import Source
+from .parameters import Function, Roles, is_required, is_scalar
+
+_CONTEXT: Final = {"request": HTTPConnection, "background_tasks": BackgroundTasks, "response": Response}
+"""What FastAPI supplies by type, but to one parameter only. The endpoint takes it, and passes it on."""
+_MARKER_CALL: Final = re.compile(r"\b(Depends|Security|Header|Cookie|Query|Path)\(")
+
+
+class Dependencies:
+    """The parameters of one function, by who supplies them."""
+
+    def __init__(self, function: Function, connect: Source) -> None:
+        """Raises TypeError if a dependency would be skipped, or the handle has no parameter."""
+        self._function = function
+        self._context: dict[str, str] = {}
+        """For each parameter that gets a part of the context, the key of that part."""
+        self._marked: list[Parameter] = []
+        self._handles: list[str] = []
+        """Parameters that depend on `connect`. They get the handle, whose transaction is the barrier's."""
+        for each in function.parameters:
+            if getattr(_marker(each), "dependency", None) is connect:
+                self._handles.append(each.name)
+            elif _marker(each) is not None or _is_a(each.annotation, _fastapi("security", "SecurityScopes")):
+                self._marked.append(each)
+            elif keys := [key for key, kind in _CONTEXT.items() if _is_a(each.annotation, kind)]:
+                self._context[each.name] = keys[0]
+        self._supplied = {*self._context, *(each.name for each in self._marked)}
+        self._check()
+        others = self._roles({}).others
+        self._plain = [each for each in others if is_required(each) and is_scalar(each.annotation)]
+        """Path or query parameters. One may turn out to be the payload, so FastAPI sees them as optional."""
+        taken = {each.name for each in (*self._marked, *self._plain)}
+        self.names = {key: f"_{key}" if key in taken else key for key in _CONTEXT}
+        """For each part of the context, the name of the endpoint's parameter."""
+
+    def signature(self) -> inspect.Signature:
+        """Return the signature that FastAPI is to see."""
+        kinds = _CONTEXT | {"request": Request}
+        parameters = [
+            Parameter(self.names[key], Parameter.KEYWORD_ONLY, annotation=kinds[key]) for key in kinds
+        ]
+        parameters[0] = parameters[0].replace(kind=Parameter.POSITIONAL_OR_KEYWORD)  # as Starlette passes it
+        for each in (*self._marked, *(each.replace(default=None) for each in self._plain)):
+            annotation = Any if isinstance(each.annotation, str) else each.annotation
+            parameters.append(each.replace(kind=Parameter.KEYWORD_ONLY, annotation=annotation))
+        return inspect.Signature(parameters, return_annotation=Response)
+
+    def bind(self, context: Mapping[str, Any], solved: Mapping[str, Any]) -> tuple[Roles, dict[str, Any]]:
+        """Return the roles of the parameters, and the values of the others, given what FastAPI has solved."""
+        function, request = self._function, context["request"]
+        self._check_solved(solved)
+        roles = self._roles(request.path_params)
+        named = {name: context[key] for name, key in self._context.items()}
+        named |= {each.name: solved[each.name] for each in self._marked}
+        types = {each.name: function.type_of(each) for each in function.parameters}
+        for name in {*function.from_path(roles, request.path_params)} - self._supplied:
+            text = request.path_params[name]
+            named[name] = solved[name] if name in solved else _converted(name, text, types.get(name, Any))
+        for each in filter(is_required, roles.others):
+            if each.name in solved and each.name in request.query_params:
+                named[each.name] = solved[each.name]
+            elif each.name == "request":
+                named[each.name] = request
+            elif not hasattr(function.work, "__wrapped__"):  # a decorator may supply it
+                raise HTTPException(422, f"the URL lacks the parameter {each.name}")
+        return roles, named
+
+    def _roles(self, path: Mapping[str, Any]) -> Roles:
+        function = self._function
+        roles = function.roles({*self._supplied, *self._handles}, path)
+        if self._handles:
+            handle = next(each for each in function.parameters if each.name == self._handles[0])
+            return Roles(handle, roles.handle, [*filter(None, [roles.payload]), *roles.others])
+        first = function.parameters[0] if function.parameters else None
+        if roles.payload is None and first and _is_a(type(_marker(first)), _fastapi("params", "Depends")):
+            raise TypeError(
+                f"the first parameter of {function.name} is the handle of the barrier's transaction, and"
+                " cannot have a dependency of its own. Pass that dependency to fastapi_participant(...), or"
+                " write a parameter for the handle before it"
+            )
+        return roles
+
+    def _check(self) -> None:
+        function, others = self._function, self._roles({}).others
+        if len(self._handles) > 1:
+            raise TypeError(f"{function.name} depends on its database twice, but a call has one transaction")
+        for each in others:
+            if _marker(each, "Body") is not None:
+                raise TypeError(f"the body is the payload of {function.name}, so {each.name} cannot have it")
+        for each in function.parameters:
+            if isinstance(each.annotation, str) and _MARKER_CALL.search(each.annotation):
+                raise TypeError(self._undefined(each.name))
+        if hidden := _hidden_function(function):
+            raise TypeError(
+                f"a decorator hides the dependencies of {hidden}. Have it use functools.wraps, or write it"
+                " above the decorator of the participant"
+            )
+
+    def _check_solved(self, solved: Mapping[str, Any]) -> None:
+        """Raise TypeError rather than run the function without one of its dependencies."""
+        function = self._function
+        if any(each.name not in solved for each in self._marked):
+            raise TypeError(
+                f"{function.name} has parameters that only FastAPI supplies. Add its route with"
+                " @app.post(...) or add_api_route(...), not as a route of Starlette"
+            )
+        for each in function.parameters:
+            if isinstance(each.annotation, str) and _annotated_marker(function.type_of(each)) is not None:
+                raise TypeError(self._undefined(each.name))
+
+    def _undefined(self, name: str) -> str:
+        return (
+            f"the annotation of {name} uses a name that does not exist when {self._function.name} is"
+            " decorated. Define or import it before, and not only under TYPE_CHECKING"
+        )
+
+
+def _fastapi(module: str, *names: str) -> tuple[type, ...]:
+    """Return classes of FastAPI; none in a program that has not imported it."""
+    found = sys.modules.get(f"fastapi.{module}")
+    return tuple(getattr(found, name) for name in names) if found else ()
+
+
+def _is_a(annotation: Any, kind: type | tuple[type, ...]) -> bool:
+    while get_origin(annotation) is Annotated:
+        annotation = get_args(annotation)[0]
+    annotation = get_origin(annotation) or annotation
+    return isinstance(annotation, type) and issubclass(annotation, kind)
+
+
+def _marker(parameter: Parameter, *kinds: str) -> Any:
+    """Return the `Depends(...)`, `Header(...)` or the like of a parameter, or None."""
+    if isinstance(parameter.default, _fastapi("params", *kinds or ("Depends", "Param"))):
+        return parameter.default
+    return _annotated_marker(parameter.annotation, *kinds)
+
+
+def _annotated_marker(annotation: Any, *kinds: str) -> Any:
+    classes = _fastapi("params", *kinds or ("Depends", "Param"))
+    metadata = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
+    return next((each for each in reversed(metadata) if isinstance(each, classes)), None)
+
+
+def _hidden_function(function: Function) -> str:
+    """Return the name of a function with dependencies that a decorator has wrapped without saying so."""
+    wrapper: Callable[..., Any] = inspect.unwrap(function.work)
+    if not function.takes_any_position:
+        return ""
+    for cell in getattr(wrapper, "__closure__", None) or ():
+        with suppress(ValueError):  # the cell is empty
+            inner = cell.cell_contents
+            if inspect.isfunction(inner) and any(map(_marker, Function(inner, {}).parameters)):
+                return inner.__name__
+    return ""
+
+
+def _converted(name: str, value: Any, annotation: Any) -> Any:
+    """Convert a path parameter that FastAPI has not seen."""
+    if annotation is Any or not is_scalar(annotation):
+        return value
+    from pydantic import TypeAdapter, ValidationError
+
+    try:
+        return TypeAdapter(annotation).validate_python(value)
+    except ValidationError as error:
+        raise HTTPException(422, f"the path parameter {name}: {error.errors()[0]['msg']}") from None

@@ -1,0 +1,125 @@
+"""Participants, check-backs and reservations for Django."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from ..databases import Source
+from ..reservations import RESERVED_S, Column
+from ..responses import Participant
+from .calls import Answer, Call, check_back, participant, reservations
+from .parameters import Function
+
+if TYPE_CHECKING:
+    import django.http
+
+DjangoView: TypeAlias = Callable[..., "django.http.HttpResponse"]
+
+
+def django_participant(connect: Source) -> Callable[[Participant], DjangoView]:
+    """Return a decorator that turns a function into the Django view of a participant.
+
+        @django_participant(django.db.connection)
+        def take(cursor, count): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the payload, converted to
+    its annotation. Its result is the response. It must neither commit nor roll back. It may raise `Refused`
+    to reject the work (409); after any other exception the coordinator retries. A `Barrier` makes it
+    idempotent, and needs the table of `create_table`.
+
+    Further parameters get the route's path parameters by name, and `request` gets the request. The view is
+    exempt from CSRF protection, and from ATOMIC_REQUESTS for its database.
+
+    Args:
+        connect: The service's database, which must be synchronous: `django.db.connection`, or
+            `connections[alias]`; a function that opens a connection; or a SQLAlchemy engine or sessionmaker.
+            With one of Django's, the function can use models and `transaction.on_commit`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
+            views is written below this decorator instead of above it.
+    """
+    return participant(connect, _view)
+
+
+def django_check_back(connect: Source) -> DjangoView:
+    """Return a Django view that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database, which must be synchronous: `django.db.connection`, or
+            `connections[alias]`; a function that opens a connection; or a SQLAlchemy engine or sessionmaker.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
+    return check_back(connect, _view)
+
+
+def django_reservations(
+    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+) -> DjangoView:
+    """Return a Django view: a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database, which must be synchronous: `django.db.connection`, or
+            `connections[alias]`; a function that opens a connection; or a SQLAlchemy engine or sessionmaker.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
+    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+
+
+class _AllAliases(set[str]):
+    """Exempts a view from ATOMIC_REQUESTS for every database, without reading the settings at import."""
+
+    def __contains__(self, alias: object) -> bool:
+        return True
+
+
+def _view(answer: Answer, connect: Source, function: Function | None = None) -> DjangoView:
+    from django.http import HttpRequest, HttpResponse
+    from django.views.decorators.csrf import csrf_exempt
+
+    from ..databases.django import recognize
+
+    # The barrier commits its own transaction. A function may return the connection of any alias.
+    database = recognize(connect)
+    exempt = _AllAliases() if database is None else {database.alias}
+    if function is not None:
+        exempt.update(getattr(function.work, "_non_atomic_requests", ()))
+
+    def view(request: HttpRequest, /, *unnamed: Any, **path: Any) -> HttpResponse:
+        call = Call(request.GET, request.body, lambda function: function.bind(path, unnamed, request))
+        status, text, content_type = call.respond(answer, connect)
+        if status != 200 and request.resolver_match is not None:
+            _roll_back_request(exempt)
+        return HttpResponse(text, status=status, content_type=content_type)
+
+    view._non_atomic_requests = exempt  # type: ignore[attr-defined]
+    exempted: DjangoView = csrf_exempt(view)  # the coordinator has no cookies, and so no CSRF token
+    return exempted
+
+
+def _roll_back_request(exempt: set[str]) -> None:
+    """Roll back what ATOMIC_REQUESTS holds in other databases, as Django would if it saw the exception."""
+    from django.db import connections
+
+    for connection in connections.all(initialized_only=True):
+        is_atomic = connection.settings_dict["ATOMIC_REQUESTS"] and connection.alias not in exempt
+        if is_atomic and connection.in_atomic_block:
+            connection.set_rollback(True)

@@ -1,0 +1,164 @@
+"""Participants, check-backs and reservations for FastAPI and Starlette."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, TypeAlias
+from urllib.parse import unquote, urlsplit
+
+from ..databases import Source
+from ..databases.prepared import Unsupported
+from ..reservations import RESERVED_S, Column
+from ..responses import Participant
+from .calls import Answer, Call, check_back, participant, reservations
+from .parameters import Function
+
+if TYPE_CHECKING:
+    import starlette.requests
+    import starlette.responses
+
+FastapiView: TypeAlias = Callable[..., Awaitable["starlette.responses.Response"]]
+
+
+def fastapi_participant(connect: Source) -> Callable[[Participant], FastapiView]:
+    """Return a decorator that turns a function into the FastAPI or Starlette endpoint of a participant.
+
+        @app.post("/take")
+        @fastapi_participant(engine)
+        def take(connection, count: int, user: Annotated[User, Depends(logged_in)]): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the payload, converted to
+    its annotation. Its result is the response. It must neither commit nor roll back. It may raise `Refused`
+    to reject the work (409); after any other exception the coordinator retries. A `Barrier` makes it
+    idempotent, and needs the table of `create_table`.
+
+    FastAPI supplies dependencies, the request, and path, query, header and cookie parameters, for every call.
+    A further parameter with a plain default keeps it: write `Query(default)` to let callers set it.
+    Background tasks that the function adds run only if this call commits its work.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`. A dependency that yields a session works too. With an asynchronous one,
+            define the function with `async def`; otherwise it runs in a thread.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
+            views is written below this decorator instead of above it.
+    """
+    return participant(connect, _view)
+
+
+def fastapi_check_back(connect: Source) -> FastapiView:
+    """Return a FastAPI or Starlette endpoint that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
+    return check_back(connect, _view)
+
+
+def fastapi_reservations(
+    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+) -> FastapiView:
+    """Return a FastAPI or Starlette endpoint: a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            `django.db.connection`.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
+    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+
+
+def _view(answer: Answer, connect: Source, function: Function | None = None) -> FastapiView:
+    from starlette.background import BackgroundTasks
+    from starlette.responses import Response
+
+    from .dependencies import Dependencies
+
+    dependencies = Dependencies(function or Function(lambda: None, {}), connect)
+
+    async def view(*positional: Any, **solved: Any) -> Response:
+        context = {key: solved.pop(name) for key, name in dependencies.names.items() if name in solved}
+        request = context.setdefault("request", *positional[:1])  # Starlette passes nothing else
+        tasks = context.setdefault("background_tasks", BackgroundTasks())
+        prototype = context.setdefault("response", Response())
+        _check_decidable(request)
+        earlier = len(tasks.tasks)  # those of dependencies, which do not depend on the work
+
+        @contextmanager
+        def attempt() -> Iterator[None]:
+            del tasks.tasks[earlier:]
+            yield
+            if tasks.tasks[earlier:] and request.query_params.get("trans_type") == "xa":
+                raise Unsupported(
+                    "BackgroundTasks cannot be used in an XA branch, which is committed by a later request,"
+                    " perhaps in another process. Add a message to the outbox instead, or use TCC"
+                )
+
+        body = await request.body()
+        call = Call(request.query_params, body, lambda _: dependencies.bind(context, solved), _read, attempt)
+        try:
+            status, text, content_type = await call.respond_on_loop(answer, _overridden(connect, request))
+        finally:
+            if not call.is_committed:
+                del tasks.tasks[earlier:]
+        response = Response(text, status, media_type=content_type, background=tasks)
+        response.raw_headers += (each for each in prototype.headers.raw if each[0] != b"content-length")
+        return response
+
+    view.__signature__ = dependencies.signature()  # type: ignore[attr-defined]
+    return view
+
+
+def _read(error: Exception) -> tuple[int, str] | None:
+    """Return the status and text of an HTTPException, and None for any other exception."""
+    from starlette.exceptions import HTTPException
+
+    return (error.status_code, str(error.detail)) if isinstance(error, HTTPException) else None
+
+
+def _overridden(connect: Source, request: starlette.requests.Request) -> Source:
+    """Return what the application's `dependency_overrides` put in the place of `connect`, or else that."""
+    overrides = getattr(request.scope.get("app"), "dependency_overrides", {})
+    return next((override for original, override in overrides.items() if original is connect), connect)
+
+
+def _check_decidable(request: starlette.requests.Request) -> None:
+    """Refuse to prepare an XA branch whose decision FastAPI would reject. It would keep its locks forever."""
+    from starlette.exceptions import HTTPException
+
+    # Newer versions of FastAPI keep the dependencies of `include_router` apart from the route.
+    route = request.scope.get("fastapi", {}).get("effective_route_context") or request.scope.get("route")
+    body = getattr(route, "body_field", None)
+    if body is None or not body.field_info.is_required() or request.query_params.get("trans_type") != "xa":
+        return
+    if unquote(urlsplit(request.query_params.get("phase2_url", "")).path).endswith(request.scope["path"]):
+        raise HTTPException(
+            400,
+            "a dependency of this endpoint requires a body, but the decision of an XA transaction has none."
+            " Make the body optional, or pass another endpoint as decision_url",
+        )

@@ -1,0 +1,110 @@
+"""Participants, check-backs and reservations for Flask."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from ..databases import Source
+from ..reservations import RESERVED_S, Column
+from ..responses import Participant
+from .calls import Answer, Call, check_back, participant, reservations
+from .order import check_no_guard
+from .parameters import Function
+
+if TYPE_CHECKING:
+    import flask
+
+FlaskView: TypeAlias = Callable[..., "flask.Response"]
+
+
+def flask_participant(connect: Source) -> Callable[[Participant], FlaskView]:
+    """Return a decorator that turns a function into the Flask view of a participant.
+
+        @app.post("/take")
+        @flask_participant(connect)
+        def take(cursor, count): ...
+
+    The function gets a cursor, connection or session in an open transaction, and the payload, converted to
+    its annotation. Its result is the response. It must neither commit nor roll back. It may raise `Refused`
+    to reject the work (409); after any other exception the coordinator retries. A `Barrier` makes it
+    idempotent, and needs the table of `create_table`.
+
+    Further parameters get the route's path parameters by name.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
+            views is written below this decorator instead of above it.
+    """
+    return participant(connect, _view)
+
+
+def flask_check_back(connect: Source) -> FlaskView:
+    """Return a Flask view that answers check-backs.
+
+    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
+    the barrier's table whether the local transaction committed, or how an earlier call ended.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+    """
+    return check_back(connect, _view)
+
+
+def flask_reservations(
+    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+) -> FlaskView:
+    """Return a Flask view: a ready-made participant that reserves amounts from a column.
+
+    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
+    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
+    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
+    the transaction the same payload. It needs the tables of `reservations.create_table`.
+
+    Args:
+        connect: The service's database, which must be synchronous: a function that opens a connection, such
+            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
+            `django.db.connection`.
+        table: The name of your table, optionally with its schema.
+        key: The name of the unique column that identifies a row.
+        column: The name of the integer column that holds the available amount.
+        reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+
+    Raises:
+        TypeError: `connect` cannot give each request its own connection.
+        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+    """
+    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+
+
+def _view(answer: Answer, connect: Source, function: Function | None = None) -> FlaskView:
+    import flask
+    from werkzeug.exceptions import HTTPException
+
+    if function is not None:
+        check_no_guard(function.work)
+
+    def read_exception(error: Exception) -> tuple[int, str] | None:
+        if not isinstance(error, HTTPException):
+            return None
+        if isinstance(error.response, flask.Response):  # from `abort(make_response(...))`
+            return error.response.status_code, error.response.get_data().decode(errors="replace")
+        return error.get_response().status_code, str(error.description)
+
+    def view(*unnamed: Any, **path: Any) -> flask.Response:
+        query, body = flask.request.args, flask.request.get_data()
+        call = Call(query, body, lambda function: function.bind(path, unnamed), read_exception)
+        status, text, content_type = call.respond(answer, connect)
+        return flask.Response(text, status, content_type=content_type)
+
+    return view

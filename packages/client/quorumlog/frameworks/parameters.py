@@ -1,0 +1,159 @@
+"""Decides what each parameter of a participant's function gets.
+
+    @app.post("/shops/<shop>/take")
+    @flask_participant(connect)
+    def take(cursor, shop, count, unit="kg"): ...
+
+The framework supplies some by name, such as the path parameter `shop`. Of the rest, the first is the handle
+of the database, and the second the payload. Others keep their defaults, which no caller can override. The
+decorator does not see the route, so this is decided for each request.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from inspect import Parameter
+from pathlib import PurePath
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+from ..values import parameter_types, signature_of
+
+_SCALARS: Final = (str, int, float, Decimal, UUID, date, time, timedelta, Enum, PurePath, NoneType)
+_VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+
+
+class Roles(NamedTuple):
+    """The parameters that the framework does not supply by name."""
+
+    handle: Parameter | None
+    payload: Parameter | None
+    others: list[Parameter]
+
+
+class Function:
+    """A participant's function, and its parameters."""
+
+    def __init__(self, work: Callable[..., Any], local_names: Mapping[str, Any]) -> None:
+        """`local_names` has the variables where the function is decorated, which its annotations may use."""
+        self.work = work
+        self.name = getattr(work, "__name__", type(work).__name__)
+        parameters = signature_of(work).parameters.values()
+        self.parameters = [
+            each.replace(annotation=_resolve(work, each.annotation, local_names))
+            for each in parameters
+            if each.kind not in _VARIADIC
+        ]
+        """An annotation is Any if it is missing, and a string if it uses a name that is not defined."""
+        self.takes_any_position = any(each.kind is each.VAR_POSITIONAL for each in parameters)
+        self.takes_any_keyword = any(each.kind is each.VAR_KEYWORD for each in parameters)
+
+    def roles(self, supplied: Collection[str], path: Collection[str] = ()) -> Roles:
+        """Assign the parameters that are neither `supplied`, nor among the route's `path` parameters."""
+        free = [each for each in self.parameters if each.name not in supplied]
+        has_spare = sum(map(is_required, free)) > 2
+        free = [
+            each
+            for position, each in enumerate(free)
+            if each.name not in path or not (has_spare or _may_come_from_path(each, position))
+        ]
+        first = [each for each in free if each.kind is not each.KEYWORD_ONLY or is_required(each)][:2]
+        handle, payload, *_ = *first, None, None
+        return Roles(handle, payload, [each for each in free if each is not handle and each is not payload])
+
+    def type_of(self, parameter: Parameter) -> Any:
+        """Return a parameter's annotation, also if its names were defined after the function."""
+        is_resolved = not isinstance(parameter.annotation, str)
+        return parameter.annotation if is_resolved else parameter_types(self.work)[parameter.name]
+
+    def call(self, roles: Roles, handle: Any, payload: Any, named: Mapping[str, Any]) -> Any:
+        """Call the function. The handle and the payload go by position if they can, as decorators expect."""
+        given = [(roles.handle, handle), (roles.payload, payload)]
+        own = {parameter.name: value for parameter, value in given if parameter is not None}
+        keywords = {**named, **own}
+        positional = []
+        for each in self.parameters:
+            is_positional = each.kind is each.POSITIONAL_ONLY or self.takes_any_position or each.name in own
+            if each.kind is each.KEYWORD_ONLY or each.name not in keywords or not is_positional:
+                break
+            positional.append(keywords.pop(each.name))
+        if self.takes_any_position:
+            positional += (value for parameter, value in given if parameter is None)
+        return self.work(*positional, **keywords)
+
+    def bind(
+        self, path: Mapping[str, Any], unnamed: Sequence[Any] = (), request: Any = None
+    ) -> tuple[Roles, dict[str, Any]]:
+        """Return the roles of the parameters, and the values of those that the framework supplies.
+
+        Args:
+            path: The keyword arguments of the view: path parameters, and what decorators above it add.
+            unnamed: Its positional arguments, such as the unnamed groups of a regular expression.
+            request: The framework's request, unless that is a global variable.
+        """
+        named = {}
+        if request is not None:
+            kind = type(request)
+            named = {each.name: request for each in self.parameters if self._is_request(each, kind)}
+        roles = self.roles(named, path)
+        named |= {name: path[name] for name in self.from_path(roles, path)}
+        missing = [each.name for each in roles.others if is_required(each)]
+        if request is not None and "request" in missing:
+            missing.remove("request")
+            named["request"] = request
+        return roles, named | dict(zip(missing, unnamed, strict=False))
+
+    def from_path(self, roles: Roles, path: Collection[str]) -> list[str]:
+        """Return the names of the path parameters that the function takes."""
+        taken = {each.name for each in (roles.handle, roles.payload) if each is not None}
+        known = {each.name for each in self.parameters}
+        return [name for name in path if name not in taken and (name in known or self.takes_any_keyword)]
+
+    def _is_request(self, parameter: Parameter, kind: type) -> bool:
+        if parameter.name == "request" and parameter is self.parameters[0]:
+            return True
+        return parameter.annotation is not object and parameter.annotation in kind.__mro__
+
+
+def is_required(parameter: Parameter) -> bool:
+    return parameter.default is Parameter.empty
+
+
+def is_scalar(annotation: Any) -> bool:
+    """Return whether a value with this annotation can be one part of a URL."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return is_scalar(arguments[0])
+    if origin in (Union, UnionType):
+        return all(map(is_scalar, arguments))
+    if hasattr(annotation, "__supertype__"):  # a NewType
+        return is_scalar(annotation.__supertype__)
+    is_class = origin is None and isinstance(annotation, type)
+    return annotation is Any or origin is Literal or (is_class and issubclass(annotation, _SCALARS))
+
+
+def _may_come_from_path(parameter: Parameter, position: int) -> bool:
+    """Return False for a handle or payload that only has the name of a path parameter, as `order: Order`."""
+    if position == 0:
+        return parameter.annotation is not Any and is_scalar(parameter.annotation)
+    return position > 1 or isinstance(parameter.annotation, str) or is_scalar(parameter.annotation)
+
+
+def _resolve(work: Callable[..., Any], annotation: Any, local_names: Mapping[str, Any]) -> Any:
+    if annotation is Parameter.empty:
+        return Any
+    while isinstance(work := inspect.unwrap(work), partial):
+        work = work.func
+    names = getattr(work, "__globals__", None) or getattr(type(work).__call__, "__globals__", {})
+    annotated = SimpleNamespace(__annotations__={"value": annotation})
+    try:
+        found = get_type_hints(annotated, names, {**local_names, **names}, include_extras=True)["value"]
+    except (AttributeError, NameError, SyntaxError, TypeError):
+        return str(annotation)
+    return found.__value__ if type(found).__name__ == "TypeAliasType" else found
