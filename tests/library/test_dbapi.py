@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog import Barrier, create_table
+from quorumlog import Barrier
 from quorumlog.databases.base import RowExists
 from quorumlog.databases.conflicts import ATTEMPTS_MAX
 from tests.library.bank import START, Bank
@@ -205,19 +205,6 @@ def test_a_row_that_can_never_be_inserted_is_an_error(
 
     with pytest.raises(RowExists, match="there is a trigger"):
         call(Connection(path, fail))
-
-
-def test_mysql_distinguishes_ids_by_case(driver: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, ends_with in (("otherdb", "\n)"), ("pymysql", "\n) COLLATE utf8mb4_bin")):
-        driver.__name__ = name
-        sent: list[str] = []
-        cursor = SimpleNamespace(
-            execute=lambda sql, values, sent=sent: sent.append(sql), close=int, rowcount=-1
-        )
-        monkeypatch.setattr(Connection, "cursor", lambda self, cursor=cursor: cursor)
-        with closing(Connection(Path(":memory:"))) as connection:
-            create_table(connection)
-        assert len(sent) == 1 and sent[0].endswith(ends_with)
 
 
 @pytest.mark.parametrize("attribute", [{"autocommit": True}, {"get_autocommit": lambda: True}])

@@ -1,23 +1,30 @@
 """One interface to all supported database drivers, so that barriers, XA and the outbox are written once.
 
 A participant's work gets the handle that is usual for its driver: a cursor with the DB-API and Django, a
-connection or session with SQLAlchemy, and a connection with asyncpg.
+connection or session with SQLAlchemy, and a connection with asyncpg. docs/databases.md has the rules.
 
     base.py       `Database`, the interface
+    errors.py     its exceptions
     sources.py    opens a connection, and chooses the adapter for it
     conflicts.py  runs a transaction, and retries it after conflicts
-    prepared.py   prepared transactions, for XA
-    dbapi.py, sqlalchemy.py, django.py, asyncpg.py: the adapters, each imported on first use
+    prepared/     prepared transactions, for XA
+    text.py       refuses text that an encoding would change
+    borrowed.py   keeps the caller's settings in every transaction, with settings.py for PostgreSQL's
+    open_work.py  refuses a connection with uncommitted writes
+    drivers.py    asks any driver about autocommit and open transactions
+    dbapi.py, psycopg.py, asyncpg.py, sqlalchemy.py, django.py: the adapters, each imported on first use
 """
 
 from .base import Database, Work, WrongUse
 from .conflicts import is_wrong_type, transact
+from .errors import UnstorableText
 from .sources import AsyncSource, Source, check_source, join, load_source, open_database, use
 
 __all__ = [
     "AsyncSource",
     "Database",
     "Source",
+    "UnstorableText",
     "Work",
     "WrongUse",
     "check_source",

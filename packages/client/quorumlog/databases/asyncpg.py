@@ -2,58 +2,76 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import asyncpg
 
-from .base import Database, RowExists, WrongUse, bind
+from .base import Values, bind
+from .borrowed import Borrowed
+from .errors import RowExists, WrongUse
+from .open_work import TRANSACTION_OPEN, refuse_writes
 
 
-class Asyncpg(Database):
+class Asyncpg(Borrowed):
     """An asyncpg connection. The work gets the connection itself."""
 
     is_asynchronous = True
     is_postgres = True
 
     def __init__(self, connection: Any) -> None:
-        self.handle = connection
+        self._attach(connection)
+        self._transaction: Any = None
+        """The transaction, if this adapter has begun it. Through it, those of the work become savepoints."""
 
-    async def begin(self) -> None:
-        if self.handle.is_in_transaction():
-            raise ValueError("the connection has a transaction open: commit it or roll it back first")
-        self._transaction = self.handle.transaction()
-        await self._transaction.start()
+    def _attach(self, connection: Any) -> None:
+        self.handle = self._driver_connection = connection
+
+    async def _begin(self) -> None:
+        if not self.handle.is_in_transaction():
+            self._transaction = self.handle.transaction()
+            await self._transaction.start()
+            return
+        if self.reopen is None:
+            raise WrongUse(TRANSACTION_OPEN)
+        await refuse_writes(self, self.handle)
+        self._has_setup = True
 
     async def join(self) -> None:
         if not self.handle.is_in_transaction():
             raise WrongUse("the connection is in autocommit mode: begin a transaction first")
 
-    async def commit(self) -> None:
-        await self._transaction.commit()
+    async def _commit(self) -> None:
+        transaction, self._transaction = self._transaction, None
+        await (transaction.commit() if transaction else self.handle.execute("COMMIT"))
 
     async def rollback(self) -> None:
-        await self._transaction.rollback()
+        transaction, self._transaction = self._transaction, None
+        if transaction:
+            await transaction.rollback()
+        elif self._has_setup and self.handle.is_in_transaction():
+            await self.handle.execute("ROLLBACK")
 
-    async def execute(self, sql: str, *values: str | int) -> int:
+    @asynccontextmanager
+    async def _autocommit(self) -> AsyncIterator[None]:
+        await self._commit()
+        yield
+
+    async def _execute(self, sql: str, values: Values) -> int:
         status = await self._call(self.handle.execute, sql, values)
         count = status.rpartition(" ")[2]  # of "UPDATE 1"
         return int(count) if count.isdecimal() else 0
 
-    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
+    async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:
         return [tuple(row) for row in await self._call(self.handle.fetch, sql, values)]
 
-    async def _call(
-        self, method: Callable[..., Awaitable[Any]], sql: str, values: Sequence[str | int]
-    ) -> Any:
-        text, _ = bind("numeric", sql, values)
+    async def _call(self, method: Callable[..., Awaitable[Any]], sql: str, values: Values) -> Any:
+        text, _ = bind("numeric_dollar", sql, values)
         try:
-            return await method(text.replace(":", "$"), *values)
+            return await method(text, *values)
         except asyncpg.IntegrityConstraintViolationError as error:
             raise RowExists(str(error)) from error
-
-    async def command(self, sql: str) -> None:
-        await self.handle.execute(sql)
 
     def driver_error(self, error: BaseException) -> BaseException | None:
         return error if isinstance(error, asyncpg.PostgresError) else None

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
+from . import text
+from .errors import RowExists as RowExists
+from .errors import WrongUse as WrongUse
+
 Result = TypeVar("Result")
+Values: TypeAlias = Sequence[str | int]
 
 Work: TypeAlias = Callable[[Any], Any]
 """A function that gets a cursor, connection or session in an open transaction, and returns a JSON value. It
@@ -18,16 +24,18 @@ LOCK_TIMEOUT_S: Final = 5
 """How long a statement waits for a lock. Two distributed transactions can deadlock across databases, where no
 database detects it. And a service whose threads all wait could not receive the decisions that free them."""
 
-_MARKERS: Final = {"qmark": "?", "format": "%s", "numeric": ":{}", "named": ":p{}", "pyformat": "%(p{})s"}
-"""The marker of a numbered parameter, for each `paramstyle` of the DB-API."""
+_MYSQL_LOCK_TIMEOUT_S: Final = 50
+"""MySQL's default."""
 
-
-class WrongUse(TypeError, ValueError):
-    """The program uses its database in a way that cannot work, so a retry would not help."""
-
-
-class RowExists(Exception):
-    """An insert failed because another transaction has just stored a row with the same key."""
+_MARKERS: Final = {
+    "qmark": "?",
+    "format": "%s",
+    "numeric": ":{}",
+    "named": ":p{}",
+    "pyformat": "%(p{})s",
+    "numeric_dollar": "${}",
+}
+"""The marker of a numbered parameter, for each `paramstyle` of the DB-API, and for asyncpg."""
 
 
 class Database(ABC):
@@ -43,11 +51,14 @@ class Database(ABC):
     disconnects: bool = False
     """Whether the connection is closed after use, or by `disconnect`. Otherwise it may return to a pool."""
     handle: Any = None
-    """The cursor, connection or session that the work gets."""
+    """The cursor, connection or session that the work gets. Each transaction may have another one."""
+    reopen: Callable[[], Awaitable[Any]] | None = None
+    """Gives the connection back to its source, and returns a new one. None if it was passed open."""
+    _has_limited_lock_waits: bool = False
 
     @abstractmethod
     async def begin(self) -> None:
-        """Begin a transaction. Raises ValueError if one is open already, or if autocommit is on."""
+        """Begin a transaction. Raises WrongUse under autocommit, or if the caller has work open."""
 
     async def restart(self) -> None:
         """End the transaction, which has only read, and begin a new one.
@@ -68,9 +79,18 @@ class Database(ABC):
                 f"SELECT set_config('lock_timeout', '{LOCK_TIMEOUT_S}s', true)"
                 " WHERE current_setting('lock_timeout') = '0'"
             )
-        elif self.is_mysql and self.disconnects:
-            limit = "@@SESSION.innodb_lock_wait_timeout"
-            await self.execute(f"SET {limit} = CAST(IF({limit} = 50, {LOCK_TIMEOUT_S}, {limit}) AS UNSIGNED)")
+        elif self.is_mysql and not self._has_limited_lock_waits:  # MySQL has no SET LOCAL
+            [(limit_s,)] = await self.select("SELECT @@SESSION.innodb_lock_wait_timeout")
+            if limit_s == _MYSQL_LOCK_TIMEOUT_S:
+                self._has_limited_lock_waits = True
+                await self.execute(f"SET SESSION innodb_lock_wait_timeout = {LOCK_TIMEOUT_S}")
+
+    async def release(self) -> None:
+        """Restore the connection's settings, before it returns to its owner."""
+        if self._has_limited_lock_waits:
+            self._has_limited_lock_waits = False
+            with suppress(Exception):  # then the connection is lost, which must not hide the work's outcome
+                await self.execute(f"SET SESSION innodb_lock_wait_timeout = {_MYSQL_LOCK_TIMEOUT_S}")
 
     @abstractmethod
     async def join(self) -> None:
@@ -82,16 +102,24 @@ class Database(ABC):
     @abstractmethod
     async def rollback(self) -> None: ...
 
-    @abstractmethod
     async def execute(self, sql: str, *values: str | int) -> int:
         """Run a statement with a `?` for each value. Return the number of rows that it updated or deleted.
 
-        Raises RowExists.
+        Raises RowExists or UnstorableText.
         """
+        async with text.checked(self, values):
+            return await self._execute(sql, values)
+
+    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
+        """Run a query and return tuples, with text as `str`, however the connection is set up."""
+        async with text.checked(self, values):
+            return [tuple(map(text.decoded, row)) for row in await self._select(sql, values)]
 
     @abstractmethod
-    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
-        """Run a query, and return its rows."""
+    async def _execute(self, sql: str, values: Values) -> int: ...
+
+    @abstractmethod
+    async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]: ...
 
     @abstractmethod
     async def command(self, sql: str) -> None:
@@ -106,6 +134,16 @@ class Database(ABC):
     @abstractmethod
     def driver_error(self, error: BaseException) -> BaseException | None:
         """Return the driver's own exception if `error` is one or wraps one, and otherwise None."""
+
+    def error_codes(self, error: BaseException) -> set[int | str]:
+        """Return the error codes of a driver's exception. Each driver keeps them in a different attribute."""
+        found = self.driver_error(error)
+        if found is None:
+            return set()
+        first = found.args[0] if found.args else None
+        codes = [first.get("C") if isinstance(first, dict) else first]
+        codes += (getattr(found, name, None) for name in ("errno", "sqlstate", "pgcode"))
+        return {code for code in codes if isinstance(code, int | str)}
 
     async def set_savepoint(self) -> None:
         """Set a savepoint. If the work commits, its name appears in the driver's error and explains it."""
@@ -135,8 +173,7 @@ class Database(ABC):
                 f"{name} is asynchronous: define the work with `async def`, and await its statements"
             )
         raise WrongUse(
-            f"{name} is not asynchronous: define the work with `def`, or use create_async_engine of"
-            " SQLAlchemy"
+            f"{name} is not asynchronous: define the work with `def`, or use an asynchronous driver"
         )
 
 
@@ -144,7 +181,7 @@ def bind(paramstyle: str, sql: str, values: Sequence[Any]) -> tuple[str, Sequenc
     """Convert `sql`, which has a `?` for each value, and the values to a driver's parameter style."""
     marker = _MARKERS[paramstyle]
     first, *others = sql.split("?")
-    text = first + "".join(marker.format(number) + part for number, part in enumerate(others, 1))
+    bound = first + "".join(marker.format(number) + part for number, part in enumerate(others, 1))
     if paramstyle in ("named", "pyformat"):
-        return text, {f"p{number}": value for number, value in enumerate(values, 1)}
-    return text, values
+        return bound, {f"p{number}": value for number, value in enumerate(values, 1)}
+    return bound, values

@@ -60,23 +60,12 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
 
 
 def _is_conflict(database: Database, error: BaseException) -> bool:
-    return isinstance(error, RowExists) or not _CONFLICTS.isdisjoint(_codes(database, error))
+    return isinstance(error, RowExists) or not _CONFLICTS.isdisjoint(database.error_codes(error))
 
 
 def is_wrong_type(database: Database, error: BaseException) -> bool:
     """Return whether the error says that a value does not match the type of its column."""
     return any(
         code in _WRONG_TYPES or (isinstance(code, str) and re.fullmatch("22...", code))
-        for code in _codes(database, error)
+        for code in database.error_codes(error)
     )
-
-
-def _codes(database: Database, error: BaseException) -> set[int | str]:
-    """Return the error codes of a driver's exception. Each driver keeps them in a different attribute."""
-    found = database.driver_error(error)
-    if found is None:
-        return set()
-    first = found.args[0] if found.args else None
-    codes = [first.get("C") if isinstance(first, dict) else first]
-    codes += (getattr(found, name, None) for name in ("errno", "sqlstate", "pgcode"))
-    return {code for code in codes if isinstance(code, int | str)}

@@ -1,4 +1,4 @@
-"""The adapter for DB-API 2.0 drivers (PEP 249), such as sqlite3, psycopg and PyMySQL.
+"""The adapter for DB-API 2.0 drivers (PEP 249), such as sqlite3, psycopg2 and PyMySQL.
 
 Drivers have five parameter styles, and SQLite locks differently from the others. The statements themselves
 are the same for SQLite, PostgreSQL and MySQL.
@@ -8,122 +8,175 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Mapping
-from contextlib import closing
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from types import ModuleType
 from typing import Any
 
-from .base import Database, RowExists, WrongUse, bind
+from .base import Values, bind
+from .borrowed import Borrowed
+from .drivers import (
+    completed,
+    is_always_in_transaction,
+    is_autocommit,
+    is_in_transaction,
+    overridden,
+    plain_statements,
+    set_autocommit,
+)
+from .errors import RowExists, WrongUse
+from .open_work import TRANSACTION_OPEN, is_open, refuse_writes
+from .settings import Settings, is_continuable
 
 
-class DbApi(Database):
+class DbApi(Borrowed):
     """A DB-API connection. The work gets a cursor."""
 
     def __init__(self, connection: Any, driver: ModuleType) -> None:
-        self._connection = connection
+        self._attach(connection)
         self._driver = driver
         self.is_sqlite = hasattr(driver, "sqlite_version")
         name = driver.__name__.lower()
         self.is_mysql = "mysql" in name or "mariadb" in name
         self.is_postgres = name.startswith(("psycopg", "pg8000"))
+        self._has_savepoint = False
+        """Whether the caller's transaction in PostgreSQL is open, with a savepoint after its settings."""
+        self._settings: Settings | None = None
+        """Those settings, if the connection was passed open, so that no source can make them again."""
 
-    async def begin(self) -> None:
-        self.handle = self._connection.cursor()
-        if is_autocommit(self._connection):
+    def _attach(self, connection: Any) -> None:
+        self._driver_connection = connection
+
+    async def _begin(self) -> None:
+        connection = self._driver_connection
+        if is_autocommit(connection):
             raise WrongUse("the connection is in autocommit mode: turn that off")
+        self._open_cursor()
         if self.is_sqlite:
-            self._lock_sqlite()
+            await self._lock_sqlite()
+        elif self.is_postgres:
+            await self._begin_in_postgres()
         else:
-            self._connection.rollback()  # an old snapshot would hide what others have committed since
+            if self.is_mysql and await is_open(self, connection):
+                await refuse_writes(self, connection)
+            connection.rollback()  # an old snapshot would hide what others have committed since
 
-    def _lock_sqlite(self) -> None:
+    async def _lock_sqlite(self) -> None:
         """Take the write lock up front. A transaction that has already read cannot wait for it."""
-        is_always_open = getattr(self._connection, "autocommit", None) is False  # Python 3.12, on request
-        if is_always_open:
-            self.handle.execute("ROLLBACK")
-        elif self._connection.in_transaction:
-            raise ValueError("the connection has a transaction open: commit it or roll it back first")
+        connection = self._driver_connection
+        if is_always_in_transaction(connection):
+            await refuse_writes(self, connection)
+            await self.execute("ROLLBACK")
+        elif connection.in_transaction:
+            raise WrongUse(TRANSACTION_OPEN)
         try:
-            self.handle.execute("BEGIN IMMEDIATE")
+            await self.execute("BEGIN IMMEDIATE")
         except self._driver.Error:
-            if is_always_open:
-                self.handle.execute("BEGIN")
+            if is_always_in_transaction(connection):
+                await self.execute("BEGIN")
             raise
 
+    async def _begin_in_postgres(self) -> None:
+        """Continue the caller's transaction if there is one. Once it has ended, repeat its settings."""
+        if not self._has_setup and is_in_transaction(self._driver_connection):
+            await refuse_writes(self, self._driver_connection)
+            if self.reopen is None:
+                self._settings = await Settings.read(self)
+            await self.execute("SAVEPOINT after_settings")
+            self._has_setup = self._has_savepoint = True
+        if self._settings is not None and not (self._has_savepoint and await is_continuable(self)):
+            await self._commit()
+            await self._settings.apply(self)
+
     async def restart(self) -> None:
-        if not self.is_sqlite:  # which has only one writer
-            self._connection.rollback()
+        if self.is_postgres or self.is_sqlite:
+            await super().restart()
+        else:
+            self._driver_connection.rollback()
 
     async def join(self) -> None:
-        if _commits_each_statement(self._connection):
+        connection = self._driver_connection
+        self._open_cursor()
+        is_manual = self.is_sqlite and connection.isolation_level is None
+        if (is_manual or is_autocommit(connection)) and not await is_open(self, connection):
             raise WrongUse("the connection is in autocommit mode: begin a transaction first")
-        self.handle = self._connection.cursor()
 
-    async def commit(self) -> None:
-        self._connection.commit()
+    async def _commit(self) -> None:
+        self._has_savepoint = False
+        await completed(self._driver_connection.commit())
 
     async def rollback(self) -> None:
-        self._connection.rollback()
+        if self._has_savepoint:
+            with suppress(
+                self._driver.Error
+            ):  # the work has ended the transaction, or the connection is lost
+                await self.execute("ROLLBACK TO SAVEPOINT after_settings")
+                return
+            self._has_savepoint = False
+        await completed(self._driver_connection.rollback())
+
+    async def release(self) -> None:
+        if self._has_savepoint:
+            with suppress(self._driver.Error):  # the outcome is known, and a lost connection has no settings
+                await self._commit()  # only the caller's settings are left in it
+        await super().release()
+        self.close()
+
+    @asynccontextmanager
+    async def _autocommit(self) -> AsyncIterator[None]:
+        await self._commit()
+        await completed(set_autocommit(self._driver_connection, True))
+        try:
+            yield
+        finally:
+            await completed(set_autocommit(self._driver_connection, False))
+
+    def _open_cursor(self) -> Any:
+        if self.handle is None:
+            self.handle = self._driver_connection.cursor()
+        return self.handle
 
     def close(self) -> None:
-        if self.handle is not None:
-            self.handle.close()
+        cursor, self.handle = self.handle, None
+        if cursor is not None and not self.is_asynchronous:  # psycopg's holds nothing but memory
+            cursor.close()
 
-    async def execute(self, sql: str, *values: str | int) -> int:
+    def _own_cursor(self) -> Any:
+        """Return a cursor for the library's statements.
+
+        It is the work's if possible: that discards results which the work has left unread.
+        """
+        if self._driver.__name__ == "psycopg2":  # whose dictionaries lose columns that have the same name
+            return self._driver_connection.cursor(cursor_factory=self._driver.extensions.cursor)
+        return self._open_cursor()
+
+    async def _send(self, cursor: Any, sql: str, values: Values) -> None:
         try:
-            self.handle.execute(*bind(self._driver.paramstyle, sql, values))
+            await completed(cursor.execute(*bind(self._driver.paramstyle, sql, values)))
         except self._driver.IntegrityError as error:
             raise RowExists(str(error)) from error
-        return int(self.handle.rowcount)
 
-    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
-        """Run a query and return tuples, whatever row factory the connection has."""
-        await self.execute(sql, *values)
-        return [tuple(row.values() if isinstance(row, Mapping) else row) for row in self.handle.fetchall()]
+    async def _execute(self, sql: str, values: Values) -> int:
+        cursor = self._own_cursor()
+        with plain_statements(self._driver_connection):
+            await self._send(cursor, sql, values)
+        return int(cursor.rowcount)
 
-    async def command(self, sql: str) -> None:
-        self._connection.rollback()
-        _set_autocommit(self._connection, True)
-        try:
-            with closing(self._connection.cursor()) as cursor:
-                cursor.execute(sql)
-        finally:
-            _set_autocommit(self._connection, False)
+    async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:
+        cursor = self._own_cursor()
+        options = {"row_factory": None} if self.is_sqlite else {}
+        with plain_statements(self._driver_connection), overridden(cursor, **options):
+            await self._send(cursor, sql, values)
+            rows = await completed(cursor.fetchall())
+        return [tuple(row.values() if isinstance(row, Mapping) else row) for row in rows]
 
     def driver_error(self, error: BaseException) -> BaseException | None:
         return error if isinstance(error, self._driver.Error) else None
 
 
-def is_autocommit(connection: Any) -> bool:
-    """Return whether a driver's connection is in autocommit mode."""
-    get = getattr(connection, "get_autocommit", lambda: getattr(connection, "autocommit", None))
-    return get() is True
-
-
-def _commits_each_statement(connection: Any) -> bool:
-    """Return whether the connection is in autocommit mode, and outside an explicit transaction."""
-    is_sqlite_without = getattr(connection, "isolation_level", "") is None and hasattr(
-        connection, "total_changes"
-    )
-    if not is_autocommit(connection) and not is_sqlite_without:
-        return False
-    return not (
-        getattr(connection, "in_transaction", False)
-        or getattr(getattr(connection, "info", None), "transaction_status", 0)  # psycopg
-        or getattr(connection, "server_status", 0) & 1  # PyMySQL
-    )
-
-
-def _set_autocommit(connection: Any, value: bool) -> None:
-    if callable(connection.autocommit):  # PyMySQL, mysqlclient
-        connection.autocommit(value)
-    else:
-        connection.autocommit = value
-
-
 def recognize(connection: Any) -> DbApi | None:
     """Return an adapter if `connection` comes from a DB-API driver: a module with PEP 249's globals."""
-    for kind in type(connection).__mro__:
+    for kind in connection.__class__.__mro__:  # unlike `type`, this sees through a weak reference
         name = kind.__module__
         while name:
             module = sys.modules.get(name)
@@ -131,7 +184,7 @@ def recognize(connection: Any) -> DbApi | None:
                 if inspect.iscoroutinefunction(getattr(kind, "commit", None)):
                     raise WrongUse(
                         f"{kind.__module__}.{kind.__name__} is asynchronous. Pass an engine from"
-                        " create_async_engine of SQLAlchemy, a pool of asyncpg, or a synchronous connection"
+                        " create_async_engine of SQLAlchemy, which can use this driver"
                     )
                 return DbApi(connection, module) if hasattr(connection, "cursor") else None
             name = name.rpartition(".")[0]

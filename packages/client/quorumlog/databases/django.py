@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from asgiref.sync import sync_to_async
 from django import db
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 
-from .base import Database, RowExists, WrongUse, bind
+from .base import Database, RowExists, Values, WrongUse, bind
 from .prepared import Unsupported
 
 logger = logging.getLogger("quorumlog.client")
@@ -124,11 +125,11 @@ class Django(Database):
             with suppress(self._connection.Database.Error):  # its connection may be closed
                 handle.close()
 
-    async def execute(self, sql: str, *values: str | int) -> int:
+    async def _execute(self, sql: str, values: Values) -> int:
         with self._executed(sql, values) as cursor:
             return int(cursor.rowcount)
 
-    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
+    async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:
         with self._executed(sql, values) as cursor:
             return list(cursor.fetchall())
 
@@ -140,7 +141,7 @@ class Django(Database):
         return error.__cause__ if isinstance(error, db.Error) else None
 
     @contextmanager
-    def _executed(self, sql: str, values: tuple[str | int, ...]) -> Iterator[Any]:
+    def _executed(self, sql: str, values: Values) -> Iterator[Any]:
         with self._connection.cursor() as cursor:
             try:
                 cursor.execute(*bind("format", sql, values))
@@ -178,6 +179,14 @@ def _run_after_commit(callback: Callable[[], object]) -> None:
         callback()
     except Exception:
         logger.exception("an on_commit callback has failed. The work is committed, and is reported as done")
+
+
+async def in_request_thread(function: Callable[[], Any]) -> Any:
+    """Call a function as Django's asynchronous queries do: in the thread that has the request's connections.
+
+    Nobody would close the connection of another thread, and it would not see a TestCase's transaction.
+    """
+    return await sync_to_async(function)()
 
 
 def recognize(connection: Any) -> Django | None:

@@ -7,10 +7,10 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import (
     AbstractAsyncContextManager,
+    AsyncExitStack,
     asynccontextmanager,
     closing,
     contextmanager,
-    nullcontext,
 )
 from functools import reduce
 from importlib import import_module
@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from ..io import run
 from .base import Database, Result, WrongUse
+from .drivers import completed
 
 Source: TypeAlias = Any
 """A function that opens a connection, such as `lambda: sqlite3.connect("shop.db")` or a sessionmaker; an
@@ -47,15 +48,19 @@ AsyncSource: TypeAlias = (
     | _AsyncSession
     | _AsyncPool
     | _AsyncpgConnection
-    | Callable[[], Awaitable[Any] | _AsyncSession]
+    | AbstractAsyncContextManager[Any]  # psycopg's asynchronous connections, cursors and pools
+    | Callable[[], Awaitable[Any] | _AsyncSession | AbstractAsyncContextManager[Any] | AsyncIterator[Any]]
 )
 """An asynchronous `Source`. Functions that are given one return a coroutine."""
 
 SUPPORTED: Final = (
     "a function that opens a connection, such as `lambda: sqlite3.connect(path)` or"
-    " `lambda: psycopg.connect(url)`; an engine or a sessionmaker of SQLAlchemy; a pool of asyncpg; or"
-    " Django's `connection`"
+    " `lambda: psycopg.connect(url)`; an engine or a sessionmaker of SQLAlchemy; a pool of psycopg or"
+    " asyncpg; or Django's `connection`"
 )
+
+_CURSOR_OWNERS: Final = ("db", "_c", "connection", "_connection")
+"""Where a cursor has its connection: in Django, pg8000, most drivers, and MySQL Connector."""
 
 
 def check_source(source: Source) -> None:
@@ -115,9 +120,10 @@ def open_database(source: Source) -> tuple[AbstractAsyncContextManager[Database]
     """
     database = _recognize(source)
     if database is not None:
-        return nullcontext(database), database.is_asynchronous
-    opened = _opener(source)()
-    return _opened(opened), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
+        return _kept(database), database.is_asynchronous
+    opener = _opener(source)
+    opened = opener()
+    return _reopenable(opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
 
 
 def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
@@ -129,7 +135,8 @@ def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -
         handle = handle()
     database = _recognize(handle)
     if database is None:  # a cursor of Django or of another driver
-        database = _recognize(getattr(handle, "db", None) or getattr(handle, "connection", None))
+        owners = (getattr(handle, name, None) for name in _CURSOR_OWNERS)
+        database = _recognize(next((owner for owner in owners if owner is not None), None))
     if database is None:
         raise WrongUse(
             f"{type(handle).__name__} has no open transaction. Pass the connection, the cursor or the session"
@@ -147,23 +154,48 @@ def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -
 
 
 @asynccontextmanager
-async def _opened(opened: Any) -> AsyncIterator[Database]:
+async def _kept(database: Database) -> AsyncIterator[Database]:
+    try:
+        yield database
+    finally:
+        await database.release()
+
+
+@asynccontextmanager
+async def _reopenable(opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
+    """Yield the adapter for what `opener` has returned. It can exchange that connection for a new one."""
+    async with AsyncExitStack() as current:
+
+        async def reopen() -> Any:
+            await current.aclose()  # first, since a pool may have no other connection
+            return await current.enter_async_context(_connection(opener()))
+
+        connection = await current.enter_async_context(_connection(opened))
+        database = _known(connection)
+        database.reopen = reopen
+        database.disconnects |= connection is opened and not database.is_asynchronous
+        async with _kept(database):
+            yield database
+
+
+@asynccontextmanager
+async def _connection(opened: Any) -> AsyncIterator[Any]:
+    """Yield the connection in what a source has returned, and then close it or give it back."""
     if hasattr(opened, "__aenter__"):
         async with opened as connection:
-            yield _known(connection)
+            yield connection
     elif inspect.isawaitable(opened):  # asyncpg.connect()
         connection = await opened
         try:
-            yield _known(connection)
+            yield connection
         finally:
-            await connection.close()
+            await completed(connection.close())
+    elif getattr(_recognize(opened), "is_thread_local", False):
+        yield opened  # `lambda: connections["billing"]` opens nothing, and Django's models go on using it
     else:
-        # Such as `pool.connection` of psycopg.
-        is_lent = _recognize(opened) is None and hasattr(opened, "__enter__")
+        is_lent = _recognize(opened) is None and hasattr(opened, "__enter__")  # `pool.connection` of psycopg
         with opened if is_lent else closing(opened) as connection:
-            database = _known(connection)
-            database.disconnects |= not is_lent
-            yield database
+            yield connection
 
 
 def _opener(source: Source) -> Callable[[], Any]:
@@ -172,6 +204,8 @@ def _opener(source: Source) -> Callable[[], Any]:
         return contextmanager(source)
     if inspect.isasyncgenfunction(source):
         return asynccontextmanager(source)
+    if hasattr(source, "getconn") and hasattr(source, "connection"):  # a pool of psycopg
+        source = source.connection
     openers = (source, getattr(source, "connect", None), getattr(source, "acquire", None))
     opener: Callable[[], Any] | None = next(filter(callable, openers), None)
     if opener is not None:
@@ -192,7 +226,7 @@ def _recognize(connection: Any) -> Database | None:
     """Return the adapter for an open connection; None if `connection` is something else."""
     for kind in type(connection).__mro__:
         library = kind.__module__.partition(".")[0]
-        if library in ("asyncpg", "django", "sqlalchemy"):  # import an adapter only if its library is in use
+        if library in ("asyncpg", "django", "psycopg", "sqlalchemy"):  # import only the adapters in use
             found: Database | None = import_module(f".{library}", __package__).recognize(connection)
             return found
     recognized: Database | None = import_module(".dbapi", __package__).recognize(connection)

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NoReturn
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any, Final, NoReturn
 
 import sqlalchemy
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
-from .base import Database, Result, RowExists, Work, WrongUse, bind
-from .dbapi import is_autocommit
+from .base import Result, Values, Work, bind
+from .borrowed import Borrowed
+from .drivers import is_autocommit, is_in_transaction, plain_statements, set_autocommit
+from .errors import RowExists, WrongUse
+from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, has_written, is_open, refuse_writes
+
+_AUTOCOMMIT: Final = (
+    "the engine is in autocommit mode: remove the isolation level AUTOCOMMIT, or the driver's own option"
+)
 
 
-class Alchemy(Database):
+class Alchemy(Borrowed):
     """A SQLAlchemy connection or session, which is also what the work gets.
 
     All operations are written for the synchronous API, and go through `_run`.
@@ -21,87 +29,144 @@ class Alchemy(Database):
 
     disconnects = True
 
-    def __init__(self, handle: Any, inner: Any) -> None:
-        self.handle = handle
-        self._inner: Any = inner
-        """The synchronous object behind an asynchronous handle; otherwise the handle itself."""
+    def __init__(self, handle: Any) -> None:
+        self._attach(handle)
+        self._connection: Any = None
+        """The Connection of the current transaction. A session may have another one in the next."""
         self._savepoint: Any = None
+
+    def _attach(self, connection: Any) -> None:
+        self.handle = connection
+        self._inner: Any = _synchronous(connection) or connection
 
     async def _run(self, step: Callable[[], Result]) -> Result:
         return step()
 
-    async def begin(self) -> None:
-        await self._run(self._begin)
-
-    def _begin(self) -> None:
+    async def _begin(self) -> None:
         if self._inner.in_transaction():
-            raise ValueError("the connection has a transaction open: commit it or roll it back first")
-        self._inner.begin()
+            await self._continue_transaction()
+            return
+        self._check_not_bound_to_transaction()
         try:
-            connection = self._connection()
-            self.is_mysql = connection.dialect.name in ("mysql", "mariadb")
-            self.is_sqlite = connection.dialect.name == "sqlite"
-            self.is_postgres = connection.dialect.name == "postgresql"
-            driver: Any = connection.connection.driver_connection
-            if self.is_sqlite:
-                if driver.in_transaction:
-                    connection.exec_driver_sql("ROLLBACK")
-                connection.exec_driver_sql("BEGIN IMMEDIATE")  # see dbapi.py
-            elif is_autocommit(driver):
-                raise WrongUse("the engine is in autocommit mode: remove the isolation level AUTOCOMMIT")
+            await self._run(self._inner.begin)
+            await self._connect()
+            self._check_transactional()
+            # Listeners for `begin` and `checkout` may have run statements, which are part of the transaction.
+            if is_in_transaction(self._driver_connection):
+                self._has_setup = self.is_postgres
+                if self.is_sqlite and await has_written(self, self._driver_connection):
+                    return
+            await self._lock_sqlite()
         except BaseException:
-            self._inner.rollback()
+            await self.rollback()
             raise
 
-    def _connection(self) -> Any:
-        return self._inner.connection() if isinstance(self._inner, Session) else self._inner
+    async def _continue_transaction(self) -> None:
+        """Take over a transaction that the source has begun for its settings."""
+        if self.reopen is None:
+            raise WrongUse(TRANSACTION_OPEN)
+        if isinstance(self._inner, Session) and (self._inner.new or self._inner.dirty or self._inner.deleted):
+            raise WrongUse(UNCOMMITTED_WRITES)
+        await self._connect()
+        self._check_not_bound_to_transaction()
+        self._check_transactional()
+        if await is_open(self, self._driver_connection):
+            await refuse_writes(self, self._driver_connection)
+        self._has_setup = True
+        if self.is_mysql:
+            await self.restart()
+        await self._lock_sqlite()
+
+    def _check_not_bound_to_transaction(self) -> None:
+        """Raise WrongUse for a session whose `commit` would commit nothing, unless it is meant to."""
+        bound = self._inner.bind if isinstance(self._inner, Session) else None
+        if not isinstance(bound, sqlalchemy.Connection) or not bound.in_transaction():
+            return
+        transaction = self._inner.get_transaction()
+        _, _, may_commit, _ = getattr(transaction, "_connections", {}).get(bound, (None, None, False, None))
+        mode = self._inner.join_transaction_mode  # tests use savepoints in a transaction that they roll back
+        if not (may_commit or mode == "create_savepoint" or bound.in_nested_transaction()):
+            raise WrongUse(
+                "the session is bound to a connection that has a transaction open, so it cannot commit."
+                " Commit on that connection before you create the session"
+            )
+
+    async def _connect(self) -> None:
+        is_session = isinstance(self._inner, Session)
+        self._connection = await self._run(self._inner.connection) if is_session else self._inner
+        self._driver_connection = await self._run(lambda: self._connection.connection.driver_connection)
+        self.is_mysql = self._connection.dialect.name in ("mysql", "mariadb")
+        self.is_sqlite = self._connection.dialect.name == "sqlite"
+        self.is_postgres = self._connection.dialect.name == "postgresql"
+
+    def _is_autocommit(self) -> bool:
+        """asyncpg has no such mode, so SQLAlchemy's wrapper around the driver's connection is asked too."""
+        return is_autocommit(self._driver_connection) or (
+            self.is_postgres and is_autocommit(self._connection.connection.dbapi_connection)
+        )
+
+    def _is_manual_sqlite(self) -> bool:
+        """Whether this is SQLite in the mode in which only an explicit BEGIN starts a transaction."""
+        return self.is_sqlite and self._driver_connection.isolation_level is None
+
+    def _check_transactional(self) -> None:
+        skips_rollback = getattr(self._connection.dialect, "skip_autocommit_rollback", False)
+        if self._is_autocommit() or (skips_rollback and self._is_manual_sqlite()):
+            raise WrongUse(_AUTOCOMMIT)
+
+    async def _lock_sqlite(self) -> None:
+        """Take the write lock up front, as in dbapi.py."""
+        if self.is_sqlite:
+            if is_in_transaction(self._driver_connection):
+                await self.execute("ROLLBACK")
+            await self.execute("BEGIN IMMEDIATE")
 
     async def join(self) -> None:
-        await self._run(self._join)
-
-    def _join(self) -> None:
+        await self._connect()
         if isinstance(self._inner, Session):
-            self._inner.flush()  # take the locks for the caller's pending changes now
-        if is_autocommit(self._connection().connection.driver_connection):
-            raise WrongUse("the engine is in autocommit mode: remove the isolation level AUTOCOMMIT")
+            await self._run(self._inner.flush)  # take the locks for the caller's pending changes now
+        if self._is_autocommit() or self._is_manual_sqlite():
+            if not self._connection.in_transaction():
+                await self._run(self._connection.begin)  # a listener may send BEGIN
+            if not await is_open(self, self._driver_connection):
+                raise WrongUse(_AUTOCOMMIT)
 
-    async def commit(self) -> None:
+    # At its end, a session returns the connection to the pool. So the settings are restored before.
+
+    async def _commit(self) -> None:
+        await self.release()
         await self._run(self._inner.commit)
 
     async def rollback(self) -> None:
+        await self.release()
         await self._run(self._inner.rollback)
 
-    async def execute(self, sql: str, *values: str | int) -> int:
-        return await self._run(lambda: int(self._execute(sql, values).rowcount))
+    @asynccontextmanager
+    async def _autocommit(self) -> AsyncIterator[None]:
+        # Not through `execution_options`, which cannot be undone, and would replace the caller's.
+        connection = self._connection.connection.dbapi_connection
+        await self._run(lambda: self._connection.dialect.do_commit(self._connection.connection))
+        await self._run(lambda: set_autocommit(connection, True))
+        try:
+            yield
+        finally:
+            if not self._connection.invalidated:
+                await self._run(lambda: set_autocommit(connection, False))
 
-    async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
-        return await self._run(lambda: [tuple(row) for row in self._execute(sql, values)])
+    async def _execute(self, sql: str, values: Values) -> int:
+        with plain_statements(self._driver_connection):
+            return await self._run(lambda: int(self._send(sql, values).rowcount))
 
-    def _execute(self, sql: str, values: tuple[str | int, ...]) -> Any:
+    async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:
+        with plain_statements(self._driver_connection):
+            return await self._run(lambda: [tuple(row) for row in self._send(sql, values)])
+
+    def _send(self, sql: str, values: Values) -> Any:
         text, named = bind("named", sql, values)
         try:
-            return self._inner.execute(sqlalchemy.text(text), named)
+            return self._connection.execute(sqlalchemy.text(text), named)
         except IntegrityError as error:
             raise RowExists(str(error.orig)) from error
-
-    async def command(self, sql: str) -> None:
-        await self._run(lambda: self._command(sql))
-
-    def _command(self, sql: str) -> None:
-        self._inner.rollback()
-        options = {"isolation_level": "AUTOCOMMIT"}
-        if isinstance(self._inner, Session):
-            connection = self._inner.connection(execution_options=options)
-        else:
-            connection = self._inner.execution_options(**options)
-        connection.exec_driver_sql(sql)
-        self._inner.rollback()
-        if not isinstance(self._inner, Session):  # a session resets its isolation level by itself
-            self._inner.execution_options(isolation_level=self._inner.default_isolation_level)
-
-    async def limit_lock_waits(self) -> None:
-        if not self.is_mysql:  # MySQL would keep the limit after the connection returns to its pool
-            await super().limit_lock_waits()
 
     async def disconnect(self) -> None:
         await self._run(self._inner.invalidate)
@@ -112,13 +177,18 @@ class Alchemy(Database):
     # Savepoints go through SQLAlchemy, so that a session also rolls back the state of its objects.
 
     async def set_savepoint(self) -> None:
-        self._savepoint = await self._run(self._inner.begin_nested)
+        with plain_statements(self._driver_connection):
+            self._savepoint = await self._run(self._inner.begin_nested)
+            if isinstance(self._inner, Session):
+                await self._run(self._inner.connection)  # it would send SAVEPOINT only when it is used
 
     async def release_savepoint(self) -> None:
-        await self._run(self._savepoint.commit)
+        with plain_statements(self._driver_connection):
+            await self._run(self._savepoint.commit)
 
     async def roll_back_to_savepoint(self) -> None:
-        await self._run(self._savepoint.rollback)
+        with plain_statements(self._driver_connection):
+            await self._run(self._savepoint.rollback)
 
     async def do(self, work: Work) -> Any:
         self._inner.commit = self._inner.rollback = _refuse
@@ -144,12 +214,13 @@ def _refuse() -> NoReturn:
     )
 
 
+def _synchronous(handle: Any) -> Any:
+    """Return what is behind an AsyncSession or AsyncConnection, whose module needs greenlet; else None."""
+    return getattr(handle, "sync_session", None) or getattr(handle, "sync_connection", None)
+
+
 def recognize(connection: Any) -> Alchemy | None:
     """Return an adapter if `connection` is a SQLAlchemy connection or session."""
     if isinstance(connection, sqlalchemy.Connection | Session):
-        return Alchemy(connection, connection)
-    # An AsyncSession or an AsyncConnection. Their module cannot be imported where greenlet is missing.
-    for name in ("sync_session", "sync_connection"):
-        if inner := getattr(connection, name, None):
-            return AsyncAlchemy(connection, inner)
-    return None
+        return Alchemy(connection)
+    return AsyncAlchemy(connection) if _synchronous(connection) else None

@@ -1,0 +1,70 @@
+"""What the adapters for a driver's or SQLAlchemy's connection share: it stays the caller's.
+
+A connection may arrive with a transaction open, in which the caller has run `SET search_path`, `SET LOCAL
+ROLE` or the like. PostgreSQL discards all of those at a rollback, and the local ones at a commit. So the
+first transaction continues the caller's, and each further one, such as a retry, gets a new connection from
+the source, which makes its settings again.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+from .base import Database
+from .drivers import has_failed
+from .errors import WrongUse
+from .settings import acting_as, current_role
+
+
+class Borrowed(Database):
+    """A connection that may carry the caller's settings."""
+
+    _has_setup: bool = False
+    """Whether the last transaction began with statements of the caller, which the next one needs too."""
+    _driver_connection: Any = None
+
+    async def begin(self) -> None:
+        if self._has_setup and self.reopen is not None:
+            await self.release()
+            self._attach(await self.reopen())
+            self._has_setup = False
+        await self._begin()
+
+    async def restart(self) -> None:
+        if not self._has_setup and not self.is_sqlite:  # SQLite has only one writer
+            await super().restart()
+        elif self.is_mysql:
+            await self.execute("ROLLBACK")  # a session keeps its connection, and MySQL keeps all settings
+
+    async def commit(self) -> None:
+        if has_failed(self._driver_connection):
+            raise WrongUse("a statement has failed and its error was ignored, so nothing can be committed")
+        await self._commit()
+
+    async def command(self, sql: str) -> None:
+        await self.rollback()
+        await self.begin()
+        try:
+            role = await current_role(self) if self.is_postgres and self._has_setup else ""
+            async with self._autocommit(), acting_as(self, role):
+                await self.execute(sql)
+        finally:
+            await self.rollback()
+            self.close()
+
+    @abstractmethod
+    def _attach(self, connection: Any) -> None:
+        """Use this connection from now on."""
+
+    @abstractmethod
+    async def _begin(self) -> None:
+        """Begin a transaction, or continue the caller's and set `_has_setup`."""
+
+    @abstractmethod
+    async def _commit(self) -> None: ...
+
+    @abstractmethod
+    def _autocommit(self) -> AbstractAsyncContextManager[None]:
+        """Commit the transaction, which has not written, and run the block's statements outside any."""

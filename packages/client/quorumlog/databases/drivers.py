@@ -1,0 +1,93 @@
+"""The state of a driver's connection. PEP 249 leaves it out, so each driver has its own attributes for it."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any, Final
+
+_LIBPQ_IN_ERROR: Final = 3
+_MYSQL_IN_TRANSACTION: Final = 1
+
+
+async def completed(result: Any) -> Any:
+    """Return the result of a driver's method, and await it first if the driver is asynchronous."""
+    return await result if inspect.isawaitable(result) else result
+
+
+def is_autocommit(connection: Any) -> bool:
+    """Return whether the connection is in autocommit mode. SQLite's `isolation_level=None` does not count."""
+    if hasattr(connection, "get_autocommit"):  # PyMySQL, mysqlclient, aiomysql
+        return bool(connection.get_autocommit())
+    return _autocommit(connection) == 1  # sqlite3 has -1 for its default mode
+
+
+def is_always_in_transaction(connection: Any) -> bool:
+    """Return whether this is sqlite3 with `autocommit=False`, which begins a transaction after each one."""
+    return _autocommit(connection) is False
+
+
+def _autocommit(connection: Any) -> Any:
+    if type(connection).__module__.startswith("aiosqlite"):  # which does not pass the attribute on
+        with suppress(sys.modules["sqlite3"].ProgrammingError):  # it is restricted to its own thread
+            return getattr(connection._conn, "autocommit", None)
+    return getattr(connection, "autocommit", None)
+
+
+def set_autocommit(connection: Any, value: bool) -> Any:
+    """Turn autocommit on or off. If the driver is asynchronous, await the result."""
+    if hasattr(connection, "set_autocommit"):  # psycopg
+        return connection.set_autocommit(value)
+    if callable(connection.autocommit):  # PyMySQL, mysqlclient
+        return connection.autocommit(value)
+    connection.autocommit = value
+    return None
+
+
+def is_in_transaction(connection: Any) -> bool:
+    """Return whether the driver knows of an open transaction. Those for MySQL may miss one."""
+    if hasattr(connection, "is_in_transaction"):  # asyncpg
+        return bool(connection.is_in_transaction())
+    return bool(
+        getattr(connection, "in_transaction", False)  # sqlite3, MySQL Connector
+        or getattr(connection, "_in_transaction", False)  # pg8000
+        or _libpq_status(connection)
+        or getattr(connection, "server_status", 0) & _MYSQL_IN_TRANSACTION  # PyMySQL, aiomysql
+    )
+
+
+def has_failed(connection: Any) -> bool:
+    """Return whether PostgreSQL has aborted the transaction, and would answer COMMIT by rolling back.
+
+    asyncpg does not tell.
+    """
+    is_failed_in_pg8000 = getattr(connection, "_transaction_status", None) == b"E"
+    return is_failed_in_pg8000 or _libpq_status(connection) == _LIBPQ_IN_ERROR
+
+
+def _libpq_status(connection: Any) -> int:
+    return int(getattr(getattr(connection, "info", None), "transaction_status", 0))  # psycopg, psycopg2
+
+
+@contextmanager
+def overridden(target: Any, **options: Any) -> Iterator[None]:
+    """Set those of the attributes that a connection or cursor has, and restore them afterwards."""
+    before = {name: getattr(target, name) for name in options if hasattr(target, name)}
+    for name in before:
+        setattr(target, name, options[name])
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            setattr(target, name, value)
+
+
+def plain_statements(connection: Any) -> AbstractContextManager[None]:
+    """Suspend the options that are meant for the service's own statements.
+
+    psycopg prepares a statement that it has seen five times, which fails behind pgbouncer. sqlite3 passes
+    all text through its `text_factory`.
+    """
+    return overridden(connection, prepare_threshold=None, text_factory=str)

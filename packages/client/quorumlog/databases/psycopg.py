@@ -1,0 +1,64 @@
+"""The adapter for psycopg 3, whose asynchronous connections have the same methods as its synchronous ones."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import psycopg
+from psycopg.rows import tuple_row
+
+from .dbapi import DbApi
+from .errors import WrongUse
+from .open_work import TRANSACTION_OPEN
+
+_RAW_CURSORS: Final = tuple(
+    vars(psycopg)[name] for name in {"RawCursor", "AsyncRawCursor"} & {*vars(psycopg)}
+)
+"""Cursors with PostgreSQL's own parameter markers, since psycopg 3.2."""
+
+
+class Psycopg(DbApi):
+    """A psycopg connection. The work gets a cursor, of the class and with the rows that the service chose."""
+
+    async def _begin(self) -> None:
+        if self._is_in_block and self.reopen is None:
+            raise WrongUse(TRANSACTION_OPEN)
+        await super()._begin()
+
+    async def _commit(self) -> None:
+        if self._is_in_block:  # which the source has opened for SET LOCAL, and in which `commit` is forbidden
+            self._has_savepoint = False
+            await self.execute("COMMIT")
+        else:
+            await super()._commit()
+
+    async def rollback(self) -> None:
+        if self._is_in_block and not self._has_savepoint:
+            await self.execute("ROLLBACK")
+        else:
+            await super().rollback()
+
+    @property
+    def _is_in_block(self) -> bool:
+        """Whether this is inside `with connection.transaction()`."""
+        return bool(getattr(self._driver_connection, "_num_transactions", 0))
+
+    def _own_cursor(self) -> Any:
+        cursor = self._driver_connection.cursor(row_factory=tuple_row)
+        if not isinstance(cursor, _RAW_CURSORS):
+            return cursor
+        plain: Any = psycopg.AsyncCursor if self.is_asynchronous else psycopg.Cursor
+        return plain(self._driver_connection, row_factory=tuple_row)
+
+
+class AsyncPsycopg(Psycopg):
+    """An AsyncConnection. The work gets an AsyncCursor."""
+
+    is_asynchronous = True
+
+
+def recognize(connection: Any) -> Psycopg | None:
+    """Return an adapter if `connection` is an open psycopg connection."""
+    if isinstance(connection, psycopg.AsyncConnection):
+        return AsyncPsycopg(connection, psycopg)
+    return Psycopg(connection, psycopg) if isinstance(connection, psycopg.Connection) else None
