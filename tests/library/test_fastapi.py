@@ -31,6 +31,7 @@ from starlette.authentication import AuthCredentials, requires
 
 from quorumlog import Refused, fastapi_participant
 from quorumlog.databases.base import RowExists
+from quorumlog.xa import Branch
 from tests.library.bank import START, Bank
 from tests.library.web import Reply, Request, ask_asgi
 
@@ -269,6 +270,19 @@ def test_an_asynchronous_participant(bank: Bank) -> None:
     assert sent == ["ann"]
 
 
+def test_no_background_task_in_an_xa_branch(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def only_work(branch: Any, database: Any, work: Any) -> Any:  # SQLite cannot prepare
+        return work(None)
+
+    monkeypatch.setattr(Branch, "call_on", only_work)
+
+    def work(cursor: Cursor, tasks: BackgroundTasks) -> None:
+        tasks.add_task(pytest.fail, "the work is not committed")
+
+    status, text = ask(serve(bank.connect, work), more="&phase2_url=http://shop/do", kind="xa")
+    assert (status, "BackgroundTasks cannot be used in an XA branch" in text) == (400, True)
+
+
 def test_starlettes_guard_above(bank: Bank) -> None:
     app = FastAPI()
     app.post("/do")(requires("pay")(fastapi_participant(bank.connect)(between)))
@@ -280,6 +294,8 @@ def test_starlettes_guard_above(bank: Bank) -> None:
 
 
 def own_session(session: User, count: int) -> None: ...
+def own_session_and_default(session: User, count, unit=1) -> None: ...
+def own_session_and_query(session: User, count: int, unit: str) -> None: ...
 def second_body(cursor: Cursor, count: int, note: str = Body()) -> None: ...
 def undefined(cursor: Cursor, user: Annotated[EmailStr, Depends(logged_in)]) -> None: ...
 def hiding(inner: Any) -> Any:
@@ -290,6 +306,8 @@ def hiding(inner: Any) -> Any:
     ("work", "message"),
     [
         (own_session, "is the handle of the barrier's transaction"),
+        (own_session_and_default, "is the handle of the barrier's transaction"),
+        (own_session_and_query, "is the handle of the barrier's transaction"),
         (second_body, "the body is the payload"),
         (undefined, "uses a name that does not exist"),
         (hiding(last), "hides the dependencies of last"),

@@ -8,8 +8,9 @@ from __future__ import annotations
 import logging
 import os
 import re
+import sys
 import warnings
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from urllib.parse import urlsplit
@@ -244,18 +245,27 @@ class Coordinator:
             return Barrier(message.gid, message.KIND, "00", "msg").was_committed(connect)
 
         try:
-            answer = await self._io.call(commit)
+            answer = await self._use(connect, commit)
         except Exception as error:
             # If the connection breaks during the commit, it is unknown whether it succeeded.
-            if not await self._io.call(was_committed):
+            if not await self._use(connect, was_committed):
                 await self._abort(message, error)
                 raise
-            answer = await self._io.call(commit)
+            answer = await self._use(connect, commit)
         try:
             await self._post("submit", message.to_wire())
         except (Unavailable, OutcomeUnknown):
             logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
         return answer
+
+    async def _use(self, connect: Source, function: Callable[[], Any]) -> Any:
+        """Return the result of a function that uses the database `connect`. It blocks no event loop."""
+        if isinstance(self._io, LoopIo) and "django.db" in sys.modules:
+            from .databases import django
+
+            if django.recognize(connect) is not None:
+                return await django.in_request_thread(function)
+        return await self._io.call(function)
 
     async def find(self, gid: str) -> Found | None:
         """Return the state of the transaction with the id `gid`; None if the coordinator does not know it.

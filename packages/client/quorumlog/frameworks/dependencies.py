@@ -96,7 +96,7 @@ class Dependencies:
             handle = next(each for each in function.parameters if each.name == self._handles[0])
             return Roles(handle, roles.handle, [*filter(None, [roles.payload]), *roles.others])
         first = function.parameters[0] if function.parameters else None
-        if roles.payload is None and first and _is_a(type(_marker(first)), _fastapi("params", "Depends")):
+        if first is not None and _marker(first, "Depends") is not None and not _has_other_handle(roles):
             raise TypeError(
                 f"the first parameter of {function.name} is the handle of the barrier's transaction, and"
                 " cannot have a dependency of its own. Pass that dependency to fastapi_participant(...), or"
@@ -163,6 +163,13 @@ def _annotated_marker(annotation: Any, *kinds: str) -> Any:
     classes = _fastapi("params", *kinds or ("Depends", "Param"))
     metadata = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
     return next((each for each in reversed(metadata) if isinstance(each, classes)), None)
+
+
+def _has_other_handle(roles: Roles) -> bool:
+    """Return whether the parameters after a dependency are clearly a handle and a payload."""
+    if roles.handle is None or roles.payload is None or not is_required(roles.payload):
+        return False
+    return roles.handle.annotation is Any or not is_scalar(roles.handle.annotation)
 
 
 def _hidden_function(function: Function) -> str:
