@@ -19,7 +19,7 @@ class Clock:
     """Milliseconds of activity since the first transaction. The clock is monotonic."""
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
-        self._monotonic_s = monotonic_s
+        self.monotonic_s = monotonic_s
         self.last_stored = 0
         """The last value from the store. The clocks of nodes differ a little, but this is a lower bound for
         the clock of every node that reads what this node writes now."""
@@ -27,16 +27,16 @@ class Clock:
         self._seen_s = monotonic_s()
 
     def now(self) -> int:
-        silence_ms = int((self._monotonic_s() - self._seen_s) * 1000)  # inlined: called 8 times per saga
+        silence_ms = int((self.monotonic_s() - self._seen_s) * 1000)  # inlined: called 8 times per saga
         return self._last + (silence_ms if silence_ms < EXTRAPOLATION_MS_MAX else EXTRAPOLATION_MS_MAX)
 
     def silence_ms(self) -> int:
         """Return the time since the last value from the store."""
-        return int((self._monotonic_s() - self._seen_s) * 1000)
+        return int((self.monotonic_s() - self._seen_s) * 1000)
 
     def observe(self, value: int, age_ms: int = 0) -> None:
         """Synchronize with a value that was written to the store `age_ms` ago, without going backwards."""
         before = self.now()
         self.last_stored = self._last = value
-        self._seen_s = self._monotonic_s() - max(age_ms, 0) / 1000
+        self._seen_s = self.monotonic_s() - max(age_ms, 0) / 1000
         self._last += max(before - self.now(), 0)

@@ -81,6 +81,8 @@ class Tools:
     node: str
     """The name of this member, for the timeline."""
     counts: Counts = field(default_factory=Counts)
+    outdated_members: Callable[[], Sequence[str]] = tuple
+    """Returns the names of the members whose release cannot read the journals of workflows."""
 
 
 class EndedAttempt(NamedTuple):

@@ -38,7 +38,7 @@ from coordinator.transaction import (
     TransactionOutcome,
 )
 
-VERSION: Final = 4
+VERSION: Final = 5
 V_PLAIN: Final = 1
 """A state that holds all its calls. Release c5f6273 can read only this version."""
 V_CALL_LOG: Final = 2
@@ -49,6 +49,9 @@ check-back or a redirect. It may have a call log. An executor of that release le
 V_WORKFLOW: Final = 4
 """A workflow (`coordinator.storage.workflows`), even a finished one: an executor of release c5f6273 would
 remove its result too early."""
+V_JOURNAL: Final = 5
+"""An unfinished workflow with a journal (`coordinator.storage.journals`). A node of release 7a785aa would
+hand it to a worker without its steps."""
 
 WORKFLOW: Final = "workflow"
 """The name under which the result of a whole workflow is stored, beside those of branches."""
@@ -118,7 +121,7 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
 
 def _version(transaction: Transaction) -> int:
     if transaction.model == "workflow":
-        return V_WORKFLOW
+        return V_JOURNAL if transaction.has_journal and not transaction.status.is_final else V_WORKFLOW
     is_over = transaction.status.is_final and not transaction.running()
     return V_PLAIN if is_over or not _has_new_calls(transaction) else V_NEW_CALLS
 
@@ -254,6 +257,7 @@ def transaction_from(
         is_stopped=state.get("stopped", False),
         owner=state.get("owner", 0),
         last_error=state.get("trouble", ""),
+        has_journal=state["v"] == V_JOURNAL,
     )
 
 

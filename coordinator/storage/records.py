@@ -15,6 +15,7 @@ from typing import Any, Final
 from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.encoding import (
     V_CALL_LOG,
+    V_JOURNAL,
     V_PLAIN,
     V_WORKFLOW,
     attempt_from,
@@ -165,7 +166,7 @@ async def read(kv: KV, gid: str) -> Stored | None:
     if found is None:
         return None
     state = decode_state(gid, found)
-    is_whole = state["v"] in (V_PLAIN, V_WORKFLOW) and state["model"] not in TWO_PHASE
+    is_whole = state["v"] in (V_PLAIN, V_WORKFLOW, V_JOURNAL) and state["model"] not in TWO_PHASE
     if is_whole and "passes_results" not in state.get("options", ()):
         request = await kv.get(request_key(gid))  # never changes
         if request is not None:

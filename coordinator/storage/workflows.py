@@ -1,14 +1,15 @@
-"""What is stored of workflows, beside what all transactions have (`coordinator.storage.records`).
+"""What is stored of workflows, beside their transactions (`records.py`) and their journals (`journals.py`).
 
-    quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, and its result
-    quorumlog/tx/service/NAME/run/GID            unfinished: which process runs it
-    quorumlog/tx/service/NAME/queue/FUNCTION     with limits: which of its workflows have begun
-    quorumlog/tx/service/NAME/event/GID/EVENT    what others have told an unfinished workflow
-    quorumlog/tx/service/NAME/process/ID         renewed by each process of a service while it lives
+    quorumlog/tx/service/NAME/run/GID            the state of an unfinished workflow
+    quorumlog/tx/service/NAME/queue/FUNCTION     with limits: which of its workflows have a slot
+    quorumlog/tx/service/NAME/process/ID         the lease of a worker, which its heartbeats renew
     quorumlog/tx/schedule/NAME                   when a workflow begins by itself
 
-The revision of `run` is the *claim* of a process to a workflow. Each of its writes compares that. So a
-process that was replaced, or whose workflow an operator has ended, can store nothing.
+A workflow gets a journal when a worker that can read one first has it. Until then, and with DTM's clients, it
+uses these keys:
+
+    quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, and its result
+    quorumlog/tx/service/NAME/event/GID/EVENT    its mailbox: an event that was sent to it
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from coordinator.cron import Missed
@@ -52,16 +54,15 @@ def outcome_key(gid: str, key: CallKey) -> str:
     return f"{keys.group(gid)}outcome/{keys.escape(key.branch_id)}/{keys.escape(key.op)}"
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
-    """Who runs an unfinished workflow."""
+class Run(NamedTuple):
+    """The state of an unfinished workflow (`coordinator.workflows.machine`)."""
 
     process: str
-    """Its id; "" if nobody runs it."""
+    """The worker that owns it; "" if none does."""
     starts: int = 1
-    """How many processes have run it, this one included."""
+    """How many workers have owned it, this one included. With a journal, this is the owner's claim."""
     tried: tuple[str, ...] = ()
-    """Processes that cannot continue it, because their code goes another way."""
+    """Workers that cannot resume it, because of nondeterminism or a bug in their code."""
     is_stopped: bool = False
     """Whether it waits for an operator."""
     queue: str = ""
@@ -72,9 +73,32 @@ class Run:
     """How many may begin in a minute; 0 for any number."""
     due: int = 0
     """If a schedule has begun it: for which time, in Unix time."""
+    parent: str = ""
+    """The workflow that waits for it."""
+    is_deadlocked: bool = False
+    """Whether it is queued behind parents that wait for their children."""
+    is_unread: bool = False
+    """Whether the coordinator has added something that the owner may not know yet."""
+    has_journal: bool = False
+    """The fields from here on are stored only with a journal."""
+    length: int = 0
+    """The number of entries in the journal."""
+    size: int = 0
+    """About how many bytes the entries of workers have."""
+    appended: int = 0
+    """The number of the owner's last request."""
+    is_aborting: bool = False
+    timers: Mapping[str, int] = MappingProxyType({})
+    """The timers that have not fired, with their deadlines in milliseconds of Unix time."""
+    expiries: int = 0
+    """How many owners' leases have expired since it last made progress."""
+    events: int = 0
+    event_bytes: int = 0
 
     def encode(self) -> bytes:
-        return encoding.encode(self)
+        names = self._fields if self.has_journal else self._fields[: self._fields.index("has_journal")]
+        fields = {name: value for name, value in zip(names, self, strict=False) if value}
+        return encoding.encode({"process": self.process, "starts": self.starts} | fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +149,26 @@ def new(gid: str, service: str, function: str, arguments: str) -> Transaction:
     return transaction
 
 
+class FunctionCall(NamedTuple):
+    """What a workflow was started with."""
+
+    service: str
+    function: str
+    arguments: str
+    """As JSON."""
+
+
+def call_of(transaction: Transaction) -> FunctionCall | None:
+    """Return what `new` has stored; None for a tombstone, a workflow of DTM's clients or another model."""
+    if transaction.model != "workflow" or transaction.branches or transaction.status is Status.PREPARED:
+        return None
+    try:
+        known = encoding.decode(transaction.custom_data.encode())
+        return FunctionCall(known["service"], known["name"], known["arguments"])
+    except (ValueError, KeyError, TypeError):
+        return None
+
+
 @dataclass(frozen=True, slots=True)
 class Queue:
     """What has begun of a function with limits."""
@@ -147,9 +191,14 @@ def queue_key(service: str, function: str) -> str:
     return f"{SERVICES}{keys.escape(service)}/queue/{keys.escape(function)}"
 
 
+_RUN_FIELDS: Final = frozenset(Run._fields)
+
+
 def run(value: bytes) -> Run:
-    fields = _known(Run, encoding.decode(value))
-    return Run(**fields | {"tried": tuple(fields.get("tried", ()))})
+    fields = {name: value for name, value in encoding.decode(value).items() if name in _RUN_FIELDS}
+    if "tried" in fields:
+        fields["tried"] = tuple(fields["tried"])
+    return Run(**fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +253,16 @@ async def steps(kv: KV, gid: str) -> list[Step]:
     prefix = keys.group(gid) + "outcome/"
     found = map(_step, await kv.range(prefix, prefix_end(prefix)))
     return sorted(found, key=lambda step: step.revision)
+
+
+async def mailbox(kv: KV, service: str, gid: str) -> list[tuple[str, str]]:
+    """Return the names and data of the events in a workflow's mailbox that it has not received, in order."""
+    prefix = event_key(service, gid, "")
+    return [
+        (keys.unescape(item.key.removeprefix(prefix)), encoding.decode(item.value)["data"])
+        for item in sorted(await kv.range(prefix, prefix_end(prefix)), key=lambda item: item.revision)
+        if item.value != RECEIVED
+    ]
 
 
 async def result(kv: KV, stored: Stored) -> str:

@@ -1,14 +1,32 @@
-"""The coordinator's side of workflows. Workers, which the code calls processes, run the functions.
+"""The coordinator's side of workflows: their journals, and who owns them. Workers run the functions.
 
-    ownership    claims, heartbeats, the outcomes of steps, and events
-    services     each service's workers, workflows and queues, in memory
+    machine      the state machine of one workflow, as pure functions
+    store        reads a state, and writes a decision on condition that the state is unchanged
+    requests     starts, claims, appends, events and operators' actions
+    heartbeats   renews leases, and tells workers what to ask about
+    leases       decides when a lease has expired
+    index        workers, workflows and queues in memory, for hints
+    deadlocks    finds children that can never get a slot
     responses    what workers are answered
+    legacy       the adapter for workers of release 7a785aa
     dtm          workflows that are run by DTM's clients
 
 docs/internals/workflows.md has the design.
 """
 
-from coordinator.workflows.ownership import Workflows
-from coordinator.workflows.responses import Busy, Claim, Ended, News, Whereabouts
+from coordinator.workflows.machine import Append
+from coordinator.workflows.requests import Start, Worker, Workflows
+from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
 
-__all__ = ["Busy", "Claim", "Ended", "News", "Whereabouts", "Workflows"]
+__all__ = [
+    "Append",
+    "Appended",
+    "Busy",
+    "Claimed",
+    "Ended",
+    "Start",
+    "Taken",
+    "Whereabouts",
+    "Worker",
+    "Workflows",
+]

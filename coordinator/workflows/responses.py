@@ -5,19 +5,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from coordinator.storage.workflows import Step
+from coordinator.storage.journals import Entry
+from coordinator.storage.workflows import Run
 from coordinator.transaction import Transaction
 
 
-class Claim(NamedTuple):
-    """The right to run a workflow, and what it has done."""
+class Claimed(NamedTuple):
+    """The worker owns the workflow."""
 
-    revision: int
-    start: int
+    run: Run
     transaction: Transaction
-    steps: Sequence[Step]
-    due: int = 0
-    """As `Run.due`."""
+    revision: int
+    """That of the stored `run`."""
+
+
+class Appended(NamedTuple):
+    """The worker still owns the workflow."""
+
+    run: Run
+    entries: Sequence[Entry]
+    """Those that this request has added at the end of the journal."""
 
 
 class Ended(NamedTuple):
@@ -27,21 +34,29 @@ class Ended(NamedTuple):
 
 
 class Busy(NamedTuple):
-    """Another process runs the workflow."""
+    """Another worker owns the workflow, or it is queued or halted."""
 
     trouble: str = ""
-    """Why none can go on, or only one with other code."""
+    """If this worker must not resume it: why."""
+
+
+class Taken(NamedTuple):
+    """The id belongs to a workflow of the same function, whose arguments have another text."""
+
+    arguments: str
 
 
 class News(NamedTuple):
-    """What a process wants to know."""
+    """Hints for a worker. It learns the truth by asking about each workflow."""
 
     free: list[str]
-    """Workflows that it can take over."""
-    events: list[tuple[str, str]]
-    """Events for its own workflows: the id, and the name of the event."""
+    """Workflows that it can claim."""
+    suspects: list[str]
+    """The same, but they may be what killed their workers."""
+    changed: list[str]
+    """Its own that have new entries, or that it has lost."""
     ended: list[str]
-    """Those that it waits for, and that have ended, or need a person; its own that another process has."""
+    """Those that it waits for, and that have ended or halted."""
 
 
 class Whereabouts(NamedTuple):
@@ -49,6 +64,6 @@ class Whereabouts(NamedTuple):
 
     service: str
     process: str
-    """"" if no process runs it."""
+    """The worker; "" if none runs it."""
     waits_for: Literal["", "operator", "turn"] = ""
-    """What it needs before a process can run it."""
+    """What it needs before a worker can run it."""

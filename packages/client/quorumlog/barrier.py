@@ -57,6 +57,9 @@ Json: TypeAlias = Any
 ANSWER_BYTES_MAX: Final = 65_535
 """The size limit of a result as JSON: that of a TEXT column in MySQL."""
 
+ACTION_DONE: Final = "action_done"
+"""The query parameter with which a workflow says that the action of a compensation has succeeded."""
+
 KEEP_S: Final = 90 * 24 * 3600
 
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
@@ -92,7 +95,9 @@ class Barrier:
     order, so a compensation must keep the same order as its action.
     """
 
-    def __init__(self, gid: str, trans_type: str, branch_id: str, op: str) -> None:
+    def __init__(
+        self, gid: str, trans_type: str, branch_id: str, op: str, *, action_done: bool = False
+    ) -> None:
         """Create the barrier of one request.
 
         Args:
@@ -101,6 +106,8 @@ class Barrier:
             branch_id: The id of the step within it, such as "01", up to 128 characters.
             op: The operation, such as "action", "compensate", "try", "confirm" or "cancel", up to 45
                 characters.
+            action_done: For a compensation: whether its caller knows that the action has succeeded. Then it runs
+                even if `forget` has deleted the action's row.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
@@ -109,6 +116,7 @@ class Barrier:
         self._trans_type = check_name("trans_type", trans_type, 45)
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
+        self._is_action_done = action_done
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
         self.has_worked = False
@@ -125,7 +133,10 @@ class Barrier:
         Raises:
             ValueError: A parameter is missing or invalid, or has conflicting values.
         """
-        return cls(*(parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")))
+        gid, trans_type, branch_id, op = (
+            parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")
+        )
+        return cls(gid, trans_type, branch_id, op, action_done=parameter(query, ACTION_DONE) == "1")
 
     def call(self, connection: Source, work: Work) -> Any:
         """Run `work` in a new database transaction and commit, unless the barrier says to skip it.
@@ -219,6 +230,9 @@ class Barrier:
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
         action = _COMPENSATES.get(self._op)
+        if action is not None and action not in rows and self._is_action_done:
+            rows[action] = _Row(action)
+            await self._insert(database, action, rows[action])  # a late duplicate must not run again
         if action is not None and (action not in rows or rows[action].reason != action):
             if action not in rows:
                 await self._insert(database, action, _Row(self._op))

@@ -74,6 +74,7 @@ class Nodes:
         """The URL that answered last comes first."""
         self._headers = _JSON | ({"Authorization": f"Bearer {token}"} if token else {})
         self._timeout_s = timeout_s
+        self.attempt_timeout_s = ANSWER_TIMEOUT_S
         self._http = HttpClient(io)
         self._is_outage_logged = False
         """Whether an outage has been logged, and no node has responded since."""
@@ -96,9 +97,9 @@ class Nodes:
         """Post to DTM's API about the transaction `body["gid"]`. Raises Unavailable or OutcomeUnknown."""
         return await self._request("POST", _API + path, body["gid"], body=json.dumps(body))
 
-    async def post_native(self, path: str, body: Mapping[str, Any]) -> Reply:
-        """Post to the coordinator's native API. Raises Unavailable or OutcomeUnknown."""
-        return await self._request("POST", path, body.get("gid", ""), body=json.dumps(body))
+    async def post_native(self, path: str, body: str, gid: str = "") -> Reply:
+        """Post JSON to the coordinator's native API. Raises Unavailable or OutcomeUnknown."""
+        return await self._request("POST", path, gid, body=body)
 
     async def call(
         self,
@@ -126,7 +127,7 @@ class Nodes:
         while True:
             is_unreachable = True
             for url in self._urls:
-                timeout_s = min(deadline - self._io.now(), ANSWER_TIMEOUT_S)
+                timeout_s = min(deadline - self._io.now(), self.attempt_timeout_s)
                 if timeout_s <= 0:
                     kind = OutcomeUnknown if was_sent else Unavailable
                     raise kind(gid, f"no definite answer before the timeout. Last error: {problem}")
@@ -140,10 +141,12 @@ class Nodes:
                 if _is_definite(reply):
                     self._urls = (url, *(other for other in self._urls if other != url))
                     return reply
-                was_sent |= reply.was_sent
+                was_sent |= reply.was_sent and reply.status not in (404, 429)  # these were refused
                 is_unreachable &= reply.is_unreachable
                 if reply.status or not is_answered:  # a server's message is more useful than a network error
                     problem = f"{url}: {message_of(reply)}"
+                    if reply.status == 404:
+                        problem += ". Upgrade the nodes before the library"
                     is_answered = reply.status > 0
             if not is_answered and not self._is_outage_logged:
                 self._is_outage_logged = True

@@ -14,6 +14,7 @@ The sender enforces the rule by decoding what it has encoded, and comparing.
 
 from .adapters import has_model, is_converted
 from .codec import UNKNOWN, InvalidValue, NotStorable, from_json, to_json
+from .equality import is_model
 from .signatures import parameter_types, result_type, signature_of
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "from_json",
     "has_model",
     "is_converted",
+    "is_model",
     "parameter_types",
     "result_type",
     "signature_of",

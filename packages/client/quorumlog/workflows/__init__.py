@@ -1,21 +1,42 @@
 """Durable workflows: functions that resume after a crash, by replaying the recorded results of their steps.
 
 A *worker* is a process of your service that runs workflows. The coordinator keeps each workflow's *journal*,
-the outcomes of its steps, and decides which worker owns it.
+and decides which worker owns it. docs/internals/workflows.md has the design.
 
-    service.py    `Workflows`: the worker, with its heartbeat and the workflows that it owns
-    run.py        `Run`: the steps that a workflow can execute
-    execution.py  replay, retries and compensation
-    journal.py    the protocol with the coordinator
-    blocking.py   the same API for programs without asyncio
-    threads.py    runs their workflow functions in threads
-    steps.py      the thread pool for steps that block
-    places.py     limits how many workflows run concurrently in a worker
-    arguments.py  encodes arguments and results by their annotations
+The API:
+
+    service.py     `Workflows` and `Workflow`
+    run.py         `Run`: the steps that a workflow can execute
+    options.py     limits and schedules
+    blocking.py    the same API for programs without asyncio
+
+One workflow:
+
+    execution.py   runs its function, and ends, rolls back or halts it
+    replay.py      hands the entries of its journal to the function, in order
+    journal.py     appends and fetches entries; entries.py defines them
+    scopes.py      what the function has asked for; branches.py runs concurrent branches
+    attempts.py    executes and retries a step
+    health.py      reports whether it needs attention
+    identity.py    detects changed steps
+    arguments.py   encodes arguments and results; refusals.py does so for refusals
+    snapshots.py   keeps a step's arguments for its compensation
+    children.py    links a child workflow to its parent
+    signals.py     the exceptions that stop it
+    legacy.py      converts what release 7a785aa has stored
+
+One worker:
+
+    worker.py      its lease, its claims, and the callers that wait for results
+    connection.py  sends the commands of all its workflows in batches
+    world.py       the clock, threads and other services
+    steps.py       the thread pool for steps that block
+    threads.py     runs blocking workflow functions in threads
+    places.py      limits how many workflows run concurrently
 """
 
 from .blocking import SyncRun, SyncWorkflow, SyncWorkflows
-from .journal import Schedule
+from .options import Schedule
 from .run import Run
 from .service import Workflow, Workflows
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from hashlib import sha256
 from itertools import chain, repeat
 from typing import Any
 
@@ -16,10 +18,20 @@ class HasFunction:
     function: Callable[..., Any]
 
 
+def workflow_of(function: Callable[..., Any]) -> HasFunction | None:
+    """Return the workflow of which a function is a method, such as `pack` for `pack.run`."""
+    while isinstance(function, partial) and not hasattr(function, "__wrapped__"):
+        function = function.func
+    owner = getattr(getattr(function, "__wrapped__", function), "__self__", None) or getattr(
+        function, "__self__", None
+    )
+    return owner if isinstance(owner, HasFunction) else None
+
+
 def step_result_type(function: Callable[..., Any]) -> Any:
     """Return the annotation of a step's result. For `child.run`, it is that of the child's function."""
-    owner = getattr(function, "__self__", None)
-    return result_type(owner.function if isinstance(owner, HasFunction) else function)
+    workflow = workflow_of(function)
+    return result_type(workflow.function if workflow else function)
 
 
 def undo_result_type(undo: Callable[..., Any], of_step: Any) -> Any:
@@ -55,6 +67,31 @@ def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any]
     return _map_arguments(
         function, args, kwargs, lambda value, _, annotation: decode_result(json.dumps(value), annotation)
     )
+
+
+def fingerprint(function: Callable[..., Any], text: str) -> str:
+    """Return a hash of encoded arguments that does not depend on the order of keys, or on which are named."""
+    args, kwargs = json.loads(text)
+    try:
+        arguments: Any = signature_of(function).bind(None, *args, **kwargs).arguments
+    except TypeError:
+        arguments = [args, kwargs]
+    return sha256(json.dumps(arguments, sort_keys=True).encode()).hexdigest()[:32]
+
+
+def are_equal_arguments(function: Callable[..., Any], first: str, second: str) -> bool:
+    """Return whether a function gets the same from two encoded calls, once its defaults are filled in."""
+
+    def bound(text: str) -> dict[str, Any]:
+        args, kwargs = decode_arguments(function, text)
+        arguments = signature_of(function).bind(None, *args, **kwargs)
+        arguments.apply_defaults()
+        return arguments.arguments
+
+    try:
+        return bound(first) == bound(second)
+    except (TypeError, ValueError):
+        return False
 
 
 def _map_arguments(

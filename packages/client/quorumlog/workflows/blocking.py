@@ -11,14 +11,16 @@ import asyncio
 import atexit
 import inspect
 import os
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
+from contextvars import Context, copy_context
 from functools import partial, wraps
-from threading import Lock, RLock, Thread
+from threading import Lock, RLock, Thread, get_ident
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, TypeVarTuple
 
+from ..databases import WrongUse
 from .arguments import HasFunction
-from .run import Run
+from .run import STEP_IN_STEP, Run
 from .service import Workflow, Workflows
 from .steps import may_wait_for
 from .threads import Waiting, in_thread
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from ..databases import Source
-    from .journal import Schedule
+    from .options import Schedule
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -62,7 +64,16 @@ class SyncRun:
     def __init__(self, run: Run, waiting: Waiting) -> None:
         """Internal: the worker creates it."""
         self._run = run
-        self._wait = waiting.wait
+        self._waiting = waiting
+        self._thread = get_ident()
+
+    def _wait(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        if get_ident() != self._thread:
+            coroutine.close()
+            raise WrongUse(
+                f"only the thread of its own function may use `run`. For concurrency use run.gather; {STEP_IN_STEP}"
+            )
+        return self._waiting.wait(coroutine)
 
     if TYPE_CHECKING:
         id: str
@@ -121,8 +132,7 @@ class SyncRun:
         """Run `functions` concurrently, and return their results as a tuple in the same order.
 
         Each runs in its own thread, and gets its own `SyncRun` as its only argument. If one raises, the
-        others execute no further step, and the exception is raised here. Raises TypeError if there is no
-        function.
+        others execute no further step, and the exception is raised here.
         """
         return self._wait(self._run.gather(*map(_as_coroutine, functions)))
 
@@ -131,18 +141,40 @@ class SyncRun:
 
         Each runs in its own thread, and gets its own `SyncRun` as its only argument. Indexes start at 0, and
         the order is the same on replay. If you leave the loop or one raises, the others execute no further
-        step. Raises TypeError if there is no function.
+        step.
         """
-        finished = self._run.as_finished(*map(_as_coroutine, functions))
+        return _Race(self._race(functions))
+
+    def _race(self, functions: Sequence[Callable[[SyncRun], Result]]) -> Iterator[tuple[int, Result]]:
+        async def start() -> AsyncGenerator[tuple[int, Result], None]:
+            return self._run.as_finished(*map(_as_coroutine, functions))
 
         async def following() -> tuple[int, Result] | None:
-            return await anext(finished, None)
+            return await anext(race, None)
 
+        race = self._wait(start())
         try:
             while found := self._wait(following()):
                 yield found
         finally:
-            self._wait(finished.aclose())
+            if get_ident() == self._thread:  # otherwise the garbage collector has come to an ended workflow
+                self._wait(race.aclose())
+
+
+class _Race(Iterator[Result]):
+    """An iterator that is closed when a `for` loop over it ends in any way, even if a variable refers to it."""
+
+    def __init__(self, results: Iterator[Result]) -> None:
+        self._results = results
+
+    def __next__(self) -> Result:
+        return next(self._results)
+
+    def __iter__(self) -> Iterator[Result]:
+        yield from self._results
+
+    def close(self) -> None:
+        self._results.close()  # type: ignore[attr-defined]
 
 
 def _as_coroutine(
@@ -152,7 +184,9 @@ def _as_coroutine(
 
     @wraps(function)
     async def called(run: Run, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        return await in_thread(lambda waiting: function(SyncRun(run, waiting), *args, **kwargs), run.listen)
+        return await in_thread(
+            lambda waiting: function(SyncRun(run, waiting), *args, **kwargs), run._execution.listen
+        )
 
     return called
 
@@ -315,16 +349,19 @@ class SyncWorkflows:
             TransactionError: The coordinator cannot be reached, or rejects this worker.
             RuntimeError: This was called inside a running event loop.
         """
-        self.opened()
+        self.opened(copy_context())
         return self
 
-    def opened(self) -> Workflows:
-        """Internal: return this process's running `Workflows`, after starting it if necessary."""
+    def opened(self, context: Context | None = None) -> Workflows:
+        """Internal: return this process's running `Workflows`, after starting it if necessary.
+
+        Its workflows get `context`. By default they get an empty one, and not that of the first request.
+        """
         _check_no_loop()
         with self._lock:
             if self._opened is None:
                 opened = self._flows.anew(THREADS_MAX)
-                _result(_begin(opened.__aenter__()))
+                _result((context or Context()).run(_begin, opened.__aenter__()))
                 self._opened = opened
                 atexit.register(self.close)
             return self._opened

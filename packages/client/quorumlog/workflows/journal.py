@@ -1,97 +1,29 @@
-"""The worker's protocol with the coordinator, which records each workflow's steps and tracks its owner.
-
-`HttpJournal` talks to a real coordinator. Tests may substitute an in-memory `Journal`.
-"""
+"""The owner's side of one workflow's journal: appends entries, and fetches those that others have added."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
+import asyncio
+import json
+import logging
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
-from ..errors import Rejected
-from ..nodes import Nodes, content_of, message_of
+from ..backoff import backoff_s
+from ..errors import TransactionError
+from . import legacy
+from .connection import Answer, Connection
+from .entries import Entry
+from .legacy import Legacy
+from .signals import Gone, Halted
 
+ENTRIES_MAX: Final = 500
+BYTES_MAX: Final = 400_000
+"""The most in one command, unless a single entry has more. Escaping may double it."""
+TIMER_S_MAX: Final = 3_600
+"""A long timer is checked this often, since this machine's clock may drift from the coordinator's."""
 
-class Replaced(Exception):
-    """The write was fenced: another worker owns the workflow now, or it has ended. Nothing was stored."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
-    """The recorded outcome of a step."""
-
-    branch: str
-    """The step id, such as 02."""
-    op: str
-    """`action`, or `compensate` for its compensation."""
-    kind: str
-    """The kind of step, usually the method of `Run` that executed it."""
-    name: str
-    """The name of the function that it called, or its URL."""
-    status: Literal["succeed", "failed"]
-    data: str
-    """The result as JSON, or the reason for the refusal."""
-    is_unsure: bool = False
-    """Refused, but an earlier attempt may have had an effect."""
-    undo: str = ""
-    """The name of its compensation, if any."""
-    revision: int = 0
-    """Increases in the order in which steps were recorded."""
-
-
-class Times(NamedTuple):
-    """A step's timing and number of attempts, for operators."""
-
-    began_unix_ms: int
-    ended_unix_ms: int
-    attempts: int
-
-
-class Limits(NamedTuple):
-    """The concurrency and rate limits of one function, across all workers. 0 means no limit."""
-
-    at_once: int = 0
-    per_minute: int = 0
-
-
-NO_LIMITS: Final = Limits()
-
-
-class Schedule(NamedTuple):
-    """When to start a workflow periodically. Pass it to `Workflow.schedule`.
-
-    Attributes:
-        cron: A cron expression such as `30 3 * * mon-fri`: minute, hour, day of the month, month and day of
-            the week. Also `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`, or an interval such as
-            `@every 10m`, which is due whenever Unix time is a multiple of it.
-        zone: An IANA time zone, such as "Europe/Berlin". Defaults to "UTC". A time that daylight saving skips
-            or repeats is due once.
-        missed: The catch-up policy after no worker, or no cluster, ran for over a minute: start only the
-            "last" missed run (the default), "all" of them, or "none".
-    """
-
-    cron: str
-    zone: str = "UTC"
-    missed: Literal["last", "all", "none"] = "last"
-
-
-class Claim(NamedTuple):
-    """A worker's right to run a workflow, with the history to replay. `number` is its fencing token."""
-
-    gid: str
-    number: int
-    start: int
-    """How many workers have run it, including this one."""
-    function: str
-    arguments: str
-    steps: Sequence[Step]
-    """What earlier workers have recorded, in order."""
-    rollback_reason: str = ""
-    is_aborting: bool = False
-    """Whether it has to be rolled back."""
-    due_unix_s: int = 0
-    """The scheduled time of this run; 0 if no schedule started it."""
+logger = logging.getLogger("quorumlog.workflows")
 
 
 class Ended(NamedTuple):
@@ -103,194 +35,179 @@ class Ended(NamedTuple):
     is_stopped: bool = False
     """Whether an operator stopped it without compensation."""
 
-
-class Busy(NamedTuple):
-    """The workflow cannot be claimed: another worker owns it, it is queued, or it is blocked."""
-
-    trouble: str = ""
-    """The last error, if the workflow is blocked until an operator intervenes."""
+    @classmethod
+    def of(cls, answer: Answer) -> Ended:
+        return cls(answer["status"] == "succeed", answer["text"], answer["stopped"])
 
 
-Found: TypeAlias = Claim | Ended | Busy
+class Reader(Protocol):
+    """Who gets the entries."""
+
+    def receive(self, entries: Sequence[Entry]) -> None:
+        """Take the next entries. This is called after each answer, also without any."""
+
+    def abandon(self) -> None:
+        """The claim is over: another worker has the workflow, or it has ended."""
+
+    def halt(self, error: Halted) -> None:
+        """The coordinator has refused a request."""
 
 
-class News(NamedTuple):
-    """The response to a heartbeat."""
+class Journal:
+    """Has at most one command in flight, and retries it until it is answered."""
 
-    free: Sequence[str]
-    """Workflows that this worker can take over."""
-    events: Sequence[tuple[str, str]]
-    """Events for this worker's workflows, as pairs of workflow id and event name."""
-    ended: Sequence[str]
-    """Awaited workflows that have ended, and this worker's own that it may have lost."""
+    def __init__(self, connection: Connection, gid: str, claimed: Answer, reader: Reader) -> None:
+        self.ended: Ended | None = None
+        self.is_closed = False
+        """Whether this worker can append nothing more."""
+        self._connection = connection
+        self._gid = gid
+        self._claimed = claimed
+        self._reader = reader
+        self._number: int = claimed["appended"]
+        self._seen = 0
+        self._entries: deque[Entry] = deque()
+        self._fields: dict[str, Any] = {}
+        """What else to send, once all entries are sent."""
+        self._is_stale = False
+        """Whether to ask for new entries, even if there is nothing to send."""
+        self._is_open = self._is_sending = False
+        self._sender: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether everything has been stored, and has come back."""
+        return not (self._is_sending or self._entries or self._fields)
 
-Stop: TypeAlias = Literal["", "here", "everywhere"]
-"""Where a workflow is blocked: on this worker only, or on all until an operator intervenes."""
+    async def open(self) -> tuple[Legacy, list[Entry]]:
+        """Return all that the journal has. From then on, the reader gets the new entries. Raises Gone."""
+        answer = self._claimed
+        found = [*answer["entries"]]
+        while len(found) < answer["length"]:
+            answer = await self._ask({"do": "append", "claim": self._claimed["claim"], "seen": len(found)})
+            if answer["is"] != "appended":
+                raise Gone
+            found += answer["entries"]
+        past = await self._read_legacy(found) if found and found[0]["kind"] == "converted" else Legacy()
+        self._seen, self._is_open = len(found), True
+        self._set_timer(answer)
+        entries = [*map(Entry.from_json, found)]
+        started = {entry.id for entry in entries if entry.kind == "timer"}
+        self._entries += (timer for timer in past.timers if timer.id not in started)
+        self._wake()
+        return past, entries
 
+    async def _read_legacy(self, found: Sequence[Mapping[str, Any]]) -> Legacy:
+        items: list[Mapping[str, Any]] = []
+        while True:
+            page = await self._ask({"do": "history", "offset": len(items)})
+            if page["is"] != "history":
+                raise Gone
+            items += page["items"]
+            if len(items) >= page["length"]:
+                return legacy.convert(items, found[0], is_aborting=found[1]["kind"] == "cancel")
 
-class Journal(Protocol):
-    """The coordinator, as a worker sees it.
+    def append(self, entry: Entry) -> None:
+        self._entries.append(entry)
+        self._wake()
 
-    Every method may raise Unavailable or OutcomeUnknown. All are idempotent, so retry them.
-    """
+    def drop_timers(self, timers: Sequence[str]) -> None:
+        if timers:
+            self._send(dropped_timers=[*self._fields.get("dropped_timers", ()), *timers])
 
-    async def begin(self, gid: str, function: str, arguments: str, limits: Limits = NO_LIMITS) -> Found:
-        """Start a workflow, or claim it if it has no owner. It is `Busy` while queued. Raises Rejected."""
+    def flag(self, attention: str) -> None:
+        """Say why the workflow needs attention; "" if it no longer does."""
+        self._send(attention=attention)
 
-    async def schedule(
-        self, name: str, when: Schedule, function: str, arguments: str, limits: Limits = NO_LIMITS
-    ) -> None:
-        """Create or update a schedule. Raises Rejected."""
+    def report_healthy(self) -> None:
+        self._send(healthy=True)
 
-    async def unschedule(self, name: str) -> None:
-        """Remove a schedule. Raises Rejected."""
+    def set_status(self, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
+        """The coordinator ignores a success after a cancel. Then `ended` stays None."""
+        self._send(status=status, data=text)
 
-    async def claim(self, gid: str) -> Found:
-        """Take over a workflow, unless it has a live owner or has ended."""
+    def release(self, where: Literal["here", "everywhere"]) -> None:
+        """Give the workflow up, since this worker or every worker is unable to resume it."""
+        self._send(halt=where)
 
-    async def store(self, claim: Claim, step: Step, times: Times) -> int:
-        """Record the outcome of a step, and return its revision. Raises Replaced."""
+    def refresh(self) -> None:
+        """Ask for new entries, confirm those that have arrived, and have the timers fire that are due."""
+        self._is_stale = True
+        self._wake()
 
-    async def end(self, claim: Claim, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
-        """Record the outcome of the workflow, or that its rollback has begun. Raises Replaced."""
+    def close(self) -> None:
+        self.is_closed = True
+        for pending in (self._timer, self._sender):
+            if pending is not None and pending is not asyncio.current_task():
+                pending.cancel()
 
-    async def report(self, claim: Claim, trouble: str, stop: Stop = "") -> None:
-        """Flag the workflow for attention with its last error; "" clears the flag. Raises Replaced."""
+    def _send(self, **fields: Any) -> None:
+        self._fields |= fields
+        self._wake()
 
-    async def send(self, gid: str, event: str, data: str) -> None:
-        """Send an event, whose value is JSON, to a workflow. Raises Rejected."""
+    def _wake(self) -> None:
+        has_work = self._entries or self._fields or self._is_stale
+        if has_work and self._is_open and not (self._is_sending or self.is_closed):
+            self._is_sending = True
+            self._sender = asyncio.create_task(self._send_next())
 
-    async def cancel(self, gid: str, reason: str) -> None:
-        """Request the rollback of a workflow. Raises Rejected if it has succeeded."""
+    async def _send_next(self) -> None:
+        command = self._next_command()
+        answer = await self._ask(command)
+        self._is_sending = False
+        if answer["is"] == "appended" and "halt" not in command:
+            self._seen += len(answer["entries"])
+            self._is_stale |= self._seen < answer["length"]
+            self._set_timer(answer)
+            self._wake()
+            self._reader.receive([*map(Entry.from_json, answer["entries"])])
+        elif answer["is"] == "error" and answer["status"] not in (404, 410) and "halt" not in command:
+            self._number -= "number" in command
+            self._entries.clear()
+            self._fields.pop("status", None)
+            self._reader.halt(Halted(f"the coordinator has refused a request: {answer['error']}"))
+        else:
+            self.ended = Ended.of(answer) if answer["is"] == "ended" else None
+            self._reader.abandon()
 
-    async def event(self, claim: Claim, event: str) -> str | None:
-        """Return the value of an event as JSON; None if it has not been sent, or was already received."""
+    def _next_command(self) -> dict[str, Any]:
+        self._is_stale = False
+        command: dict[str, Any] = {"do": "append", "claim": self._claimed["claim"], "seen": self._seen}
+        entries: list[dict[str, Any]] = []
+        size = 0
+        while self._entries and len(entries) < ENTRIES_MAX:
+            size += sum(len(field) for field in self._entries[0] if isinstance(field, str)) + 200
+            if entries and size > BYTES_MAX:
+                break
+            entries.append(self._entries.popleft().to_json())
+        if entries:
+            command["entries"] = entries
+        if not self._entries and (not entries or size + len(json.dumps(self._fields)) <= BYTES_MAX):
+            command |= self._fields
+            self._fields = {}
+        if len(command) > 3:
+            self._number = command["number"] = self._number + 1
+        return command
 
-    async def renew(self, waits: Iterable[str], own: Sequence[str] = (), *, wait: bool = True) -> News:
-        """Send a heartbeat, and return what has changed. With `wait`, long-poll for about a second.
+    async def _ask(self, command: Mapping[str, Any]) -> Answer:
+        """Send a command until it has a definite answer."""
+        retries = 0
+        while True:
+            try:
+                answer = await self._connection.command(self._gid, command)
+                if not answer.get("retry"):
+                    return answer
+                problem = answer["error"]
+            except TransactionError as error:  # also a rejected token: an operator may correct that
+                problem = str(error)
+            logger.warning("workflow %s waits for the coordinator: %s", self._gid, problem)
+            await asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5))
+            retries += 1
 
-        `waits` are the workflows whose end this worker awaits, and `own` a sample of those that it runs.
-        """
-
-    async def leave(self) -> None:
-        """Announce that this worker is shutting down, so that others can take over at once."""
-
-
-class HttpJournal:
-    """A `Journal` on the coordinator's HTTP API."""
-
-    def __init__(self, nodes: Nodes, renewals: Nodes, service: str, process: str, patience_s: float) -> None:
-        """Create the journal of one worker.
-
-        `renewals` are the same nodes with separate connections, so that no other request delays a heartbeat.
-        `process` is an id that is unique to this start of the worker, and `patience_s` its heartbeat timeout.
-        """
-        self._nodes = nodes
-        self._renewals = renewals
-        self._who = {"service": service, "process": process}
-        self._patience_ms = round(patience_s * 1000)
-
-    async def begin(self, gid: str, function: str, arguments: str, limits: Limits = NO_LIMITS) -> Found:
-        body = {"gid": gid, "function": function, "arguments": arguments, **limits._asdict()}
-        return _found(gid, await self._tell("begin", body))
-
-    async def schedule(
-        self, name: str, when: Schedule, function: str, arguments: str, limits: Limits = NO_LIMITS
-    ) -> None:
-        body = {"schedule": name, "function": function, "arguments": arguments}
-        await self._tell("schedule", body | when._asdict() | limits._asdict())
-
-    async def unschedule(self, name: str) -> None:
-        await self._tell("unschedule", {"schedule": name})
-
-    async def claim(self, gid: str) -> Found:
-        return _found(gid, await self._tell("claim", {"gid": gid}))
-
-    async def store(self, claim: Claim, step: Step, times: Times) -> int:
-        body = {
-            "branch": step.branch,
-            "op": step.op,
-            "kind": step.kind,
-            "name": step.name,
-            "status": step.status,
-            "data": step.data,
-            "unsure": step.is_unsure,
-            "undo": step.undo,
-            "began": times.began_unix_ms,
-            "ended": times.ended_unix_ms,
-            "attempts": times.attempts,
-            "start": claim.start,
-        }
-        said = await self._tell("step", _of(claim) | body)
-        return int(said["revision"])
-
-    async def end(self, claim: Claim, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
-        await self._tell("end", _of(claim) | {"status": status, "data": text})
-
-    async def report(self, claim: Claim, trouble: str, stop: Stop = "") -> None:
-        await self._tell("report", _of(claim) | {"trouble": trouble, "stop": stop})
-
-    async def send(self, gid: str, event: str, data: str) -> None:
-        await self._tell("send", {"gid": gid, "event": event, "data": data})
-
-    async def cancel(self, gid: str, reason: str) -> None:
-        await self._tell("cancel", {"gid": gid, "data": reason})
-
-    async def event(self, claim: Claim, event: str) -> str | None:
-        data: str | None = (await self._tell("event", {"gid": claim.gid, "event": event}))["data"]
-        return data
-
-    async def renew(self, waits: Iterable[str], own: Sequence[str] = (), *, wait: bool = True) -> News:
-        body = {"patience_ms": self._patience_ms, "waits": [*waits, *own], "own": len(own), "wait": wait}
-        said = await self._tell("renew", body, self._renewals)
-        return News(said["free"], [(gid, event) for gid, event in said["events"]], said["ended"])
-
-    async def leave(self) -> None:
-        await self._tell("leave", {})
-
-    async def _tell(self, what: str, body: Mapping[str, Any], nodes: Nodes | None = None) -> dict[str, Any]:
-        reply = await (nodes or self._nodes).post_native(f"/v1/workflows/{what}", {**self._who, **body})
-        content = content_of(reply)
-        if reply.status == 410:
-            raise Replaced
-        if reply.status != 200 or not isinstance(content, dict):
-            raise Rejected(body.get("gid", ""), f"{reply.status}: {message_of(reply)}")
-        return content
-
-
-def _of(claim: Claim) -> dict[str, Any]:
-    return {"gid": claim.gid, "claim": claim.number}
-
-
-def _found(gid: str, said: Mapping[str, Any]) -> Found:
-    status = said["status"]
-    if status == "busy":
-        return Busy(said["trouble"])
-    if status in ("succeed", "failed"):
-        text = said["result"] if status == "succeed" else said["rollback_reason"]
-        return Ended(status == "succeed", text, said["stopped"])
-    return Claim(
-        gid,
-        said["claim"],
-        said["start"],
-        said["function"],
-        said["arguments"],
-        [*map(_step, said["steps"])],
-        said["rollback_reason"],
-        status == "aborting",
-        said.get("due", 0),
-    )
-
-
-def _step(said: Mapping[str, Any]) -> Step:
-    return Step(
-        branch=said["branch"],
-        op=said["op"],
-        kind=said["kind"],
-        name=said["name"],
-        status=said["status"],
-        data=said["data"],
-        is_unsure=said["unsure"],
-        revision=said["revision"],
-    )
+    def _set_timer(self, answer: Answer) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if "timer_ms" in answer:
+            delay_s = min((answer["timer_ms"] + 1) / 1000, TIMER_S_MAX)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self.refresh)

@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
-import inspect
+import json
 import logging
+import math
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, MutableMapping, Sequence
-from concurrent.futures import Future
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, MutableMapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple, overload
 from urllib.parse import urlsplit
 
 from ..answers import verdict
-from ..barrier import Barrier, Json, create_table, lacks_table
-from ..databases import Source, check_source, use
+from ..barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
+from ..databases import Source, WrongUse, check_source, use
 from ..errors import Refused
 from ..http import split_url
 from ..nodes import content_of, message_of
 from ..transactions import to_payload
-from ..values import UNKNOWN, InvalidValue, NotStorable, from_json
+from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
 from .arguments import decode_result, step_result_type, undo_result_type
-from .execution import WAIT, Branches, Execution, Making, raise_first
+from .attempts import Attempts
+from .branches import Branch, Fork, Race
+from .children import CALLER
+from .entries import Entry
+from .execution import Execution
+from .identity import identify
 from .places import transaction
+from .refusals import decode_refusal
+from .scopes import Operation, Work
+from .signals import Halted
+from .snapshots import snapshot
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -33,8 +40,12 @@ Second = TypeVar("Second")
 Third = TypeVar("Third")
 Arguments = TypeVarTuple("Arguments")
 
-CLOCKS_S: Final = 5.0
-"""The clock skew between two machines that is tolerated."""
+EVENT_NAME_CHARACTERS_MAX: Final = 256
+_SECONDS_MAX: Final = 1_000 * 365 * 86_400
+STEP_IN_STEP: Final = (
+    "a step must not execute steps, since a replay would skip them. Call that function directly, as in"
+    " `await pay(run)`, and not through run.step"
+)
 KIND: Final = "workflow"
 """The `trans_type` that participants and barriers get."""
 
@@ -48,18 +59,10 @@ class Run:
     helper functions that execute steps.
     """
 
-    def __init__(self, execution: Execution, row: str = "", branches: Branches | None = None) -> None:
-        """Internal: the worker creates it. In a concurrent branch, `row` is the prefix of its step ids."""
-        self._execution = execution
-        self._row = row
-        self._branches = branches or execution.branches
-        self._places = 0
-        """The number of steps so far."""
-
-    async def call(self, function: Callable[..., Awaitable[Result]], *args: Any, **kwargs: Any) -> Result:
-        """Internal: call a workflow function with this context, in which it may await child workflows."""
-        WAIT.set(self._branches.unless_closed)
-        return await function(self, *args, **kwargs)
+    def __init__(self, branch: Branch) -> None:
+        """Internal: the worker creates it."""
+        self._branch = branch
+        self._execution = branch.execution
 
     @property
     def id(self) -> str:
@@ -69,7 +72,7 @@ class Run:
     @property
     def due(self) -> datetime | None:
         """The scheduled time of this run, in UTC; None if no schedule started it."""
-        due = self._execution.claim.due_unix_s
+        due = self._execution.claimed["due"]
         return datetime.fromtimestamp(due, UTC) if due else None
 
     @property
@@ -121,9 +124,7 @@ class Run:
         if undo is not None:
             _check_call(undo, arguments, is_undo=True)
         call = self._execution.world.call
-        return await self._work(
-            "step", function, undo, lambda _, function, **named: call(partial(function, *arguments, **named))
-        )
+        return await self._call("step", function, arguments, undo, lambda bound, *_: call(bound))
 
     @overload
     async def transaction(
@@ -174,46 +175,45 @@ class Run:
         if undo is not None:
             _check_call(undo, (None, *arguments), is_undo=True)
 
-        def call(place: tuple[str, str], work: Callable[..., Any], **named: Json) -> Awaitable[Json]:
-            returns = step_result_type(work) if place[1] == "action" else UNKNOWN
-            return self._transact(connect, *place, lambda handle: work(handle, *arguments, **named), returns)
+        return await self._call("transaction", work, arguments, undo, partial(self._transact, connect))
 
-        return await self._work("transaction", work, undo, call)
-
-    async def _work(
+    async def _call(
         self,
         kind: str,
         function: Callable[..., Any],
+        arguments: Sequence[Any],
         undo: Callable[..., Any] | None,
-        call: Callable[..., Any],
+        call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
     ) -> Any:
-        """Execute a function as a step. `call` invokes the function or its compensation."""
-        branch, returns = self._next(), step_result_type(function)
+        """Execute a function as a step. `call(function, barrier, returns)` invokes it or its compensation."""
+        step_id, returns = self._next_id(), step_result_type(function)
+        bind = partial if kind == "step" else _after_handle
+        kept = snapshot(arguments, self._execution.function, function) if undo else ()
 
-        def compensate(undo: Callable[..., Any], data: str) -> Any:
-            wanted = _with_result(undo, None) and {
-                "result": decode_result(data, undo_result_type(undo, returns))
-            }
-            return call((branch, "compensate"), undo, **wanted)
+        def act() -> Awaitable[Any]:
+            return call(
+                bind(function, *arguments), partial(Barrier, self.id, KIND, step_id, "action"), returns
+            )
 
-        making = Making(
-            kind,
-            name_of(function),
-            lambda: call((branch, "action"), function),
-            undo and partial(compensate, undo),
-            name_of(undo) if undo else "",
-            returns=returns,
-        )
-        return await self._step(making, branch)
+        def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
+            named = (
+                {"result": decode_result(data, undo_result_type(undo, returns))}
+                if _wants_result(undo)
+                else {}
+            )
+            barrier = partial(Barrier, self.id, KIND, step_id, "compensate", action_done=is_done)
+            return call(bind(undo, *kept, **named), barrier, UNKNOWN)
+
+        entry = Entry("begun", step_id, kind, *identify(function), undo=identify(undo)[0] if undo else "")
+        return await self._step(entry, Work(act, returns, undo and partial(compensate, undo)))
 
     async def _transact(
-        self, connect: Source, branch: str, op: str, work: Callable[[Any], Any], returns: Any
+        self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any
     ) -> Any:
         call = self._execution.world.call
-        barrier = Barrier(self.id, KIND, branch, op)
 
         def apply() -> Any:
-            return use(connect, lambda database: barrier.call_on(database, work, returns))
+            return use(connect, lambda database: barrier().call_on(database, work, returns))
 
         with transaction():
             try:
@@ -250,10 +250,11 @@ class Run:
         for called in filter(None, (url, undo)):
             split_url(called)
         content = to_payload(payload)
-        branch = self._next()
+        step_id = self._next_id()
 
-        async def call(url: str, op: str) -> Json:
-            params = {"gid": self.id, "trans_type": KIND, "branch_id": branch, "op": op}
+        async def call(url: str, op: str, *, action_done: bool = False) -> Json:
+            params = {"gid": self.id, "trans_type": KIND, "branch_id": step_id, "op": op}
+            params |= {ACTION_DONE: "1"} if action_done else {}
             reply = await self._execution.world.post(url, params, content)
             found = verdict(reply.status, reply.text)
             if found == "FAILURE":
@@ -267,26 +268,18 @@ class Run:
             except InvalidValue as error:
                 raise NotStorable(f"the service has done it, but its response is {error}") from None
 
-        making = Making(
-            "post",
-            urlsplit(url)._replace(query="", fragment="").geturl(),
-            lambda: call(url, "action"),
-            (lambda result: call(undo, "compensate")) if undo else None,
-            undo,
-            returns=returns,
+        def compensate(data: str, is_done: bool) -> Awaitable[Any]:
+            return call(undo, "compensate", action_done=is_done)
+
+        entry = Entry("begun", step_id, "post", _without_secrets(url), undo=undo and _without_secrets(undo))
+        return await self._step(
+            entry, Work(lambda: call(url, "action"), returns, compensate if undo else None)
         )
-        return await self._step(making, branch)
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep durably for `seconds`: the wake-up time is recorded, and survives restarts."""
-        world = self._execution.world
-        wake_unix_ms = await self._step(Making("sleep", "pause", self._after(seconds)))
-        if self._execution.has_more(self._row):
-            return  # a later step is recorded, so the sleep is over whatever this clock says
-        left_s = max(0, wake_unix_ms - world.unix_ms()) / 1000
-        if self._branches.is_closed and left_s <= CLOCKS_S:
-            return  # another worker may have woken up and executed the next step, which needs compensation
-        await self._branches.unless_closed(world.sleep(left_s))
+        """Sleep durably for `seconds`: the coordinator keeps the deadline, so it survives restarts."""
+        after_ms = _milliseconds(seconds)
+        await self._perform(Entry("timer", self._next_id(), "sleep", "pause", after_ms=after_ms))
 
     @overload
     async def gather(
@@ -306,81 +299,38 @@ class Run:
         """Run `functions` concurrently, and return their results as a tuple in the same order.
 
         Each is an async function that gets its own `Run` as its only argument. They must not share mutable
-        state, since they may interleave differently on replay. If one raises, the others execute no further
-        step, and the exception is raised here. Raises TypeError if there is no function.
+        state or locks. If one raises, the others execute no further step, and the exception is raised here
+        once their running steps have ended.
         """
-        async with self._side_by_side(functions) as tasks:
-            await asyncio.wait(tasks)
-        return tuple(task.result() for task in tasks)
+        return await self._fork(functions).join() if functions else ()
 
-    async def as_finished(
+    def as_finished(
         self, *functions: Callable[[Run], Awaitable[Result]]
     ) -> AsyncGenerator[tuple[int, Result], None]:
         """Run `functions` concurrently, and yield `(index, result)` as each finishes.
 
         This is the durable form of `asyncio.as_completed`: the order is recorded, so it is the same on
         replay. Iterate with `async for`. Each function gets its own `Run` as its only argument, and indexes
-        start at 0. If you leave the loop or one raises, the others execute no further step. Raises TypeError
-        if there is no function.
+        start at 0. If you leave the loop or one raises, the others execute no further step.
         """
-        async with self._side_by_side(functions) as tasks:
-            left = {*range(len(tasks))}
 
-            async def finished() -> Json:
-                await asyncio.wait([tasks[number] for number in left], return_when=asyncio.FIRST_COMPLETED)
-                return min(number for number in left if tasks[number].done())
+        async def next_index(fork: Fork[Result], left: set[int]) -> int:
+            async def first_to_finish() -> int:
+                while (index := await fork.finished.get()) not in left:  # a replay has yielded it
+                    pass
+                return index
 
-            while left:
-                number = await self._step(Making("order", "the next to finish", finished, is_work=False))
-                left.remove(number)
-                await asyncio.wait([tasks[number]])
-                yield number, tasks[number].result()
+            entry = Entry("begun", self._next_id(), "order", "the next to finish")
+            index: int = await self._step(entry, Work(first_to_finish, only_waits=True))
+            return index
 
-    @asynccontextmanager
-    async def _side_by_side(
-        self, functions: Sequence[Callable[[Run], Awaitable[Result]]]
-    ) -> AsyncIterator[list[asyncio.Task[Result]]]:
-        """Start a concurrent branch for each function, and wait for all on exit. Raises as `raise_first`."""
-        if not functions:
-            raise TypeError("pass at least one function")
+        return Race(partial(self._fork, functions) if functions else None, next_index)
+
+    def _fork(self, functions: Sequence[Callable[[Run], Awaitable[Result]]]) -> Fork[Result]:
+        self._check_outside_step()
         for function in functions:
             _check_call(function, (None,))
-        branches = Branches(self._branches)
-
-        async def run(function: Callable[[Run], Awaitable[Result]], row: str) -> Result:
-            try:
-                return await Run(self._execution, row, branches).call(function)
-            except BaseException:
-                branches.close()
-                raise
-
-        rows = [f"{self._next()}." for _ in functions]
-        tasks = [
-            asyncio.create_task(run(function, row)) for function, row in zip(functions, rows, strict=True)
-        ]
-        for task in tasks:
-            self._execution.rows.add(task)
-            task.add_done_callback(self._execution.rows.discard)
-        raised: list[BaseException] = []
-        try:
-            yield tasks
-        except asyncio.CancelledError:
-            for task in tasks:
-                task.cancel()
-            raise
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # may come from a branch that a sibling's failure cancelled
-            raised.append(error)
-        finally:
-            branches.close()
-            try:
-                await asyncio.wait(tasks)
-            finally:
-                for task in tasks:  # in case this task is cancelled while it waits
-                    task.cancel()
-        raised += filter(None, (task.exception() for task in tasks))
-        raise_first(raised)
+        return Fork(self._branch, [partial(_in_branch, function) for function in functions])
 
     async def event(self, name: str, *, timeout_s: float | None = None) -> Json:
         """Wait durably for an event, a signal that `Workflow.send` sends, and return its JSON value.
@@ -395,54 +345,75 @@ class Run:
         Raises:
             TimeoutError: The event did not arrive in time.
         """
-        execution = self._execution
-        if name in execution.received:
-            places = (f"{self._row}{self._places + number:02}" for number in (1, 2))
-            if not execution.has_waited(name, *places, is_timed=timeout_s is not None):
-                return execution.received[name]
-        until = float("inf")
+        if not (0 < len(name) <= EVENT_NAME_CHARACTERS_MAX and name.isprintable()):
+            raise ValueError(
+                f"the name of an event must have 1 to {EVENT_NAME_CHARACTERS_MAX} printable characters"
+            )
+        if data := self._received_before_conversion(name, is_timed=timeout_s is not None):
+            return json.loads(data)
+        timer = ""
         if timeout_s is not None:
-            until = await self._step(Making("timer", "pause", self._after(timeout_s)))
-        making = Making("event", name, lambda: execution.event(name, until), is_work=False)
-        told = await self._step(making)
-        if not told:
+            after_ms, timer = _milliseconds(timeout_s), self._next_id()
+            await self._perform(Entry("timer", timer, "timer", "pause", after_ms=after_ms))
+        values = json.loads(
+            (await self._perform(Entry("wait", self._next_id(), "event", name, timer=timer))).data
+        )
+        if not values:
             raise TimeoutError(f"workflow {self.id} timed out waiting for the event {name}")
-        execution.received[name] = told[0]
-        execution.tell(name)  # to other branches that wait for it
-        return told[0]
+        return values[0]
 
-    def _after(self, seconds: float) -> Callable[[], Awaitable[Json]]:
-        pause_ms = round(1000 * float(seconds))
-
-        async def wake() -> Json:
-            return self._execution.world.unix_ms() + pause_ms
-
-        return wake
+    def _received_before_conversion(self, name: str, *, is_timed: bool) -> str:
+        """Release 7a785aa took no step to return an event a second time. Return such an event, or ""."""
+        replay = self._execution.replay
+        if name not in replay.legacy.events:
+            return ""
+        recorded = replay.recorded.get(self._branch.peek())
+        if is_timed and recorded is not None and recorded.type == "timer":
+            recorded = replay.recorded.get(self._branch.peek(2), Entry("wait", type="event", name=name))
+        has_waited = recorded is not None and (recorded.type, recorded.name) == ("event", name)
+        return "" if has_waited else replay.legacy.events[name]
 
     async def now(self) -> datetime:
         """Return the current time in UTC. It is recorded, so a replay returns the same time."""
-        unix_ms = await self._step(Making("now", "the time", self._after(0)))
+
+        async def read() -> int:
+            return self._execution.world.unix_ms()
+
+        unix_ms = await self._step(Entry("begun", self._next_id(), "now", "the time"), Work(read))
         return datetime.fromtimestamp(unix_ms / 1000, UTC)
 
     async def uuid(self) -> uuid.UUID:
         """Return a random UUID. It is recorded, so a replay returns the same one."""
 
-        async def draw() -> Json:
+        async def draw() -> str:
             return str(uuid.uuid4())
 
-        return uuid.UUID(await self._step(Making("uuid", "a random id", draw)))
+        return uuid.UUID(await self._step(Entry("begun", self._next_id(), "uuid", "a random id"), Work(draw)))
 
-    async def listen(self, thread: Future[Result]) -> Result:
-        """Internal: wait for the next message from the thread of a blocking workflow function."""
-        return await self._execution.listen(thread)
+    def _check_outside_step(self) -> None:
+        caller = CALLER.get()
+        if isinstance(caller, Attempts) and caller.execution is self._execution:
+            raise WrongUse(STEP_IN_STEP)
 
-    def _next(self) -> str:
-        """Return the id of the next step."""
-        self._places += 1
-        return f"{self._row}{self._places:02}"
+    def _next_id(self) -> str:
+        self._check_outside_step()
+        return self._branch.next_id()
 
-    async def _step(self, making: Making, branch: str = "") -> Json:
-        return await self._execution.step(self._row, branch or self._next(), making, self._branches)
+    def _perform(self, entry: Entry, work: Work | None = None) -> Awaitable[Entry]:
+        return self._execution.perform(Operation(entry, self._branch.scope, work))
+
+    async def _step(self, entry: Entry, work: Work) -> Any:
+        """Return the result of a step from the journal, or raise its refusal."""
+        outcome = await self._perform(entry, work)
+        try:
+            if outcome.kind == "done":
+                return decode_result(outcome.data, work.returns)
+            refusal = decode_refusal(outcome)
+        except InvalidValue as error:
+            self._execution.fail(Halted(f"the recorded result of {entry.name} in step {entry.id} is {error}"))
+        except Halted as error:
+            self._execution.fail(error)
+        raise refusal
 
 
 class _Logger(logging.LoggerAdapter[logging.Logger]):
@@ -453,29 +424,39 @@ class _Logger(logging.LoggerAdapter[logging.Logger]):
         self._execution = execution
 
     def isEnabledFor(self, level: int) -> bool:
-        return not self._execution.is_repeating and super().isEnabledFor(level)
+        return not self._execution.replay.is_replaying and super().isEnabledFor(level)
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         return f"workflow {self._execution.gid}: {msg}", kwargs
 
 
-def name_of(function: Callable[..., Any]) -> str:
-    while isinstance(function, partial):
-        function = function.func
-    return getattr(function, "__name__", None) or type(function).__name__
+def _in_branch(function: Callable[[Run], Awaitable[Result]], branch: Branch) -> Awaitable[Result]:
+    return function(Run(branch))
+
+
+def _after_handle(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:
+    """Like `partial`, but the first argument comes later: the cursor, connection or session."""
+    return lambda handle: work(handle, *arguments, **named)
+
+
+def _milliseconds(seconds: float) -> int:
+    if math.isnan(float(seconds)):
+        raise ValueError("a duration must be a number of seconds, not NaN")
+    return round(1000 * min(max(float(seconds), 0), _SECONDS_MAX))
+
+
+def _without_secrets(url: str) -> str:
+    return urlsplit(url)._replace(query="", fragment="").geturl()
 
 
 def _check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_undo: bool = False) -> None:
     """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
     if not callable(function):
         raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
-    with suppress(ValueError):  # some functions written in C have no signature
-        named = _with_result(function, None) if is_undo else {}
-        inspect.signature(function, follow_wrapped=False).bind(*arguments, **named)
+    named = {"result": None} if is_undo and _wants_result(function) else {}
+    signature_of(function, follow_wrapped=False).bind(*arguments, **named)
 
 
-def _with_result(undo: Callable[..., object], result: Json) -> dict[str, Json]:
-    """Return the keyword arguments of a compensation: `result`, if it asks for that."""
-    parameter = inspect.signature(undo).parameters.get("result")
-    is_wanted = parameter is not None and parameter.kind is parameter.KEYWORD_ONLY
-    return {"result": result} if is_wanted else {}
+def _wants_result(undo: Callable[..., object]) -> bool:
+    parameter = signature_of(undo).parameters.get("result")
+    return parameter is not None and parameter.kind is parameter.KEYWORD_ONLY

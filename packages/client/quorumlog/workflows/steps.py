@@ -14,7 +14,7 @@ from queue import Empty, SimpleQueue
 from threading import Thread, local
 from typing import Any, Final, TypeVar
 
-from .execution import Gone
+from .signals import Gone
 
 Result = TypeVar("Result")
 
@@ -44,8 +44,8 @@ class StepThreads:
     async def call(self, function: Callable[[], Result]) -> Result:
         """Run a function in a thread, and return its result. Raises Gone if the pool closes before it starts.
 
-        A cancellation waits for the function, since a thread cannot be interrupted and a compensation must
-        not overtake it. A second cancellation abandons it.
+        A cancellation waits for the function and returns its result: a thread cannot be interrupted, and a
+        compensation must not overtake it. A second cancellation abandons it.
         """
         await self._places.acquire()
         if self._is_closed:
@@ -60,7 +60,7 @@ class StepThreads:
             except asyncio.CancelledError:
                 step.cancel()
                 await asyncio.wait([ended])
-                raise
+                return ended.result()
             finally:
                 ended.cancel()  # this loop may be closed before the function ends
         finally:

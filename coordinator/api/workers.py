@@ -1,0 +1,284 @@
+"""The protocol of workers, the processes that run workflows (`packages/client/quorumlog/workflows/`).
+
+A worker sends all its commands in batches, and its heartbeat as a long poll. Both name the cluster that the
+worker last heard from. One that was restored from a backup has another id, and refuses them: what the worker
+knows may be lost there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any, Final
+
+from coordinator.api import bodies
+from coordinator.api.access import Role
+from coordinator.api.answers import answer, status_of
+from coordinator.api.dtm import REASON_CHARACTERS_MAX
+from coordinator.api.fields import Fields
+from coordinator.api.messages import Request, Response
+from coordinator.api.routes import Route
+from coordinator.api.views import Json
+from coordinator.api.workflows import (
+    PATIENCE_MS_MAX,
+    TIME_MAX,
+    describe_step,
+    read_end,
+    read_halt,
+    read_name,
+    read_start,
+)
+from coordinator.coordinator import Coordinator
+from coordinator.errors import BadRequest, Conflict, CoordinatorError, Paused, Replaced, Unavailable
+from coordinator.storage import encoding, journals, workflows
+from coordinator.storage.digests import DIGEST_CHARACTERS
+from coordinator.storage.journals import Entry
+from coordinator.store_errors import TRANSLATING_ERRORS
+from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Taken, Worker
+
+COMMANDS_MAX: Final = 500
+ENTRIES_MAX: Final = 1_000
+"""In one command."""
+WATCHED_MAX: Final = 2_000
+"""Workflows in each list of a heartbeat."""
+LONG_POLL_MS_MAX: Final = 1_000
+ANSWER_BYTES_MAX: Final = 4 << 20
+"""Once a response has about this many bytes, the remaining commands that need more are answered `again`."""
+
+_ENTRY_KINDS: Final = frozenset(
+    ("begun", "done", "refused", "timer", "wait", "closed", "child", "rollback", "undone")
+)
+_ENTRY_TEXTS: Final = frozenset(("kind", "id", "type", "name", "origin", "undo", "data", "error", "timer"))
+_ENTRY_NUMBERS: Final = frozenset(("seen", "began", "ended", "attempts", "unsure", "after_ms", "deadline"))
+
+
+class Workers:
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+
+    def routes(self) -> list[Route]:
+        handlers = {"batch": self.batch, "poll": self.poll, "leave": self.leave}
+        return [Route("POST", f"/v1/workflows/{name}", Role.SUBMIT, each) for name, each in handlers.items()]
+
+    async def batch(self, request: Request) -> Response:
+        body = bodies.read_body(request)
+        batch, commands = (
+            _Batch(self._coordinator, self._worker(body), request.caller),
+            body.items("commands"),
+        )
+        if len(commands) > COMMANDS_MAX:
+            raise BadRequest(f"a batch may have {COMMANDS_MAX} commands")
+        if len(commands) == 1:
+            answers = [await batch.run(commands[0])]
+        else:
+            answers = await asyncio.gather(*map(batch.run, commands))
+        if batch.outage is not None:  # commands are idempotent, so the worker sends all to another node
+            raise batch.outage if len(commands) == 1 else _for_all(batch.outage)
+        return Response(encoding.encode({"answers": answers}))
+
+    async def poll(self, request: Request) -> Response:
+        body = bodies.read_body(request)
+        worker, flows = self._worker(body), self._coordinator.workflows
+        own, awaited = body.texts("own"), body.texts("awaited")
+        if max(len(own), len(awaited)) > WATCHED_MAX:
+            raise BadRequest(f"own and awaited may have {WATCHED_MAX} ids each")
+        wait_s = body.number("wait_ms", LONG_POLL_MS_MAX) / 1000
+        await flows.heartbeats.renew(worker.service, worker.id, body.number("patience_ms", PATIENCE_MS_MAX))
+        news = await flows.heartbeats.wait_for(
+            worker.service, lambda known: flows.heartbeats.news(known, worker.id, own, awaited), wait_s
+        )
+        return answer(
+            {**news._asdict(), "cluster": flows.cluster, "outdated": flows.tools.outdated_members()}
+        )
+
+    async def leave(self, request: Request) -> Response:
+        body = bodies.read_body(request)
+        await self._coordinator.workflows.heartbeats.release(
+            read_name(body, "service"), read_name(body, "process")
+        )
+        return answer({})
+
+    def _worker(self, body: Fields) -> Worker:
+        if body.text("cluster") not in ("", self._coordinator.workflows.cluster):
+            raise Replaced("this is another cluster, or one that was restored from a backup")
+        return Worker(read_name(body, "service"), read_name(body, "process"))
+
+
+def _for_all(outage: CoordinatorError) -> CoordinatorError:
+    """Return the error for a batch of which one command has failed. The others may have been applied."""
+    return Unavailable(str(outage), "unknown") if isinstance(outage, Unavailable) else outage
+
+
+class _Batch:
+    """Runs the commands of one request, concurrently and independently."""
+
+    def __init__(self, coordinator: Coordinator, worker: Worker, caller: str) -> None:
+        self._coordinator = coordinator
+        self._flows = coordinator.workflows
+        self._caller = caller
+        self._worker = worker
+        self._bytes_left = ANSWER_BYTES_MAX
+        self.outage: CoordinatorError | None = None
+
+    async def run(self, command: object) -> Json:
+        try:
+            fields = Fields(command, "command")
+            handler = _COMMANDS.get(fields.text("do"))
+            if handler is None:
+                raise BadRequest(f"do must be one of {', '.join(_COMMANDS)}")
+            with TRANSLATING_ERRORS:
+                return await handler(self, bodies.read_gid(fields), fields)
+        except CoordinatorError as error:
+            if isinstance(error, Unavailable | Paused):
+                self.outage = error
+            return {
+                "is": "error",
+                "status": status_of(error),
+                "error": str(error),
+                "retry": error.is_retryable,
+            }
+
+    async def start(self, gid: str, fields: Fields) -> Json:
+        request = read_start(fields, self._worker.service)
+        if fingerprint := fields.text("fingerprint"):
+            call = encoding.encode([self._worker.service, fields.text("function"), fingerprint])
+            request = request._replace(digest=sha256(call).hexdigest()[:DIGEST_CHARACTERS])
+        if fields.text("parent") not in ("", gid):
+            parent = bodies.read_gid(Fields({"gid": fields.text("parent")}, "parent"))
+            request = request._replace(run=request.run._replace(parent=parent))
+        return await self._describe(await self._flows.start(self._worker, request))
+
+    async def claim(self, gid: str, fields: Fields) -> Json:
+        return await self._describe(
+            await self._flows.claim(self._worker, gid, takes_suspect=fields.flag("suspect"))
+        )
+
+    async def cancel_child(self, gid: str, fields: Fields) -> Json:
+        """Roll back a child of the workflow `parent`. The answer is `busy` until nothing is left to wait for."""
+        parent = fields.text("parent")
+        if not parent or not await self._flows.is_child(gid, parent):
+            return {"is": "over"}
+        with suppress(Conflict):  # it has just ended
+            await self._coordinator.roll_back(
+                gid, self._caller, f"its parent {parent} is rolled back", cause="cancelled"
+            )
+        return {"is": "busy", "trouble": ""}
+
+    async def append(self, gid: str, fields: Fields) -> Json:
+        entries = fields.items("entries")
+        if len(entries) > ENTRIES_MAX:
+            raise BadRequest(f"a command may have {ENTRIES_MAX} entries")
+        status, text = read_end(fields) if fields.text("status") else (None, "")
+        request = Append(
+            self._worker.id,
+            claim=fields.number("claim", TIME_MAX),
+            seen=fields.number("seen", TIME_MAX),
+            number=fields.number("number", TIME_MAX),
+            entries=[*map(_read_entry, entries)],
+            dropped_timers=fields.texts("dropped_timers"),
+            is_healthy=fields.flag("healthy"),
+            attention=fields.text("attention")[:REASON_CHARACTERS_MAX]
+            if "attention" in fields.names
+            else None,
+            halt=read_halt(fields, "halt"),
+            status=status,
+            text=text,
+        )
+        found = await self._flows.append(self._worker.service, gid, request)
+        if isinstance(found, Ended):
+            return await self._describe(found)
+        return {"is": "appended", **await self._journal(gid, found, request.seen)}
+
+    async def history(self, gid: str, fields: Fields) -> Json:
+        """Return a page of what a workflow stored before it had a journal: its steps, then its mailbox."""
+        kv, offset = self._flows.tools.kv, fields.number("offset", TIME_MAX)
+        await kv.catch_up()
+        items: list[dict[str, Any]] = [*map(describe_step, await workflows.steps(kv, gid))]
+        items += [
+            {"kind": "sent", "name": name, "data": data}
+            for name, data in await workflows.mailbox(kv, self._worker.service, gid)
+        ]
+        page = []
+        for item in items[offset:]:
+            if not self._fits(item["data"]):
+                break
+            page.append(item)
+        return {"is": "history", "items": page, "length": len(items)}
+
+    async def _describe(self, found: Claimed | Ended | Busy | Taken) -> Json:
+        if isinstance(found, Busy):
+            return {"is": "busy", "trouble": found.trouble}
+        if isinstance(found, Taken):
+            return (
+                {"is": "taken", "arguments": found.arguments}
+                if self._fits(found.arguments)
+                else {"is": "again"}
+            )
+        transaction = found.transaction
+        if isinstance(found, Ended):
+            text = found.result or transaction.rollback_reason
+            ended: Json = {
+                "is": "ended",
+                "status": transaction.status,
+                "text": text,
+                "stopped": transaction.is_stopped,
+            }
+            return ended if self._fits(text) else {"is": "again"}
+        run, call = found.run, workflows.call_of(transaction)
+        assert call is not None
+        if not self._fits(call.arguments):
+            return {"is": "again"}
+        return {
+            "is": "claimed",
+            "claim": run.starts,
+            "appended": run.appended,
+            "expiries": run.expiries,
+            "due": run.due,
+            "function": call.function,
+            "arguments": call.arguments,
+            "attention": transaction.last_error,
+            **await self._journal(transaction.gid, Appended(run, ()), 0),
+        }
+
+    async def _journal(self, gid: str, found: Appended, seen: int) -> Json:
+        """Return the entries from the position `seen` on, as many as fit, and when the next timer is due."""
+        run, entries = found
+        if seen != run.length - len(entries):
+            entries, size = await journals.read(self._flows.tools.kv, gid, seen, run.length, self._bytes_left)
+            self._bytes_left -= size
+        journal: Json = {"entries": entries, "length": run.length}
+        if run.timers:
+            journal["timer_ms"] = max(0, min(run.timers.values()) - self._flows.tools.unix_ms())
+        return journal
+
+    def _fits(self, text: str) -> bool:
+        """Return whether the response has room for a text, and count it."""
+        fits = self._bytes_left > 0
+        self._bytes_left -= len(text) * fits
+        return fits
+
+
+_COMMANDS: Final[Mapping[str, Callable[[_Batch, str, Fields], Awaitable[Json]]]] = {
+    "start": _Batch.start,
+    "claim": _Batch.claim,
+    "append": _Batch.append,
+    "cancel_child": _Batch.cancel_child,
+    "history": _Batch.history,
+}
+
+
+def _read_entry(value: object) -> Entry:
+    fields = Fields(value, "entry")
+    entry: Entry = {}
+    for name in fields.names:
+        if name in _ENTRY_TEXTS:
+            entry[name] = fields.text(name)
+        elif name in _ENTRY_NUMBERS:
+            entry[name] = fields.number(name, 2**62)
+    if entry.get("kind") not in _ENTRY_KINDS or "id" not in entry:
+        raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_ENTRY_KINDS))}")
+    if entry["kind"] == "wait" and "name" not in entry:
+        raise BadRequest("a wait needs the name of its event")
+    return entry

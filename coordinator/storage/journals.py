@@ -1,0 +1,109 @@
+"""The journal of a workflow: one sequence of entries, which docs/internals/workflows.md describes.
+
+    quorumlog/tx/g/GID/journal/POSITION    the entries that one write has appended, the first at POSITION
+    quorumlog/tx/g/GID/event/NAME          a digest of the event with this name, to recognize duplicates
+
+Entries never change. `Run.length` says how many there are.
+"""
+
+from __future__ import annotations
+
+import json
+from hashlib import sha256
+from typing import Any, TypeAlias
+
+from coordinator.storage import encoding, keys, workflows
+from coordinator.storage.digests import DIGEST_CHARACTERS
+from coordinator.storage.kv import KV, prefix_end
+from coordinator.storage.workflows import Outcome, Step
+from coordinator.transaction import CallKey, CallStatus
+
+Entry: TypeAlias = dict[str, Any]
+"""A JSON object with a `kind`. Fields that are empty are left out."""
+
+
+def chunk_key(gid: str, position: int) -> str:
+    return f"{keys.group(gid)}journal/{position:08}"
+
+
+def event_key(gid: str, name: str) -> str:
+    return f"{keys.group(gid)}event/{keys.escape(name)}"
+
+
+def event_digest(data: str) -> bytes:
+    """Return a hash of a JSON value that does not depend on spaces or on the order of keys."""
+    canonical = json.dumps(json.loads(data.removeprefix("\ufeff")), sort_keys=True)
+    return sha256(canonical.encode()).hexdigest()[:DIGEST_CHARACTERS].encode()
+
+
+async def digest_of_sent_event(kv: KV, service: str, gid: str, name: str) -> bytes | None:
+    """Return the digest of an event that was sent, to the journal or before there was one; None if none was."""
+    if item := await kv.get(event_key(gid, name)):
+        return item.value
+    item = await kv.get(workflows.event_key(service, gid, name))
+    if item is None:
+        return None
+    if item.value != workflows.RECEIVED:
+        return event_digest(encoding.decode(item.value)["data"])
+    # Release 7a785aa also marks an event as received when the wait for it has timed out.
+    for _, outcome, _ in await workflows.steps(kv, gid):
+        if (outcome.kind, outcome.name) == ("event", name) and outcome.data != "[]":
+            return event_digest(json.dumps(json.loads(outcome.data)[0]))
+    return None
+
+
+async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[list[Entry], int]:
+    """Return entries from the position `start`, where a write began, up to `end`, and their size.
+
+    It stops early once they have `bytes_max`. The caller must have read a `Run` whose length is `end`.
+    """
+    entries: list[Entry] = []
+    size = 0
+    while start + len(entries) < end and size < bytes_max:
+        item = await kv.get(chunk_key(gid, start + len(entries)))
+        if item is None:  # the workflow has been removed meanwhile
+            break
+        entries += encoding.decode(item.value)
+        size += len(item.value)
+    return entries, size
+
+
+async def steps(kv: KV, gid: str) -> list[Step]:
+    """Return the steps in a journal that have ended, in that order, as operators see them."""
+    prefix = f"{keys.group(gid)}journal/"
+    found, waits, events = [], {}, set()
+    claim: Entry = {}
+    for item in await kv.range(prefix, prefix_end(prefix)):
+        for entry in encoding.decode(item.value):
+            kind, ended = entry["kind"], []
+            if kind == "claim":
+                claim = entry
+            elif kind in ("done", "refused", "undone") or (kind == "timer" and "deadline" not in entry):
+                ended = [entry]
+            elif kind == "event":
+                events.add(entry["name"])
+            elif kind == "wait":
+                waits[entry["id"]] = entry
+            if kind in ("event", "wait"):
+                ended = [waits.pop(each) for each, wait in [*waits.items()] if wait["name"] in events]
+            found += [_step(each, claim, item.revision) for each in ended]
+    return found
+
+
+def _step(entry: Entry, claim: Entry, revision: int) -> Step:
+    began: int = entry.get("began", 0)
+    outcome = Outcome(
+        kind=entry.get("type", ""),
+        name=entry.get("name", ""),
+        status=CallStatus.FAILED if entry["kind"] == "refused" else CallStatus.SUCCEED,
+        data=entry.get("data", ""),
+        began_unix_ms=began,
+        ended_unix_ms=entry.get("ended", began),
+        process=claim.get("worker", ""),
+        attempts=entry.get("attempts", 1),
+        start=claim.get("start", 1),
+        undo=entry.get("undo", ""),
+    )
+    return Step(
+        CallKey(entry["id"], "compensate" if entry["kind"] == "undone" else "action"), outcome, revision
+    )

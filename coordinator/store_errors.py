@@ -1,0 +1,24 @@
+"""Translates errors of the store into those that the coordinator's callers get."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordinator.errors import TooNew, Unavailable
+from coordinator.storage.encoding import UnknownVersion
+from coordinator.storage.kv import KVUnavailable
+
+
+class _TranslatingErrors:
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if isinstance(error, UnknownVersion):
+            raise TooNew(str(error)) from None
+        if isinstance(error, KVUnavailable):
+            raise Unavailable(str(error), "unknown" if error.may_be_applied else "no") from error
+
+
+TRANSLATING_ERRORS: Final = _TranslatingErrors()
+"""A context manager."""

@@ -1,0 +1,41 @@
+"""Decides when the lease of a worker has expired. Time in which the cluster was down does not count."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from coordinator.workflows.machine import Lease
+
+OUTAGE_S: Final = 1.25
+"""While there are unfinished workflows, executors write every 0.4 s and workers every second. A longer
+silence means that this node was cut off, or that the cluster could not write."""
+
+
+class Heartbeat(NamedTuple):
+    """The latest heartbeat of a worker."""
+
+    revision: int
+    timeout_ms: int
+    """How long the worker may be silent; 0 if it has shut down."""
+    seen_s: float
+
+
+class LeaseClock:
+    """A clock that moves only with the writes that this node sees. After an outage, all leases start anew."""
+
+    def __init__(self, monotonic_s: Callable[[], float]) -> None:
+        self._monotonic_s = monotonic_s
+        self.now_s = self._available_since_s = monotonic_s()
+
+    def tick(self) -> None:
+        """Note that a write has arrived."""
+        last_s, self.now_s = self.now_s, self._monotonic_s()
+        if self.now_s - last_s > OUTAGE_S:
+            self._available_since_s = self.now_s
+
+    def lease(self, heartbeat: Heartbeat | None) -> Lease:
+        if heartbeat is None or not heartbeat.timeout_ms:
+            return Lease.RELEASED
+        silent_s = self.now_s - max(heartbeat.seen_s, self._available_since_s)
+        return Lease.EXPIRED if silent_s * 1000 > heartbeat.timeout_ms else Lease.HELD

@@ -1,0 +1,132 @@
+"""Adapts the requests of workers with the library of release 7a785aa to the state machine.
+
+Those workers run only workflows without a journal. They store one key for each outcome, and fetch events from
+a mailbox. Their claim is the revision of the key `run`, so nothing may rewrite that key while they are to go
+on. They learn of a cancel by claiming the workflow again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from itertools import islice
+from typing import Literal, NamedTuple
+
+from coordinator.errors import Conflict, Replaced
+from coordinator.storage import encoding, workflows
+from coordinator.storage.workflows import Outcome
+from coordinator.transaction import CallKey, Status
+from coordinator.workflows import machine
+from coordinator.workflows.heartbeats import FREE_MAX
+from coordinator.workflows.index import Service
+from coordinator.workflows.machine import Append, Decision
+from coordinator.workflows.requests import Workflows
+from coordinator.workflows.store import NotRunning, Workflow
+
+
+class Claim(NamedTuple):
+    """How a request names its workflow and proves that its sender owns it."""
+
+    gid: str
+    service: str
+    revision: int
+
+
+class News(NamedTuple):
+    """The response to a heartbeat."""
+
+    free: list[str]
+    """Workflows that the worker should claim: free ones, and its own in which an operator has intervened."""
+    events: list[tuple[str, str]]
+    """Events for its own workflows: the id, and the name of the event."""
+    ended: list[str]
+    """Awaited workflows that have ended or halted, and its own that another worker has."""
+
+
+class LegacyRequests:
+    """Its methods raise CoordinatorError."""
+
+    def __init__(self, workflows: Workflows) -> None:
+        self._workflows = workflows
+        self._kv = workflows.tools.kv
+
+    async def store(self, claim: Claim, key: CallKey, outcome: Outcome) -> int:
+        """Store the outcome of a step, and return its revision. Raises Replaced."""
+        place, value = workflows.outcome_key(claim.gid, key), outcome.encode()
+
+        async def decide(workflow: Workflow) -> Decision:
+            _check(workflow, claim)
+            known = await workflow.get(place)
+            if known is None:
+                workflow.puts[place] = value
+                if outcome.kind == "event" and outcome.data != "[]":  # otherwise the wait has timed out
+                    workflow.puts[workflows.event_key(claim.service, claim.gid, outcome.name)] = (
+                        workflows.RECEIVED
+                    )
+            elif known.value != value:
+                raise Conflict(f"{key} of workflow {claim.gid} already has a different outcome")
+            return Decision(workflow.run)
+
+        try:
+            revision = (await self._workflows.store.apply(claim.service, claim.gid, decide)).revision
+        except NotRunning:
+            raise _replaced(claim) from None
+        stored = None if revision else await self._kv.get(place)
+        return stored.revision if stored else revision
+
+    async def report(
+        self,
+        claim: Claim,
+        *,
+        status: Status | None = None,
+        text: str = "",
+        attention: str = "",
+        halt: Literal["", "here", "everywhere"] = "",
+    ) -> None:
+        """Store a new status, or why the workflow needs attention. Raises Replaced."""
+
+        async def decide(workflow: Workflow) -> Decision:
+            _check(workflow, claim)
+            run = workflow.run
+            request = Append(
+                run.process, run.starts, 0, 1, attention=attention, halt=halt, status=status, text=text
+            )
+            is_alive = self._workflows.index.service(claim.service).is_alive
+            return machine.append(run, request, self._workflows.tools.unix_ms(), is_alive)
+
+        try:
+            await self._workflows.store.apply(claim.service, claim.gid, decide)
+        except NotRunning:
+            raise _replaced(claim) from None
+
+    async def event(self, gid: str, service: str, name: str) -> str | None:
+        """Return the data of an event that a workflow has not received; None if there is none."""
+        item = await self._kv.get(workflows.event_key(service, gid, name))
+        return (
+            None if item is None or item.value == workflows.RECEIVED else encoding.decode(item.value)["data"]
+        )
+
+    def news(self, known: Service, worker: str, waits: Iterable[str], own: Collection[str]) -> News:
+        """Return the hints for a worker. It waits for the end of `waits`, of which it runs `own` itself."""
+        running = known.by_worker.get(worker, {})
+        free = known.free(worker, self._workflows.tools.clock.now(), reads_journals=False)
+        lost = {gid for gid in own if known.has_owner(gid) and gid not in running}
+        return News(
+            [gid for gid in known.unread if gid in running] + [gid for gid, _ in islice(free, FREE_MAX)],
+            [
+                (gid, name)
+                for gid, mailbox in known.mailboxes.items()
+                if gid in running
+                for name, is_received in mailbox.items()
+                if not is_received
+            ],
+            [gid for gid in waits if gid in lost or self._workflows.heartbeats.is_over_for(worker, gid)],
+        )
+
+
+def _check(workflow: Workflow, claim: Claim) -> None:
+    if workflow.revision != claim.revision or workflow.run.has_journal or not workflow.run.process:
+        raise _replaced(claim)
+
+
+def _replaced(claim: Claim) -> Replaced:
+    return Replaced(f"another worker has taken over workflow {claim.gid}, or it has ended")

@@ -1,0 +1,247 @@
+"""The state machine of one workflow: pure functions from its state and a request to a `Decision`.
+
+Whatever can race is decided here, once: who owns the workflow, whether an event or its deadline came first,
+and whether a cancel came before the end. `coordinator.workflows.store` writes a decision on condition that
+the state is unchanged, and otherwise has it decided again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Final, Literal, NamedTuple
+
+from coordinator.errors import Conflict, Replaced
+from coordinator.storage.journals import Entry
+from coordinator.storage.workflows import Run
+from coordinator.transaction import Status
+
+SUSPECT_FROM: Final = 3
+"""A workflow that has lost this many workers in a row may be what kills them. A worker runs only one such
+suspect at a time, so that the innocent ones make progress and are cleared."""
+EXPIRIES_MAX: Final = 6
+"""After this many, it is set aside until an operator retries it."""
+
+EVENT_BYTES_MAX: Final = 400_000
+"""The limit of one event as JSON. It is also that of a step's result."""
+ALL_EVENTS_BYTES_MAX: Final = 6 << 20
+EVENTS_MAX: Final = 10_000
+JOURNAL_BYTES_MAX: Final = 48 << 20
+"""More than the library's limits allow a worker to append. A rollback may exceed it."""
+_ENTRY_BYTES: Final = 200
+"""About what an entry takes besides its data."""
+
+
+class Lease(Enum):
+    """The state of a worker's lease."""
+
+    HELD = auto()
+    EXPIRED = auto()
+    """It has stopped sending heartbeats: it has crashed, or is blocked or cut off."""
+    RELEASED = auto()
+    """It has shut down, or there is no worker."""
+
+
+class Decision(NamedTuple):
+    """The new state of a workflow, and what else changes in the same write."""
+
+    run: Run
+    entries: Sequence[Entry] = ()
+    """To append to its journal."""
+    status: Status | None = None
+    """Its new status. With a final one, `run` is deleted."""
+    text: str = ""
+    """With a new status: the result as JSON, or the reason for the rollback."""
+    attention: str | None = None
+    """Why it needs an operator from now on; "" if it no longer does."""
+
+
+class Append(NamedTuple):
+    """A request of a workflow's owner. With `number` 0 it only asks for new entries."""
+
+    worker: str
+    claim: int
+    seen: int
+    """How many entries of the journal the worker has."""
+    number: int = 0
+    """Counts the requests of this claim from 1, so that a duplicate is recognized."""
+    entries: Sequence[Entry] = ()
+    dropped_timers: Sequence[str] = ()
+    """Timers that nothing waits for any more."""
+    is_healthy: bool = False
+    """Whether the workflow has shown that it does not kill its worker."""
+    attention: str | None = None
+    halt: Literal["", "here", "everywhere"] = ""
+    """Gives the workflow up: this worker cannot resume it, or none may until an operator says so."""
+    status: Status | None = None
+    text: str = ""
+
+
+# --- ownership ----------------------------------------------------------------------------------------------
+
+
+def is_barred(run: Run, worker: str) -> bool:
+    """Return whether a worker must not try to resume a workflow."""
+    return run.is_stopped or worker in run.tried
+
+
+def needs_slot(run: Run) -> bool:
+    """Return whether a workflow must pass the limits of its function. One whose worker died keeps its slot."""
+    return bool(run.queue) and not run.process
+
+
+def expiries(run: Run, owner: Lease) -> int:
+    """Return how many workers the workflow has lost since it last made progress."""
+    return run.expiries + (owner is Lease.EXPIRED and run.has_journal)
+
+
+def claim(run: Run, worker: str, owner: Lease, *, has_slot: bool, takes_suspect: bool) -> Decision:
+    """Give a workflow to a worker if it is free. `owner` is the lease of the worker that has it now.
+
+    The worker owns it if the new state names it. `Run.starts` is then its claim, a fencing token.
+    """
+    if run.process == worker or owner is Lease.HELD or is_barred(run, worker):
+        return Decision(run)
+    lost = expiries(run, owner)
+    if lost >= EXPIRIES_MAX:
+        attention = (
+            f"{lost} workers in a row have died or stopped responding while they ran it. Look for a step that"
+            " exhausts memory, ends its process or blocks the event loop. Then run `quorumlog tx retry`"
+        )
+        return Decision(run._replace(process="", is_stopped=True), attention=attention)
+    if (lost >= SUSPECT_FROM and not takes_suspect) or (needs_slot(run) and not has_slot):
+        return Decision(run)
+    cleared = "" if run.is_deadlocked else None
+    run = run._replace(process=worker, starts=run.starts + 1, appended=0, expiries=lost, is_deadlocked=False)
+    entry = {"kind": "claim", "worker": worker, "start": run.starts}
+    return _notify(run, [entry])._replace(attention=cleared)
+
+
+def convert(claimed: Decision, reason: str, unix_ms: int) -> Decision:
+    """Begin a journal for a workflow that has none, as part of the claim of a worker that can read one.
+
+    What the workflow has stored so far stays where it is, and the entry `converted` stands for it. `reason`
+    is that of its rollback, if one has begun.
+    """
+    run = claimed.run._replace(has_journal=True, length=0)
+    entries: list[Entry] = [{"kind": "converted", "at": unix_ms, "start": run.starts - 1}]
+    if run.is_aborting:
+        entries.append({"kind": "cancel", "data": reason})
+    return _notify(run, [*entries, *claimed.entries])._replace(attention=claimed.attention)
+
+
+def mark_deadlock(run: Run, *, is_deadlocked: bool) -> Decision:
+    """Flag a queued workflow that can never get a slot, or clear that flag."""
+    if run.is_deadlocked == is_deadlocked or (is_deadlocked and not needs_slot(run)):
+        return Decision(run)
+    attention = (
+        f"it waits for a slot of {run.queue}, but all {run.at_once} are held by workflows that wait for queued"
+        f" children, as {run.parent} does for this one. Give the children a function of their own, or raise"
+        " at_once; then cancel the parents and start them again"
+    )
+    return Decision(run._replace(is_deadlocked=is_deadlocked), attention=attention if is_deadlocked else "")
+
+
+# --- the owner's requests -----------------------------------------------------------------------------------
+
+
+def append(run: Run, request: Append, unix_ms: int, is_alive: Callable[[str], bool]) -> Decision:
+    """Apply a request of the owner, and fire the timers that are due. Raises Replaced and Conflict."""
+    if (request.worker, request.claim) != (run.process, run.starts):
+        raise Replaced("another worker has taken the workflow over")
+    if request.number > run.appended + 1 or request.seen > run.length:
+        raise Replaced("the journal is shorter than this worker knows it: the cluster has lost its end")
+    if request.seen == run.length and run.is_unread:
+        run = run._replace(is_unread=False)
+    if request.number != run.appended + 1:
+        return _fire_timers(Decision(run), unix_ms)
+    decision = _record(run, request, unix_ms)
+    run = decision.run
+    if request.halt:
+        tried = (*filter(is_alive, run.tried), run.process)
+        run = run._replace(process="", tried=tried, is_stopped=request.halt == "everywhere")
+        return decision._replace(run=run)
+    if request.status is Status.ABORTING and not run.is_aborting:
+        decision = decision._replace(
+            run=run._replace(is_aborting=True), status=request.status, text=request.text
+        )
+    elif request.status is Status.FAILED or (request.status is Status.SUCCEED and not run.is_aborting):
+        return decision._replace(status=request.status, text=request.text, attention="")
+    return _fire_timers(decision, unix_ms)
+
+
+def _record(run: Run, request: Append, unix_ms: int) -> Decision:
+    """Append the owner's entries, and start and drop its timers."""
+    timers, size = dict(run.timers), run.size
+    for entry in request.entries:
+        size += _ENTRY_BYTES + len(entry.get("data", ""))
+        if entry["kind"] == "timer":
+            timers[entry["id"]] = entry.get("deadline") or unix_ms + entry.get("after_ms", 0)
+    for timer in request.dropped_timers:
+        timers.pop(timer, None)
+    is_rollback = run.is_aborting or request.status is Status.ABORTING
+    if request.entries and size > JOURNAL_BYTES_MAX * (1 + is_rollback):
+        raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB. Split the workflow")
+    run = run._replace(
+        length=run.length + len(request.entries),
+        size=size,
+        appended=request.number,
+        timers=timers,
+        expiries=0 if request.is_healthy else run.expiries,
+    )
+    return Decision(run, request.entries, attention=request.attention)
+
+
+def _fire_timers(decision: Decision, unix_ms: int) -> Decision:
+    run = decision.run
+    due = sorted((deadline, timer) for timer, deadline in run.timers.items() if deadline <= unix_ms)
+    if not due:
+        return decision
+    left = {timer: deadline for timer, deadline in run.timers.items() if deadline > unix_ms}
+    fired = _notify(run._replace(timers=left), [{"kind": "fired", "id": timer} for _, timer in due])
+    return decision._replace(run=fired.run, entries=[*decision.entries, *fired.entries])
+
+
+def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
+    """Append entries of the coordinator. The owner is told of them until it confirms that it has them."""
+    return Decision(run._replace(length=run.length + len(entries), is_unread=True), entries)
+
+
+# --- requests of others -------------------------------------------------------------------------------------
+
+
+def send(run: Run, name: str, data: str, unix_ms: int) -> Decision:
+    """Accept an event whose name is new. Timers that are due fire first. Raises Conflict."""
+    if run.is_aborting:
+        raise Conflict("it is being rolled back, and receives no more events")
+    size = len(data.encode())
+    if size > EVENT_BYTES_MAX:
+        raise Conflict(f"an event may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
+    if run.events >= EVENTS_MAX or run.event_bytes + size > ALL_EVENTS_BYTES_MAX:
+        raise Conflict(
+            f"it has reached the limit of {EVENTS_MAX} events, or of {ALL_EVENTS_BYTES_MAX >> 20} MiB for all"
+        )
+    before = _fire_timers(Decision(run), unix_ms)
+    run = before.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
+    sent = _notify(run, [{"kind": "event", "name": name, "data": data}])
+    return Decision(sent.run, [*before.entries, *sent.entries])
+
+
+def cancel(run: Run, reason: str) -> Decision:
+    """Begin the rollback. The owner keeps the workflow: only it can wait for the steps that are running."""
+    if not run.starts:  # no worker has had it, so there is nothing to compensate
+        return Decision(run, status=Status.FAILED, text=reason, attention="")
+    queue = run.queue if run.process else ""  # a rollback does not wait for a slot
+    run = _unbarred(run)._replace(is_aborting=True, queue=queue, is_deadlocked=False)
+    cancelled = _notify(run, [{"kind": "cancel", "data": reason}])
+    return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
+
+
+def retry(run: Run) -> Decision:
+    """Let every worker try the workflow again, or have its owner retry failed steps without backoff."""
+    retried = _notify(_unbarred(run)._replace(is_deadlocked=False), [{"kind": "retry"}])
+    return retried._replace(attention="")
+
+
+def _unbarred(run: Run) -> Run:
+    return run._replace(tried=(), is_stopped=False, expiries=0)

@@ -1,0 +1,314 @@
+"""Handles the requests about one workflow: reads what the state machine needs, and stores its decision."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
+from coordinator.execution.calls import Tools
+from coordinator.schedules import Schedules
+from coordinator.storage import encoding, journals, keys, workflows
+from coordinator.storage.kv import Write, prefix_end
+from coordinator.storage.records import Stored
+from coordinator.storage.workflows import Queue, Run
+from coordinator.transaction import Attempt, Status, Transaction
+from coordinator.workflows import machine
+from coordinator.workflows.dtm import DtmRequests
+from coordinator.workflows.heartbeats import Heartbeats
+from coordinator.workflows.index import MINUTE_MS, Index, free_slots
+from coordinator.workflows.machine import Append, Decision, Lease
+from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
+from coordinator.workflows.store import NOTHING, NotRunning, Workflow, WorkflowStore, update_transaction
+
+MAILBOX_EVENTS_MAX: Final = 100
+"""Events that a workflow without a journal has not received yet."""
+
+
+class Worker(NamedTuple):
+    """The sender of a request."""
+
+    service: str
+    id: str
+    reads_journals: bool = True
+    """False for the library of release 7a785aa."""
+
+
+class Start(NamedTuple):
+    """A request to start a workflow."""
+
+    transaction: Transaction
+    run: Run
+    """Its limits and its parent."""
+    digest: str = ""
+    """Identifies the function and its arguments, however these are written."""
+
+
+class Workflows:
+    """The coordinator's side of workflows. Its methods raise CoordinatorError."""
+
+    def __init__(
+        self,
+        tools: Tools,
+        *,
+        cluster: str,
+        write: Callable[[Write], Awaitable[int | None]],
+        existing: Callable[[str], Awaitable[Stored]],
+        why_full: Callable[[], str],
+    ) -> None:
+        """`write` carries out a write, and `existing` returns the current state of a transaction. `why_full`
+        says why there may be no new ones."""
+        self.tools = tools
+        self.cluster = cluster
+        self._existing = existing
+        self.index = Index(tools.clock.monotonic_s)
+        self.store = WorkflowStore(tools, write, why_full)
+        self.schedules = Schedules(tools, write=write, create=self.store.create)
+        self.heartbeats = Heartbeats(tools, self.index, self.store, self.schedules, write)
+        self.dtm = DtmRequests(tools, write=write, existing=existing)
+
+    async def load(self) -> None:
+        """Read everything that is kept in memory again."""
+        await self.schedules.load()
+        self.index.load(await self.tools.kv.range(workflows.SERVICES, prefix_end(workflows.SERVICES)))
+
+    # --- requests of workers --------------------------------------------------------------------------------
+
+    async def start(self, worker: Worker, request: Start) -> Claimed | Ended | Busy | Taken:
+        """Create a workflow unless it exists, and claim it if it is free. Raises IdTaken."""
+        transaction, gid = request.transaction, request.transaction.gid
+        has_journal = worker.reads_journals and not self.tools.outdated_members()
+        run = request.run._replace(has_journal=has_journal)
+        if not run.queue and has_journal == worker.reads_journals:
+            run = run._replace(process=worker.id, starts=1)
+        new = replace(transaction, digest=request.digest) if has_journal and request.digest else transaction
+        while await self.tools.kv.get(keys.state_key(gid)) is None:
+            revision = await self.store.create(
+                new, worker.service, run, await self._while_running(run.parent)
+            )
+            if revision is not None and run.process:
+                return Claimed(run, new, revision)
+            await self.store.catch_up()
+        known = (await self._existing(gid)).transaction
+        is_same = known.digest in (transaction.digest, request.digest or None)
+        if known.model == "workflow" and (is_same or known.custom_data == transaction.custom_data):
+            return await self.claim(worker, gid, parent=run.parent)
+        call, wanted = workflows.call_of(known), workflows.call_of(transaction)
+        if worker.reads_journals and call and wanted and call[:2] == wanted[:2]:
+            return Taken(call.arguments)
+        raise IdTaken(f"there is another transaction with the id {gid}: another function, or other arguments")
+
+    async def _while_running(self, parent: str) -> Write:
+        """Return the condition for creating a child. A rollback cancels only the children that exist."""
+        state = await self.tools.kv.get(keys.state_key(parent)) if parent else None
+        if state is None:
+            return Write({keys.state_key(parent): 0}) if parent else NOTHING
+        if encoding.outcome(state.value).status in (Status.ABORTING, Status.FAILED):
+            raise Conflict(f"its parent, workflow {parent}, is being rolled back or has ended")
+        return Write({state.key: state.revision})
+
+    async def claim(
+        self, worker: Worker, gid: str, *, takes_suspect: bool = False, parent: str = ""
+    ) -> Claimed | Ended | Busy:
+        """Give a workflow to a worker if it is free. This is idempotent. `parent` is one that waits for it."""
+
+        async def decide(workflow: Workflow) -> Decision:
+            run, transaction = workflow.run, (await workflow.stored()).transaction
+            if parent and not run.parent and (run.has_journal or not run.process):
+                run = run._replace(parent=parent)
+            converts = worker.reads_journals and not run.has_journal
+            if (converts and self.tools.outdated_members()) or (
+                run.has_journal and not worker.reads_journals
+            ):
+                return Decision(run)
+            if run.process == worker.id and not run.has_journal:
+                return Decision(run._replace(is_unread=False))
+            queue = await self._queue_with(workflow) if machine.needs_slot(run) else None
+            owner = await self._lease_of_owner(workflow) if run.process != worker.id else Lease.HELD
+            decision = machine.claim(
+                run, worker.id, owner, has_slot=queue is not None, takes_suspect=takes_suspect
+            )
+            if decision.run.starts == run.starts:
+                return decision
+            if queue is not None:
+                workflow.puts[workflows.queue_key(worker.service, run.queue)] = queue.encode()
+            if converts:
+                return machine.convert(decision, transaction.rollback_reason, self.tools.unix_ms())
+            return decision._replace(run=decision.run._replace(is_unread=run.has_journal))
+
+        try:
+            before, decision, revision = await self.store.apply(worker.service, gid, decide)
+        except NotRunning:
+            return await self._outcome(worker, gid)
+        transaction = (await before.stored()).transaction
+        if decision.run.process == worker.id:
+            return Claimed(decision.run, transaction, revision or before.revision)
+        return Busy(transaction.last_error if machine.is_barred(decision.run, worker.id) else "")
+
+    async def _lease_of_owner(self, workflow: Workflow) -> Lease:
+        """A takeover is conditional on the owner's heartbeat, so one that arrives meanwhile prevents it."""
+        owner = workflow.run.process
+        item = await workflow.get(workflows.process_key(workflow.service, owner)) if owner else None
+        if item is None:
+            return Lease.RELEASED
+        service = self.index.service(workflow.service)
+        known = service.heartbeats.get(owner)
+        return service.lease(owner) if known and known.revision == item.revision else Lease.HELD
+
+    async def _queue_with(self, workflow: Workflow) -> Queue | None:
+        """Return the queue of a workflow's function with a slot taken for it; None if there is no free one."""
+        run, now, service = workflow.run, self.tools.clock.now(), self.index.service(workflow.service)
+        item = await workflow.get(workflows.queue_key(workflow.service, run.queue))
+        queue = Queue() if item is None else workflows.queue(item.value)
+        # A workflow gets a slot only by a write of the queue. So if one has none now, it has none until this write.
+        running = []
+        for gid in queue.running:
+            if not service.has_owner(gid):
+                found = await self.tools.kv.get(workflows.run_key(workflow.service, gid))
+                if found is None or not workflows.run(found.value).process:
+                    continue
+            running.append(gid)
+        if free_slots(run, Queue(tuple(running), queue.begun), now) <= 0:
+            return None
+        begun = [at for at in queue.begun if now - at < MINUTE_MS] + [now] * (run.starts == 0)
+        return Queue((*running, workflow.gid) if run.at_once else (), tuple(begun) if run.per_minute else ())
+
+    async def append(self, service: str, gid: str, request: Append) -> Appended | Ended:
+        """Apply a request of a workflow's owner. Raises Replaced."""
+
+        async def decide(workflow: Workflow) -> Decision:
+            if not workflow.run.has_journal:
+                raise Replaced(f"workflow {gid} has no journal: it was restored from a backup")
+            return machine.append(
+                workflow.run, request, self.tools.unix_ms(), self.index.service(service).is_alive
+            )
+
+        try:
+            before, decision, _ = await self.store.apply(service, gid, decide)
+        except NotRunning:
+            found = await self._outcome(Worker(service, request.worker), gid)
+            if isinstance(found, Busy):
+                raise Replaced(f"another workflow has the id {gid} now") from None
+            return found
+        if decision.status is not None and decision.status.is_final:
+            result = decision.text if decision.status is Status.SUCCEED else ""
+            return Ended((await before.stored()).transaction, result)
+        return Appended(decision.run, decision.entries)
+
+    async def _outcome(self, worker: Worker, gid: str) -> Ended | Busy:
+        """Return the outcome of a workflow that was not running. Raises NotFound."""
+        stored = await self._existing(gid)
+        if stored.transaction.status.is_final:
+            return Ended(stored.transaction, await workflows.result(self.tools.kv, stored))
+        call = workflows.call_of(stored.transaction)
+        if call is None or call.service != worker.service:
+            raise NotFound(f"transaction {gid} is not a workflow of {worker.service}")
+        return Busy()  # it has just been created
+
+    async def is_child(self, gid: str, parent: str) -> bool:
+        """Return whether a workflow is unfinished, and `parent` was the first that waited for it."""
+        try:
+            call = workflows.call_of((await self._existing(gid)).transaction)
+            return call is not None and (await self.store.read(call.service, gid)).run.parent == parent
+        except NotFound:
+            return False
+
+    # --- requests of others ---------------------------------------------------------------------------------
+
+    async def send(self, gid: str, name: str, data: str) -> None:
+        """Send an event. A name that was used before must have an equal value. Raises Conflict."""
+        digest = journals.event_digest(data)
+
+        async def decide(workflow: Workflow) -> Decision:
+            mailbox_key = workflows.event_key(workflow.service, gid, name)
+            await workflow.get(mailbox_key)  # an event in a mailbox does not change `run`
+            if await self._was_sent(workflow.service, gid, name, digest):
+                return Decision(workflow.run)
+            try:
+                decision = machine.send(workflow.run, name, data, self.tools.unix_ms())
+            except Conflict as error:
+                raise Conflict(f"workflow {gid} did not get the event: {error}") from None
+            if workflow.run.has_journal:
+                workflow.puts[journals.event_key(gid, name)] = digest
+                return decision
+            mailbox = self.index.service(workflow.service).mailboxes.get(gid, {})
+            if [*mailbox.values()].count(False) >= MAILBOX_EVENTS_MAX:
+                raise Conflict(
+                    f"workflow {gid} has reached the limit of {MAILBOX_EVENTS_MAX} unreceived events"
+                )
+            workflow.puts[mailbox_key] = encoding.encode({"data": data})
+            return Decision(workflow.run)
+
+        transaction = (await self._existing(gid)).transaction
+        call = workflows.call_of(transaction)
+        if call is None:
+            raise Conflict(f"transaction {gid} waits for no event: it is {transaction.status}")
+        try:
+            await self.store.apply(call.service, gid, decide)
+        except NotRunning:
+            if not await self._was_sent(call.service, gid, name, digest):
+                raise Conflict(f"transaction {gid} waits for no event: it has ended") from None
+
+    async def _was_sent(self, service: str, gid: str, name: str, digest: bytes) -> bool:
+        """Return whether this very event was sent before. Raises Conflict if its name was, with other data."""
+        known = await journals.digest_of_sent_event(self.tools.kv, service, gid, name)
+        if known not in (None, digest):
+            raise Conflict(
+                f"workflow {gid} already has an event {name} with different data. Use another event name"
+            )
+        return known is not None
+
+    async def intervene(self, transaction: Transaction) -> Write:
+        """Complete an operator's change of a transaction: a retry, a rollback or a stop, as its status says.
+
+        Returns what to write with the transaction, which this may change further.
+        """
+        call = workflows.call_of(transaction)
+        if call is None:  # one of DTM's clients runs it
+            return NOTHING
+        try:
+            workflow = await self.store.read(call.service, transaction.gid)
+        except NotRunning:
+            return NOTHING  # it has ended since the transaction was read, so the write will fail
+        run = workflow.run
+        if transaction.status.is_final:
+            decision = Decision(run, status=transaction.status, attention="")
+        elif transaction.status is Status.ABORTING and not run.is_aborting:
+            decision = machine.cancel(run, transaction.rollback_reason)
+        else:
+            decision = machine.retry(run)
+        if not run.has_journal and self.tools.outdated_members():  # those would not tell the owner
+            decision = decision._replace(run=decision.run._replace(process="", is_unread=False))
+        update_transaction(transaction, decision)
+        write = workflow.write_for(decision)
+        if not (run.has_journal or write.operations):  # the revision is the claim, which must end in any case
+            return replace(write, puts={workflows.run_key(call.service, transaction.gid): run.encode()})
+        return write
+
+    # --- what operators see ---------------------------------------------------------------------------------
+
+    def whereabouts(self, gid: str) -> Whereabouts | None:
+        """Return where an unfinished workflow runs, as this node has it; None if there is none."""
+        found = self.index.find(gid)
+        if found is None:
+            return None
+        name, run = found
+        service = self.index.service(name)
+        if run.is_stopped:
+            return Whereabouts(name, "", "operator")
+        if service.is_alive(run.process):
+            return Whereabouts(name, run.process)
+        is_queued = (
+            machine.needs_slot(run) and free_slots(run, service.queue(run.queue), self.tools.clock.now()) <= 0
+        )
+        return Whereabouts(name, "", "turn" if is_queued else "")
+
+    async def with_steps(self, transaction: Transaction, timeline: Sequence[Attempt]) -> list[Attempt]:
+        """Add its steps to a workflow that is to be shown, and to its timeline."""
+        kv, gid = self.tools.kv, transaction.gid
+        attempts = workflows.show(
+            transaction, [*await workflows.steps(kv, gid), *await journals.steps(kv, gid)]
+        )
+        found = sorted([*attempts, *timeline], key=lambda attempt: attempt.started_unix_ms)
+        return [replace(attempt, number=number) for number, attempt in enumerate(found, 1)]

@@ -1,0 +1,177 @@
+"""Reads the state of a workflow, and writes a decision on condition that everything it read is unchanged."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from coordinator.errors import CoordinatorError, NotFound, TooMany
+from coordinator.execution.calls import Tools
+from coordinator.models.workflow import NEVER
+from coordinator.storage import encoding, journals, keys, records, workflows
+from coordinator.storage.kv import KV, Item, Write, together
+from coordinator.storage.records import Stored
+from coordinator.storage.workflows import Run
+from coordinator.store_errors import TRANSLATING_ERRORS
+from coordinator.transaction import Status, Transaction
+from coordinator.workflows.machine import Decision
+
+NOTHING: Final = Write()
+
+
+class NotRunning(NotFound):
+    """The service has no unfinished workflow with this id."""
+
+
+class Workflow:
+    """An unfinished workflow as it was read, with the revisions of all keys that were read for a decision."""
+
+    def __init__(self, kv: KV, service: str, gid: str, item: Item) -> None:
+        self._kv = kv
+        self.service = service
+        self.gid = gid
+        self.run = workflows.run(item.value)
+        self.revision = item.revision
+        """That of `run`."""
+        self.puts: dict[str, bytes] = {}
+        """Further keys to write with the decision."""
+        self._item = item
+        self._conditions = {item.key: item.revision}
+        self._stored: Stored | None = None
+
+    async def get(self, key: str) -> Item | None:
+        """Read a key on which the decision depends."""
+        item = await self._kv.get(key)
+        self._conditions[key] = item.revision if item else 0
+        return item
+
+    async def stored(self) -> Stored:
+        """Read the workflow's transaction, which most decisions do not need. Raises NotRunning."""
+        if self._stored is None:
+            stored = await records.read(self._kv, self.gid)
+            if stored is None or stored.transaction.status.is_final:
+                raise NotRunning(f"workflow {self.gid} has ended")
+            self._stored, self._conditions[keys.state_key(self.gid)] = stored, stored.revision
+        return self._stored
+
+    def write_for(self, decision: Decision) -> Write:
+        """Return the write of the state and the entries. It has no operations if nothing has changed."""
+        run, puts, deletes = decision.run, dict(self.puts), []
+        if decision.status is not None and decision.status.is_final:
+            deletes.append(self._item.key)
+        elif run != self.run and (run.has_journal or run.encode() != self.run.encode()):
+            puts[self._item.key] = run.encode()
+        if decision.entries and run.has_journal:
+            first = run.length - len(decision.entries)
+            puts[journals.chunk_key(self.gid, first)] = encoding.encode(decision.entries)
+        return Write(self._conditions, puts, deletes)
+
+
+class Applied(NamedTuple):
+    """A decision that holds."""
+
+    before: Workflow
+    decision: Decision
+    revision: int
+    """That of the write; 0 if nothing had to be written."""
+
+
+def update_transaction(transaction: Transaction, decision: Decision) -> None:
+    """Apply the part of a decision that operators and callers see."""
+    transaction.has_journal = decision.run.has_journal
+    if decision.attention is not None:
+        transaction.last_error = decision.attention
+    if decision.status is not None:
+        transaction.status = decision.status
+        if decision.status is Status.SUCCEED:
+            transaction.results[encoding.WORKFLOW] = decision.text
+        else:
+            transaction.rollback_reason = transaction.rollback_reason or decision.text
+
+
+class WorkflowStore:
+    """Its methods raise CoordinatorError."""
+
+    def __init__(
+        self, tools: Tools, write: Callable[[Write], Awaitable[int | None]], why_full: Callable[[], str]
+    ) -> None:
+        """`write` carries out a write. `why_full` says why there may be no new transactions."""
+        self._tools = tools
+        self._write = write
+        self._why_full = why_full
+
+    async def create(
+        self, transaction: Transaction, service: str, run: Run, also: Write = NOTHING
+    ) -> int | None:
+        """Store a new workflow together with another write, and return the revision.
+
+        Returns None if the id is or was in use, or if a condition of `also` does not hold.
+        """
+        if full := self._why_full():
+            raise TooMany(full)
+        tools = self._tools
+        transaction.status, transaction.has_journal = Status.SUBMITTED, run.has_journal
+        transaction.began, transaction.due = tools.clock.now(), NEVER
+        transaction.created_unix_ms = transaction.updated_unix_ms = tools.unix_ms()
+        owner = Write(puts={workflows.run_key(service, transaction.gid): run.encode()})
+        revision = await self._write(together([Stored(transaction).update(), owner, also]))
+        if revision is not None:
+            tools.counts.begun[transaction.model] += 1
+        return revision
+
+    async def catch_up(self) -> None:
+        with TRANSLATING_ERRORS:
+            await self._tools.kv.catch_up()
+
+    async def read(self, service: str, gid: str) -> Workflow:
+        """Read a workflow from this node's copy of the store, which may be behind. Raises NotRunning."""
+        item = await self._tools.kv.get(workflows.run_key(service, gid))
+        if item is None:
+            raise NotRunning(f"transaction {gid} is not an unfinished workflow of {service}")
+        workflow = Workflow(self._tools.kv, service, gid, item)
+        if not workflow.run.has_journal:
+            status = (await workflow.stored()).transaction.status
+            workflow.run = workflow.run._replace(is_aborting=status is Status.ABORTING)
+        return workflow
+
+    async def apply(
+        self, service: str, gid: str, decide: Callable[[Workflow], Awaitable[Decision]]
+    ) -> Applied:
+        """Decide on the state of a workflow and write the decision, until no other write comes between.
+
+        A write proves that the state was current. An error, or a decision that changes nothing, counts only
+        after this node has caught up.
+        """
+        is_current = False
+        with TRANSLATING_ERRORS:
+            while True:
+                try:
+                    workflow = await self.read(service, gid)
+                    decision = await decide(workflow)
+                    write, changed = await self._write_for(workflow, decision)
+                except CoordinatorError:
+                    if is_current:
+                        raise
+                else:
+                    if not write.operations:
+                        if is_current:
+                            return Applied(workflow, decision, 0)
+                    elif revision := await self._write(write):
+                        if changed is not None and changed.status.is_final:
+                            self._tools.counts.end(changed)
+                        return Applied(workflow, decision, revision)
+                await self._tools.kv.catch_up()
+                is_current = True
+
+    async def _write_for(self, workflow: Workflow, decision: Decision) -> tuple[Write, Transaction | None]:
+        """Return the whole write of a decision, and the transaction if that changes."""
+        is_converted = decision.run.has_journal != workflow.run.has_journal
+        if decision.status is None and decision.attention is None and not is_converted:
+            return workflow.write_for(decision), None
+        stored = await workflow.stored()
+        transaction = stored.transaction
+        update_transaction(transaction, decision)
+        transaction.updated_unix_ms = self._tools.unix_ms()
+        if transaction.status.is_final:
+            transaction.finished_unix_ms = transaction.updated_unix_ms
+        return together([workflow.write_for(decision), stored.update()]), transaction

@@ -1,0 +1,30 @@
+"""Tells a workflow that is being awaited whether another workflow is its parent."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from .execution import Execution
+
+Result = TypeVar("Result")
+
+
+class Caller(Protocol):
+    """A step, a compensation or a branch of a workflow."""
+
+    @property
+    def execution(self) -> Execution: ...
+
+    @property
+    def is_undo(self) -> bool:
+        """A workflow that a compensation awaits is no child: the rollback must not cancel it."""
+
+    async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
+        """Wait for a workflow. A rollback or a shutdown interrupts this."""
+
+
+CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)
+"""The part of a workflow in which the current code runs."""

@@ -1,0 +1,180 @@
+"""A worker's connection to the coordinator. One request carries the commands of all its workflows."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import secrets
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+
+from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable
+from ..http import Reply
+from ..initiator import TIMEOUT_S, nodes_at
+from ..io import LoopIo
+from ..nodes import content_of, message_of
+
+Answer: TypeAlias = Mapping[str, Any]
+"""The answer to a command. Its field `is` says which kind."""
+
+BATCHES_MAX: Final = 2
+"""Batches in flight. Commands that come meanwhile wait for the next one, which makes it larger."""
+COMMANDS_MAX: Final = 500
+BATCH_BYTES_MAX: Final = 900_000
+"""The coordinator accepts requests of 1 MiB. A larger command is sent alone."""
+
+
+class Transport(Protocol):
+    """Sends requests to the nodes of the coordinator. Tests and simulations substitute their own."""
+
+    async def post(self, route: str, body: str, gid: str = "") -> Reply:
+        """Post JSON to /v1/workflows/ROUTE, with retries. Raises Unavailable and OutcomeUnknown."""
+
+    async def close(self) -> None: ...
+
+
+class HttpTransport:
+    """Heartbeats have their own connections and shorter timeouts, so that nothing delays them for long."""
+
+    def __init__(self, urls: str | Sequence[str] | None, token: str | None, patience_s: float) -> None:
+        self._requests = nodes_at(LoopIo(), urls, token, TIMEOUT_S)
+        self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S))
+        self._heartbeats.attempt_timeout_s = min(patience_s / 2, self._heartbeats.attempt_timeout_s)
+        self._is_first = True
+
+    async def post(self, route: str, body: str, gid: str = "") -> Reply:
+        is_urgent, self._is_first = route == "poll" and not self._is_first, False
+        return await (self._heartbeats if is_urgent else self._requests).post_native(
+            f"/v1/workflows/{route}", body, gid
+        )
+
+    async def close(self) -> None:
+        await self._requests.close()
+        await self._heartbeats.close()
+
+
+class Restored(Unavailable):
+    """The cluster was restored from a backup since the worker's last heartbeat."""
+
+
+class _Command(NamedTuple):
+    gid: str
+    text: str
+    answer: asyncio.Future[Answer]
+
+
+class Connection:
+    """Sends the requests of one worker. Its methods raise TransactionError. All are idempotent."""
+
+    def __init__(self, transport: Transport, service: str) -> None:
+        self._transport = transport
+        self._service = service
+        self._worker = _new_worker_id()
+        self._cluster = ""
+        """The cluster in which this worker has its lease."""
+        self._has_lease = False
+        self._queue: deque[_Command] = deque()
+        self._in_flight: set[str] = set()
+        """The workflows that have a command in flight. Each has only one, so its answers come in order."""
+        self._senders: set[asyncio.Task[None]] = set()
+        self._is_gathering = False
+
+    async def request(self, route: str, body: Mapping[str, Any]) -> Answer:
+        """Send a request of its own."""
+        text = json.dumps({"service": self._service, "process": self._worker, **body})
+        return await self._post(route, text, body.get("gid", ""))
+
+    async def heartbeat(self, body: Mapping[str, Any]) -> Answer:
+        """Renew the lease, and return the news. Raises Restored once, and then goes on as a new worker."""
+        try:
+            news = await self.request("poll", {**body, "cluster": self._cluster if self._has_lease else ""})
+        except Restored:
+            self._worker, self._has_lease = _new_worker_id(), False
+            raise
+        self._cluster, self._has_lease = news["cluster"], True
+        return news
+
+    def command(self, gid: str, command: Mapping[str, Any]) -> asyncio.Future[Answer]:
+        """Send a command with the next batch."""
+        answer = asyncio.get_running_loop().create_future()
+        self._queue.append(_Command(gid, json.dumps({"gid": gid, **command}), answer))
+        self._add_sender()
+        return answer
+
+    def close(self) -> None:
+        for sender in self._senders:
+            sender.cancel()
+        while self._queue:
+            self._queue.pop().answer.cancel()
+
+    def _add_sender(self) -> None:
+        if len(self._senders) < BATCHES_MAX and not self._is_gathering:
+            self._is_gathering = True
+            sender = asyncio.create_task(self._send_batches())
+            self._senders.add(sender)
+
+    async def _send_batches(self) -> None:
+        self._is_gathering = False
+        try:
+            while batch := self._next_batch():
+                if self._queue:
+                    self._add_sender()
+                await self._send(batch)
+        finally:
+            self._senders.discard(asyncio.current_task())
+
+    def _next_batch(self) -> list[_Command]:
+        batch: list[_Command] = []
+        later: list[_Command] = []
+        size = 0
+        while self._queue and len(batch) < COMMANDS_MAX:
+            if batch and size + len(self._queue[0].text) > BATCH_BYTES_MAX:
+                break
+            command = self._queue.popleft()
+            if command.gid in self._in_flight:
+                later.append(command)
+            elif not command.answer.cancelled():
+                self._in_flight.add(command.gid)
+                batch.append(command)
+                size += len(command.text)
+        self._queue.extendleft(reversed(later))
+        return batch
+
+    async def _send(self, batch: Sequence[_Command]) -> None:
+        head = json.dumps({"service": self._service, "process": self._worker, "cluster": self._cluster})
+        body = f'{head[:-1]}, "commands": [{", ".join(command.text for command in batch)}]}}'
+        try:
+            answers = (await self._post("batch", body, ""))["answers"]
+        except TransactionError as error:
+            for command in batch:
+                if not command.answer.done():
+                    command.answer.set_exception(type(error)(command.gid, str(error)))
+        except BaseException:
+            for command in batch:
+                command.answer.cancel()
+            raise
+        else:
+            for command, answer in zip(batch, answers, strict=True):
+                if answer["is"] == "again":  # the response had no room for it
+                    self._queue.appendleft(command)
+                elif not command.answer.done():
+                    command.answer.set_result(answer)
+        finally:
+            self._in_flight.difference_update(command.gid for command in batch)
+
+    async def _post(self, route: str, body: str, gid: str) -> Answer:
+        reply = await self._transport.post(route, body, gid)
+        content = content_of(reply)
+        if reply.status == 410:
+            raise Restored(gid, message_of(reply))
+        if reply.status != 200:
+            raise Rejected(gid, f"{reply.status}: {message_of(reply)}")
+        if not isinstance(content, dict):
+            raise OutcomeUnknown(gid, "the response does not come from a coordinator")
+        return content
+
+
+def _new_worker_id() -> str:
+    return f"{os.getpid()}-{secrets.token_hex(6)}"

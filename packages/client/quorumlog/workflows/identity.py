@@ -1,0 +1,70 @@
+"""Names the function of a step, and decides whether a replay asks for the same step as the journal has."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import partial, reduce
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from .arguments import workflow_of
+from .entries import Entry
+
+_LAMBDA: Final = "lambda:"
+
+
+def identify(function: Callable[..., Any]) -> tuple[str, str]:
+    """Return the name of a step's function, and its origin: its module and qualified name.
+
+    A lambda has neither, so its origin is the names that it uses. A child workflow is named like `pack.run`.
+    """
+    while isinstance(function, partial) and not hasattr(function, "__wrapped__"):
+        function = function.func
+    name = getattr(function, "__name__", None) or type(function).__name__
+    if workflow := workflow_of(function):
+        return f"{workflow.function.__name__}.{name}", "workflow"
+    if name == "<lambda>":
+        return name, _LAMBDA + " ".join(function.__code__.co_names)
+    if inspect.ismethod(function):
+        owner = function.__self__
+        kind = owner if isinstance(owner, type) else type(owner)
+        return name, f"{kind.__module__}:{kind.__qualname__}"
+    defined = function if hasattr(function, "__qualname__") else type(function)
+    return name, f"{getattr(defined, '__module__', '')}:{defined.__qualname__}"
+
+
+def is_same_step(recorded: Entry, asked: Entry) -> bool:
+    """Return whether the function asks for a recorded step. The host of a URL may change."""
+    if recorded.type != asked.type:
+        return False
+    if recorded.type == "post":
+        return urlsplit(recorded.name).path == urlsplit(asked.name).path
+    if asked.origin and not recorded.origin:  # release 7a785aa recorded only the short name
+        return recorded.name == asked.name.rpartition(".")[2]
+    return recorded.name == asked.name and _is_same_function(recorded.origin, asked.origin)
+
+
+def _is_same_function(recorded: str, asked: str) -> bool:
+    """A function may move to another module or class. It is another one only if the old one still exists."""
+    if recorded == asked:
+        return True
+    if recorded.startswith(_LAMBDA):
+        before, now = ({*origin.removeprefix(_LAMBDA).split()} for origin in (recorded, asked))
+        return before <= now or now <= before
+    found = _look_up(recorded)
+    return found is None or found is _look_up(asked)
+
+
+def _look_up(origin: str) -> object:
+    """Return the function or class at an origin, if its module is loaded. This imports nothing."""
+    module, _, path = origin.partition(":")
+    return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
+
+
+def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:
+    """Return two different steps as a message shows them: with their origins if they have the same name."""
+    is_alike = (recorded.type, recorded.name) == (asked.type, asked.name)
+    before, now = (f"{each.type} {each.name}" + f" ({each.origin})" * is_alike for each in (recorded, asked))
+    return before, now

@@ -1,0 +1,86 @@
+"""Converts what a workflow stored before it had a journal, under release 7a785aa, into entries.
+
+That release stored only outcomes, in order. It stored a sleep when it began, and never its end. So a sleep
+counts as having ended just before the first outcome that came after its deadline or later in its own branch.
+
+The result depends only on data that no longer changes, so every replay gets the same entries.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from .entries import Entry
+
+_EARLY_MS: Final = 50
+"""A sleep may end this much before its deadline by the wall clock."""
+_CLOCK_SKEW_MS: Final = 5_000
+"""In a rollback, a sleep with this much left counts as ended: the step after it may have begun."""
+
+
+class Legacy(NamedTuple):
+    """The past of a converted workflow. Its entries come before those of the journal."""
+
+    entries: Sequence[Entry] = ()
+    timers: Sequence[Entry] = ()
+    """The timers that may not have fired, and that the coordinator does not know."""
+    events: Mapping[str, str] = {}
+    """The events that it has received, as JSON, by name."""
+    has_run: bool = False
+    """Whether a worker of that release has had it. Then its steps keep that release's ids."""
+
+
+def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *, is_aborting: bool) -> Legacy:
+    """Convert the outcomes and the mailbox in `items`. `converted` is the first entry of the journal."""
+    entries: list[Entry] = []
+    timers: dict[str, Entry] = {}
+    events: dict[str, str] = {}
+
+    def end_sleeps(unix_ms: int, step_id: str = "") -> None:
+        for timer in [each for each in timers.values() if each.type == "sleep"]:
+            if timer.deadline <= unix_ms or _follows(step_id, timer.id):
+                entries.append(Entry("fired", timers.pop(timer.id).id))
+
+    for item in items:
+        if item["kind"] == "sent":
+            entries.append(Entry("event", name=item["name"], data=item["data"]))
+        elif item["op"] == "compensate":
+            entries.append(Entry("undone", item["branch"]))
+        else:
+            end_sleeps(item.get("ended", 0) + _EARLY_MS, item["branch"])
+            entry = _outcome(item)
+            if entry.kind == "timer":
+                timers[entry.id] = entry
+            elif entry.type == "event":
+                timers.pop(_previous(entry.id), None)
+                if entry.data != "[]":
+                    events[entry.name] = json.dumps(json.loads(entry.data)[0])
+                    entries.append(Entry("event", name=entry.name, data=events[entry.name]))
+            entries.append(entry._replace(seen=len(entries)))
+    end_sleeps(converted["at"] + _CLOCK_SKEW_MS * is_aborting)
+    return Legacy(entries, [*timers.values()], events, has_run=converted["start"] > 0)
+
+
+def _outcome(item: Mapping[str, Any]) -> Entry:
+    entry = Entry("done", item["branch"], item["kind"], item["name"], undo=item["undo"], data=item["data"])
+    if item["status"] == "failed":
+        return entry._replace(kind="refused", unsure=int(item["unsure"]))
+    if entry.type in ("sleep", "timer"):
+        return entry._replace(kind="timer", data="", deadline=max(1, json.loads(entry.data)))
+    return entry
+
+
+def _follows(step_id: str, earlier: str) -> bool:
+    """Return whether a step comes after another one in the same branch, or in one that began after it."""
+    *branch, number = earlier.split(".")
+    parts = step_id.split(".") if step_id else []
+    return (
+        len(parts) > len(branch) and parts[: len(branch)] == branch and int(parts[len(branch)]) > int(number)
+    )
+
+
+def _previous(step_id: str) -> str:
+    branch, dot, number = step_id.rpartition(".")
+    return f"{branch}{dot}{int(number) - 1:02}"

@@ -1,0 +1,81 @@
+"""Records a step's refusal, and raises it again from the journal, as the same subclass of `Refused`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from ..errors import Refused, RolledBack
+from ..values import NotStorable, to_json
+from .entries import Entry
+from .signals import Cancelled, Halted
+
+TEXT_CHARACTERS_MAX: Final = 10_000
+
+
+def text_of(error: BaseException) -> str:
+    """Return the message of an error, in a form that can be stored."""
+    text = error.reason if isinstance(error, RolledBack) else str(error)
+    return text[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()
+
+
+def reason_to_roll_back(error: BaseException) -> str | None:
+    """Return the reason if an error from a workflow's function means a rollback, and None for a bug.
+
+    `asyncio.TaskGroup` wraps refusals in a group.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        reasons = [reason_to_roll_back(each) for each in error.exceptions]
+        return None if None in reasons else next(filter(None, reasons), "")
+    return text_of(error) if isinstance(error, Refused | RolledBack | Cancelled) else None
+
+
+def encode_class(error: Exception) -> str:
+    """Return the class of a refusal with those of its attributes that are JSON; "" for `Refused` itself.
+
+    Raises Halted for a class that `decode_refusal` could not find.
+    """
+    kind = type(error)
+    if kind is Refused or not isinstance(error, Refused):
+        return ""
+    if _find(kind.__module__, kind.__qualname__) is not kind:
+        raise Halted(
+            f"a replay could not find the exception {kind.__qualname__}: define it once, in a module"
+        )
+    fields = {}
+    for name, value in {"args": error.args, **vars(error)}.items():
+        with suppress(NotStorable):
+            if len(text := to_json(value, name, Any)) <= TEXT_CHARACTERS_MAX:
+                fields[name] = json.loads(text)
+    return json.dumps([kind.__module__, kind.__qualname__, fields])
+
+
+def decode_refusal(entry: Entry) -> Refused:
+    """Return the exception of a refused step. Raises Halted if its class no longer exists."""
+    if not entry.error:
+        return Refused(entry.data)
+    module, name, fields = json.loads(entry.error)
+    kind = _find(module, name)
+    if kind is None:
+        raise Halted(
+            f"nondeterminism: step {entry.id} raised {name}, and this code has no such subclass of Refused."
+            " A worker with the old code can resume it"
+        )
+    error = kind.__new__(kind)  # its constructor may take other arguments than it keeps
+    error.args = tuple(fields.pop("args", [entry.data]))
+    vars(error).update(fields)
+    return error
+
+
+def _find(module: str, name: str) -> type[Refused] | None:
+    """Return the newest subclass of this name, preferably from this module. This imports nothing."""
+    found = [kind for kind in _subclasses(Refused) if kind.__qualname__ == name]
+    return max(reversed(found), key=lambda kind: kind.__module__ == module, default=None)
+
+
+def _subclasses(kind: type[Refused]) -> Iterator[type[Refused]]:
+    for subclass in kind.__subclasses__():
+        yield subclass
+        yield from _subclasses(subclass)

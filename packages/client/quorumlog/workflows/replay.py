@@ -1,0 +1,331 @@
+"""Hands the entries of a journal to the function, one at a time and in order. This does no I/O.
+
+The first run and every replay take this same path: an outcome is appended first, and handed over when it
+comes back. So what the function does depends on the journal alone.
+
+1. An entry is handed over only after the function has asked for every step that it had asked for at that
+   position in the first run (`Entry.seen`). So a race has the same winner, however long a branch computes.
+2. A step that is not in the journal starts only after the last entry has been handed over.
+3. When a branch fails or the function leaves a race, their scope is closed, at a position that is recorded.
+   A replay closes it at the same position, so the losers stop at the same point.
+4. That record is appended only together with a later step, which may depend on it. If a bug has closed the
+   scope and halts the workflow, nothing is recorded, and the corrected code resumes all branches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
+from typing import Protocol
+
+from .entries import ASKED_KINDS, Entry
+from .identity import describe, is_same_step
+from .legacy import Legacy
+from .scopes import Operation, Scope
+from .signals import Halted
+
+_RESUME = "A worker with the old code can resume it"
+
+
+class Effects(Protocol):
+    """What a replay asks its execution to do."""
+
+    def append(self, entry: Entry) -> None: ...
+    def drop_timers(self, timers: Sequence[str]) -> None: ...
+
+    def start(self, operation: Operation) -> None:
+        """Execute a step, and append its outcome. Call `Replay.give_up` if it ends without one."""
+
+    def stop(self, operation: Operation, *, interrupt: bool) -> None:
+        """Do not retry a running step. With `interrupt`, also cancel its attempt."""
+
+    def retry_now(self) -> None:
+        """An operator has asked for that."""
+
+    def progressed(self) -> None:
+        """Entries have been handed over."""
+
+
+class Replay:
+    """The state of one execution of a workflow's function, with respect to its journal."""
+
+    def __init__(self, legacy: Legacy, recorded: Sequence[Entry], effects: Effects) -> None:
+        """`recorded` is the journal as it was when this worker claimed the workflow."""
+        self.legacy = legacy
+        self.root = Scope("")
+        self.operations: dict[str, Operation] = {}
+        self.outcomes: dict[str, tuple[int, Entry]] = {}
+        """The outcomes that were handed over, with their positions."""
+        self.rollback: Entry | None = None
+        """The entry `cancel` or `rollback`, once it has been handed over."""
+        self.position = 0
+        """How many entries have been handed over."""
+        self.is_paused = False
+        """Set this to start no further step."""
+        self._effects = effects
+        self._unread = deque([*legacy.entries, *recorded])
+        self._offset, self._recorded_length = len(legacy.entries), len(self._unread)
+        self._is_scheduled = False
+        self._ready: list[Operation] = []
+        self._events: dict[str, tuple[int, str]] = {}
+        self._fired: dict[str, int] = {}
+        self._waits: dict[str, Operation] = {}
+        """The waits for events whose entry has been handed over."""
+        self._closing: dict[str, Scope] = {}
+        """The scopes that the function has closed, in this run."""
+        self._to_close: list[Scope] = []
+        self._to_record: list[Scope] = []
+        self._closures_in_flight = 0
+        self._is_as_converted = legacy.has_run
+        """Whether the function may be where an old worker was, which recorded no beginnings."""
+        self._index(self._unread)
+
+    def _index(self, entries: Sequence[Entry]) -> None:
+        self.recorded: dict[str, Entry] = {}
+        """The first entry of each step that the journal had at the claim."""
+        self._has_result: set[str] = set()
+        self._recorded_branches: dict[str, Entry] = {}
+        self._closures: dict[str, Entry] = {}
+        self._asked_at: defaultdict[int, list[Entry]] = defaultdict(list)
+        """For each position: the steps and closures that must be asked for before its entry is handed over."""
+        self._replayed_at = 0
+        for position, entry in enumerate(entries):
+            is_legacy = position < self._offset
+            gate = entry.seen + (0 if is_legacy else self._offset)
+            if entry.kind in ASKED_KINDS:
+                self._replayed_at = position + 1
+                if self.recorded.setdefault(entry.id, entry) is entry:
+                    self._asked_at[gate].append(entry)
+                    for branch in _branches_of(entry.id):
+                        self._recorded_branches.setdefault(branch, entry)
+            elif entry.kind == "closed":
+                self._closures[entry.id] = entry
+                self._asked_at[gate].append(entry)
+            if entry.kind in ("done", "refused") or (
+                is_legacy and (entry.kind == "fired" or entry.type == "timer")
+            ):
+                self._has_result.add(entry.id)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier execution has been where the function is now."""
+        return self.position < self._replayed_at
+
+    @property
+    def is_caught_up(self) -> bool:
+        return not self._unread
+
+    @property
+    def blocker(self) -> Entry | None:
+        """The recorded step or closure that the function must come to before the replay can go on."""
+        gate = self._asked_at.get(self.position)
+        while gate:
+            entry = gate[-1]
+            if entry.id not in (self._closing if entry.kind == "closed" else self.operations):
+                return entry
+            gate.pop()
+            if entry.kind == "closed":
+                self._to_close.append(self._closing[entry.id])
+        return None
+
+    # --- what the function does -----------------------------------------------------------------------------
+
+    def ask(self, operation: Operation) -> None:
+        """Register an operation. Its result comes from the journal. Raises Halted for nondeterminism."""
+        recorded = self.recorded.get(operation.id) or self._recorded_branches.get(operation.id)
+        if recorded is None:
+            operation.entry = operation.entry._replace(seen=max(0, self.position - self._offset))
+            self._ready.append(operation)
+        elif recorded.id != operation.id or not is_same_step(recorded, operation.entry):
+            before, now = describe(recorded, operation.entry)
+            raise Halted(f"nondeterminism: step {recorded.id} was {before}, and now it is {now}. {_RESUME}")
+        operation.may_have_run = self._is_as_converted if recorded is None else recorded.kind == "begun"
+        self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
+        if operation.scope.is_closed:
+            self._cancel(operation)
+        self.schedule()
+
+    def check_unused(self, step_id: str, instead: str, *, may_be_a_branch: bool = False) -> None:
+        """Raise Halted if the journal has a step with this id, although the function does something else."""
+        recorded = self.recorded.get(step_id) or (
+            None if may_be_a_branch else self._recorded_branches.get(step_id)
+        )
+        if recorded is not None:
+            raise Halted(
+                f"nondeterminism: step {recorded.id} was {recorded.type} {recorded.name}, and now {instead}"
+                f" without it. {_RESUME}"
+            )
+
+    def close(self, scope: Scope, cause: int = -1) -> None:
+        """Close a scope, because the branch with the index `cause` has failed, or the function leaves it."""
+        if scope.id in self._closing:
+            return
+        recorded = self._closures.get(scope.id)
+        self._closing[scope.id], scope.cause = scope, int(recorded.data) if recorded else cause
+        if (
+            self.position < self._offset
+        ):  # release 7a785aa recorded no closures, and later entries may need it
+            self._close(scope)
+        elif recorded is None:
+            self._to_close.append(scope)
+        self.schedule()
+
+    def abandon(self, operation: Operation) -> None:
+        """Note that the function has cancelled its wait for an operation, as `asyncio.wait_for` does."""
+        operation.scope.waiting.pop(operation.id, None)
+        scope = Scope(operation.id)
+        scope.is_left, scope.waiting = True, {operation.id: operation}
+        if operation.is_running:
+            self._effects.stop(operation, interrupt=True)
+        self.close(scope)
+
+    # --- what the execution does ----------------------------------------------------------------------------
+
+    def receive(self, entries: Sequence[Entry]) -> None:
+        """Take the next entries of the journal."""
+        self._unread += entries
+        if entries and not self._is_scheduled:
+            self._advance()
+
+    def give_up(self, operation: Operation) -> None:
+        """Note that a step that was stopped has ended without an outcome."""
+        operation.is_running = False
+        self._resolve(operation, None)
+
+    def record_closures(self) -> None:
+        """Append the closures on which the next entry may depend."""
+        left = [scope for scope in self._to_record if scope.is_left]
+        self._to_record = [scope for scope in self._to_record if not scope.is_left]
+        for scope in left:
+            self._closures_in_flight += 1
+            seen = max(0, scope.closed_at - self._offset)
+            self._effects.append(Entry("closed", scope.id, seen=seen, data=str(scope.cause)))
+            self._effects.drop_timers(scope.timers)
+
+    def schedule(self) -> None:
+        """Go on in the next iteration of the event loop, after the tasks that are ready now."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._advance)
+
+    # --- handing over ---------------------------------------------------------------------------------------
+
+    def _advance(self) -> None:
+        """Hand over entries until one wakes the function. After the last one, start the new steps."""
+        self._is_scheduled = False
+        while not self._is_scheduled and self.blocker is None:
+            is_recorded_past = self.position < self._recorded_length
+            due = [scope for scope in self._to_close if scope.id in self._closures or not is_recorded_past]
+            for scope in due:
+                self._to_close.remove(scope)
+                self._close(scope)
+            if self._unread:
+                self._hand_over(self._unread.popleft())
+            else:
+                self._start_ready()
+                break
+        self._effects.progressed()
+
+    def _start_ready(self) -> None:
+        if not (self._is_scheduled or self.is_paused):  # a branch that has just been woken may close a scope
+            ready, self._ready = self._ready, []
+            for operation in ready:
+                self._start(operation)
+
+    def _start(self, operation: Operation) -> None:
+        """A step runs only after the journal has its beginning, if it has a compensation or follows a closure."""
+        if operation.result.done():
+            return
+        if self._to_record:
+            self.record_closures()
+        needs_entry = (
+            operation.work is None or operation.work.undo is not None or self._closures_in_flight > 0
+        )
+        if needs_entry and not operation.is_begun:
+            self._effects.append(operation.entry)
+        else:
+            operation.is_running = True
+            self._effects.start(operation)
+
+    def _hand_over(self, entry: Entry) -> None:
+        position, self.position = self.position, self.position + 1
+        is_new = position >= self._recorded_length
+        if position >= self._offset and entry.kind in ("done", "refused", "fired", "event"):
+            self._is_as_converted = False
+        match entry.kind:
+            case "begun":
+                self.operations[entry.id].is_begun = True
+                self._ready.append(self.operations[entry.id])
+            case "done" | "refused":
+                self.outcomes[entry.id] = position, entry
+                self.operations[entry.id].is_running = False
+                self._resolve(self.operations[entry.id], entry)
+            case "timer" if entry.type == "timer":  # the timeout of a wait, which follows
+                self._resolve(self.operations[entry.id], entry)
+            case "wait":
+                self._waits[entry.id] = self.operations[entry.id]
+            case "event":
+                self._events.setdefault(entry.name, (position, entry.data))
+            case "fired":
+                self._fired.setdefault(entry.id, position)
+                self._resolve(self.operations[entry.id], entry)
+            case "closed":
+                self._closures_in_flight -= is_new
+            case "cancel" | "rollback" if self.rollback is None:
+                self.rollback = entry
+                self._close(self.root)
+            case "retry" if is_new:
+                self._effects.retry_now()
+        if entry.kind in ("wait", "event", "fired"):
+            self._end_waits()
+
+    def _end_waits(self) -> None:
+        """A wait ends with its event or with its timer, whichever is first in the journal."""
+        for wait in [*self._waits.values()]:
+            name, timer = wait.entry.name, wait.entry.timer
+            event, fired = self._events.get(name), self._fired.get(timer)
+            if event is not None and (fired is None or event[0] < fired):
+                self._resolve(wait, Entry("done", data=f"[{event[1]}]"))
+                if timer and fired is None:
+                    self._effects.drop_timers([timer])
+            elif fired is not None:
+                self._resolve(wait, Entry("done", data="[]"))
+            elif not wait.result.done():
+                continue
+            del self._waits[wait.id]
+
+    def _close(self, scope: Scope) -> None:
+        if scope.is_closed:
+            return
+        scope.closed_at = self.position
+        for operation in scope.close():
+            if timer := operation.id if operation.entry.kind == "timer" else operation.entry.timer:
+                scope.timers.append(timer)
+            self._cancel(operation)
+        if scope.id in self._closures:
+            self._effects.drop_timers(scope.timers)
+        elif scope is not self.root:
+            self._to_record.append(scope)
+
+    def _cancel(self, operation: Operation) -> None:
+        """End an operation of a closed scope. A step that is running, or was, keeps its outcome."""
+        if operation.is_running:
+            self._effects.stop(operation, interrupt=False)
+        elif operation.id not in self._has_result:
+            self._resolve(operation, None)
+
+    def _resolve(self, operation: Operation, entry: Entry | None) -> None:
+        operation.scope.waiting.pop(operation.id, None)
+        was_abandoned = operation.id in self._closures  # then the function will cancel its wait again
+        if not (operation.result.done() or was_abandoned):
+            operation.result.set_result(entry)
+            self.schedule()
+
+
+def _branches_of(step_id: str) -> Iterator[str]:
+    """Yield the ids of the concurrent branches that a step is in: 03 and 03.02 for the step 03.02.01."""
+    end = step_id.find(".")
+    while end >= 0:
+        yield step_id[:end]
+        end = step_id.find(".", end + 1)

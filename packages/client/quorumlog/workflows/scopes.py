@@ -1,0 +1,97 @@
+"""What a workflow's function has asked for, and the scopes that end concurrent branches together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import Context, copy_context
+from typing import Any, NamedTuple, TypeVar
+
+from .entries import Entry
+from .signals import Cancelled
+
+Result = TypeVar("Result")
+
+
+class Work(NamedTuple):
+    """What a step does."""
+
+    action: Callable[[], Awaitable[Any]]
+    returns: Any = Any
+    """The annotation of its result."""
+    undo: Callable[[str, bool], Awaitable[Any]] | None = None
+    """The compensation. It gets the step's result as JSON, and whether the step is known to have succeeded."""
+    only_waits: bool = False
+    """Whether it has no effect, so that it can be interrupted at any time."""
+
+
+class Operation:
+    """A step, timer or wait that the function has asked for."""
+
+    def __init__(self, entry: Entry, scope: Scope, work: Work | None = None) -> None:
+        self.entry = entry
+        """Its first entry in the journal: `begun`, `timer` or `wait`."""
+        self.id = entry.id
+        self.scope = scope
+        self.work = work
+        self.context: Context | None = copy_context() if work else None
+        """The context variables with which its work runs."""
+        self.result: asyncio.Future[Entry | None] = asyncio.get_running_loop().create_future()
+        """What the function gets: the entry that ends it, or None if its scope was closed first."""
+        self.is_begun = False
+        """Whether the journal says that it has begun."""
+        self.is_running = False
+        """Whether this worker is executing it, or its outcome is on its way to the journal."""
+        self.may_have_run = False
+        """Whether an attempt may have had an effect, even if no outcome says so."""
+
+
+class Scope:
+    """The branches of one `gather` or `as_finished`, or the whole workflow. Once closed, it starts no step."""
+
+    def __init__(self, scope_id: str, parent: Scope | None = None) -> None:
+        self.id = scope_id
+        self.waiting: dict[str, Operation] = {}
+        """Its operations that have no result yet."""
+        self.is_closed: bool = parent is not None and parent.is_closed
+        self.closed_at = 0
+        """The position in the journal at which it was closed."""
+        self.cause = -1
+        """The index of the branch whose failure has closed it; -1 if none has."""
+        self.is_left = False
+        """Whether the function has moved on past it. Only then may something depend on its being closed."""
+        self.timers: list[str] = []
+        """The timers that its closing has made useless."""
+        self._parent = parent
+        self._inner: dict[Scope, None] = {}
+        self._closing: asyncio.Future[None] | None = None
+        if parent is not None:
+            parent._inner[self] = None
+
+    def close(self) -> Iterator[Operation]:
+        """Close it and the scopes inside it, and yield their operations that have no result."""
+        self.is_closed = True
+        if self._closing is not None and not self._closing.done():
+            self._closing.set_result(None)
+        yield from [*self.waiting.values()]
+        for inner in [*self._inner]:
+            yield from inner.close()
+
+    def forget(self) -> None:
+        """Detach it from its parent, once all its branches have ended."""
+        if self._parent is not None and not (self.waiting or self._inner):
+            self._parent._inner.pop(self, None)
+
+    async def unless_closed(self, waiting: Awaitable[Result]) -> Result:
+        """Await something that is not in the journal. Raises Cancelled if the scope is closed first."""
+        task = asyncio.ensure_future(waiting)
+        try:
+            if not self.is_closed:
+                self._closing = self._closing or asyncio.get_running_loop().create_future()
+                either: list[asyncio.Future[Any]] = [task, self._closing]
+                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if task.done():
+                return task.result()
+            raise Cancelled
+        finally:
+            task.cancel()

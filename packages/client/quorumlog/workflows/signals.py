@@ -1,0 +1,22 @@
+"""The exceptions with which the engine stops a workflow's function, or its own work."""
+
+from __future__ import annotations
+
+
+class Gone(BaseException):
+    """This worker runs the workflow no further: it has lost it, has halted it, or is shutting down.
+
+    It bypasses `except Exception`, and every further step raises it again.
+    """
+
+
+class Cancelled(BaseException):
+    """The workflow or branch must execute no further step. It bypasses `except Exception`."""
+
+
+class Halted(Exception):
+    """The workflow cannot go on, for example because of nondeterminism. Its function never gets this."""
+
+
+class ResultLost(Halted):
+    """A step was executed, but its result cannot be stored. So no worker may retry it by itself."""
