@@ -77,9 +77,10 @@ def set_up_django(path: str | Path = ":memory:") -> Any:
             DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
         )
         django.setup()
-    from django.db import connection
+    from django.db import connection, connections
+    from django.db.backends.base.base import BaseDatabaseWrapper
 
-    connection.close()
+    BaseDatabaseWrapper.close(connections["default"])  # SQLite's own `close` keeps one in memory open
     connection.settings_dict["NAME"] = path
     return connection
 
