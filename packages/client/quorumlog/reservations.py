@@ -43,7 +43,8 @@ from typing import Any, Final, NamedTuple, overload
 
 from .amounts import Key, NotUnique, Place, Row
 from .barrier import Json, check_name, parameter
-from .databases import AsyncSource, Database, Source, is_wrong_type, transact, use
+from .databases import AsyncSource, Database, Source, UnstorableText, is_wrong_type, transact, use
+from .databases.errors import UnstorableText
 from .errors import Refused
 from .tables.creation import create
 from .tables.definitions import BARRIER, RESERVATIONS
@@ -143,6 +144,8 @@ class Column:
         """Release the earlier reservation, if any, and subtract the amount. Raises Refused."""
         try:
             await self._take_amount(database, request)
+        except UnstorableText as error:  # no row has such a key
+            raise Refused(str(error)) from None
         except Exception as error:
             if not is_wrong_type(database, error):
                 raise

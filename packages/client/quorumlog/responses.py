@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias, get_args, overload
 
 from .answers import NEVER_CAME
 from .barrier import Barrier, Json, parameter
-from .databases import AsyncSource, Database, Source, Work, transact, use
+from .databases import AsyncSource, Database, Source, UnstorableText, Work, transact, use
 from .databases.prepared import Unsupported
 from .errors import Refused
 from .io import run
@@ -170,7 +170,7 @@ async def _answer(
         return _respond(400, {"message": str(error)})
     try:
         result = await call.call_on(database, work)
-    except Unsupported as error:
+    except (Unsupported, UnstorableText) as error:
         return _respond(400, {"message": str(error)})
     except Refused as refusal:
         return _respond(409, {"message": str(refusal)})

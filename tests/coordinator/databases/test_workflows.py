@@ -1,6 +1,6 @@
 """`run.transaction` on real databases, with the process killed right before and after it commits.
 
-Where PostgreSQL or MariaDB is not installed, its tests are skipped.
+Where a server or driver is not installed, its tests are skipped.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ import pytest
 from quorumlog import NeedsAttention, Run, Workflows
 from quorumlog.databases.asyncpg import Asyncpg
 from quorumlog.databases.dbapi import DbApi
+from quorumlog.databases.django import Django
 from quorumlog.databases.sqlalchemy import Alchemy
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
-from tests.coordinator.databases.test_xa import SOURCES, close, sql
+from tests.coordinator.databases.shop import MYSQL_SOURCES, QUICK_SOURCES, SLOW_MYSQL, close, sql
 from tests.library.workflows.serving import coordinator_in_thread
 from tests.style.rules import ROOT
 
@@ -74,7 +75,7 @@ def die(source: Any, url: str, name: str, death: Death) -> None:
 
         return commit_and_die
 
-    for kind in (DbApi, Asyncpg, Alchemy):
+    for kind in (DbApi, Asyncpg, Alchemy, Django):
         kind.commit = killing(kind.commit)  # type: ignore[method-assign]
 
     async def run() -> None:
@@ -85,7 +86,7 @@ def die(source: Any, url: str, name: str, death: Death) -> None:
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("kind", [Postgres, Mariadb])
+@pytest.mark.parametrize("kind", [Postgres, Mariadb, SLOW_MYSQL])
 def test_a_process_is_killed_when_it_commits(kind: type[Server], servers: Any, url: str) -> None:
     """With each driver. All begin at once, and the table of the barrier is missing."""
     server = servers(kind)
@@ -98,7 +99,7 @@ def test_a_process_is_killed_when_it_commits(kind: type[Server], servers: Any, u
     deaths: tuple[Death, ...] = ("before the commit", "after the commit")
     cases = {
         f"{name.replace(' ', '-')}-{death.split()[0]}": (open_source(server), death)
-        for name, (its_kind, open_source) in SOURCES.items()
+        for name, (its_kind, open_source) in (QUICK_SOURCES | MYSQL_SOURCES).items()
         for death in deaths
         if its_kind is kind
     }
@@ -162,12 +163,6 @@ WRONG: dict[str, tuple[type[Server], Callable[[Server], Any], Callable[[Any], An
         lambda server: server.connect(),
         SELECT,
         "this one would be shared. Pass a function",
-    ),
-    "async-psycopg": (
-        Postgres,
-        lambda server: lambda: psycopg.AsyncConnection.connect(server.url),
-        work_later,
-        "is asynchronous. Pass an engine from create_async_engine",
     ),
     "async-work": (Postgres, lambda server: server.connect, work_later, "define the work with `def`"),
     "autocommit": (

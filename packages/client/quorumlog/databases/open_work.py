@@ -89,8 +89,8 @@ async def _count(database: Database, *counters: str) -> int:
 
 
 async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:
-    """Python does not expose sqlite3_txn_state. But a backup reports SQLITE_BUSY if its source has written."""
-    import sqlite3  # noqa: PLC0415 - Python can be built without it
+    """Python does not expose sqlite3_txn_state. But a backup is busy if its source has written."""
+    import sqlite3  # only here, since Python can be built without it
 
     statuses = []
 
