@@ -13,9 +13,12 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from concurrent.futures import Executor
+from concurrent.futures import Executor, Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from threading import Thread
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -144,7 +147,8 @@ def _left_s(deadline: float) -> float:
 class LoopIo:
     """`Io` on the running asyncio event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, requests_max: int = REQUESTS_MAX) -> None:
+        self._requests_max = requests_max
         self._slots: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
 
     def now(self) -> float:
@@ -158,7 +162,7 @@ class LoopIo:
 
     @asynccontextmanager
     async def request_slot(self, deadline: float) -> AsyncIterator[None]:
-        slots = self._slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(REQUESTS_MAX))
+        slots = self._slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(self._requests_max))
         await _until(deadline, slots.acquire())
         try:
             yield
@@ -177,6 +181,31 @@ class LoopIo:
         run = copy_context().run
         result = await asyncio.get_running_loop().run_in_executor(threads, run, function)
         return await result if inspect.isawaitable(result) else result
+
+
+class DaemonThread(Executor):
+    """An executor with one thread. Unlike with ThreadPoolExecutor, a call that hangs lets the program end."""
+
+    def __init__(self, name: str) -> None:
+        self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        Thread(target=self._work, daemon=True, name=name).start()
+
+    def submit(self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Future[Result]:
+        future: Future[Result] = Future()
+        self._calls.put((future, partial(fn, *args, **kwargs)))
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Let the thread end after the calls that were submitted. This never waits."""
+        self._calls.put(None)
+
+    def _work(self) -> None:
+        for future, function in iter(self._calls.get, None):
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function())
+                except BaseException as error:
+                    future.set_exception(error)
 
 
 class _Streams:

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from quorumlog import outbox
-from quorumlog.outbox import leases
+from quorumlog.outbox import leases, scanner
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.producer import Producer, connect_fast, until
 
@@ -54,7 +54,7 @@ def connect_and_die(path: Path, numbers: Any, last: int, told: int) -> sqlite3.C
 def relay(producer: Producer, connect: Callable[[], Any], later_ms: int = 0) -> None:
     """Deliver everything. `later_ms` is how far the clock of this relay is ahead."""
     now_ms = leases.now_ms
-    leases.now_ms = lambda: now_ms() + later_ms
+    leases.now_ms = scanner.now_ms = lambda: now_ms() + later_ms
 
     async def run() -> None:
         async with outbox.Relay(connect, poll_s=60):

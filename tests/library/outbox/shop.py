@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, create_table, outbox
-from quorumlog.outbox import leases, relay
+from quorumlog.outbox import leases, poller
 
 KEYS = [f"key-{number}" for number in range(4)]
 TOPIC_KEYS = [f"topic-{number}" for number in range(1)]
@@ -98,7 +98,7 @@ def serve() -> None:
 
 def deliver() -> None:
     """Run a relay whose leases and backoffs are short."""
-    relay.LEASE_MARGIN_S = 1.0
+    poller.LEASE_MARGIN_S = 1.0
     leases.BACKOFF_S_MAX = 0.2
     with outbox.Relay(connect, timeout_s=2, poll_s=0.05):
         time.sleep(3600)  # until it is killed

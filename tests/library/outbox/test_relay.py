@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox import leases, relay
+from quorumlog.outbox import leases
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.producer import Producer, until
@@ -59,9 +59,8 @@ async def deliver_with_four_relays(producer: Producer, consumer: Consumer) -> No
 
 
 async def test_a_long_backlog_for_one_url_does_not_hold_up_the_others(
-    producer: Producer, consumer: Consumer, monkeypatch
+    producer: Producer, consumer: Consumer
 ) -> None:
-    monkeypatch.setattr(relay, "FAIRNESS_INTERVAL_S", 0.01)
     producer.add(f"{consumer.url}/do", range(100))
     producer.add(f"{consumer.url}/reverse", [100])
     async with producer.relay(poll_s=60):

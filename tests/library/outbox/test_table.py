@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-from collections import Counter
 from contextlib import closing
 from typing import Any
 
@@ -12,8 +11,8 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.databases import transact, use
-from quorumlog.outbox import leases
-from quorumlog.outbox.leases import claim, next_state
+from quorumlog.outbox import leases, poller, scanner
+from quorumlog.outbox.leases import next_state
 from quorumlog.outbox.table import AttemptResult, Message
 from tests.coordinator.databases.servers import Postgres
 from tests.library.outbox.producer import Producer
@@ -106,9 +105,11 @@ def test_what_has_no_transaction(producer: Producer) -> None:
 
 
 def claim_some(producer: Producer, lease_s: float = 60) -> list[Message]:
-    """Claim as a relay does that has six calls to `URL` under way."""
-    called = Counter({URL: 6})
-    return use(producer.connect, lambda db: transact(db, lambda db: claim(db, 99, called, lease_s)))
+    """Claim as a new relay does, until it has read the whole table."""
+    polls, claimed = poller.Poller(lease_s - poller.LEASE_MARGIN_S, 60, 60), []
+    while not polls.pause_s():
+        claimed += use(producer.connect, lambda database: polls.poll(database, claims=True))
+    return claimed
 
 
 def test_a_message_whose_relay_has_died(producer: Producer) -> None:
@@ -124,15 +125,14 @@ def test_a_message_that_has_failed_for_days_is_still_retried(producer: Producer)
     producer.add(URL, [1])
     [message] = claim_some(producer)
     old, result = message._replace(failures=2_000), AttemptResult("", "no answer")
-    use(producer.connect, lambda db: transact(db, lambda db: leases.record_result(db, old, result, 0)))
+    use(producer.connect, lambda db: transact(db, lambda db: leases.record_results(db, [(old, result)], 0)))
     assert [stuck.failures for stuck in producer.status().stuck] == [2_001]
 
 
 def test_one_url_does_not_take_all_slots(producer: Producer) -> None:
-    """Of the eight for this URL, six are taken."""
     producer.add(URL, range(9))
     producer.add(f"{URL}/other", [9])
-    assert [message.payload for message in claim_some(producer)] == ["0", "1", "9"]
+    assert [message.payload for message in claim_some(producer)] == [*"01234567", "9"]
 
 
 @pytest.mark.parametrize("key", [0, 7])
@@ -143,7 +143,7 @@ def test_a_key_may_be_a_number(producer: Producer, key: int) -> None:
 
 
 def test_many_messages_behind_a_poisoned_one_do_not_hide_others(producer: Producer, monkeypatch) -> None:
-    monkeypatch.setattr(leases, "SCAN_ROWS", 3)
+    monkeypatch.setattr(scanner, "PAGE_ROWS", 3)
     producer.add(URL, range(5), key="a")
     assert [message.payload for message in claim_some(producer)] == ["0"]
     producer.add(URL, [5], key="b")

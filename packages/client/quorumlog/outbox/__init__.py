@@ -23,7 +23,8 @@ The service and its relays share the table `quorumlog_outbox`, which has a row f
 
 Only the oldest pending message of each key is delivered. So the messages of a key stay in order, and one that
 fails blocks only its own key. A relay claims a message with a lease: a random token, and a time after which
-others may claim it. The token fences the relay's later write of the result.
+others may claim it. The token fences the relay's later write of the result. `poller.py` describes claiming,
+`scanner.py` how due messages are found, and `fairness.py` which of them go first.
 
     who crashes                                 what is left
     ------------------------------------------  ------------------------------------------------------------
@@ -39,7 +40,8 @@ Leases expire by the relays' clocks. Clock skew can only cause an early retry, w
 """
 
 from .admin import Status, Stuck, drop, retry, status
+from .consuming import process_once
 from .relay import Relay
 from .table import add, create_table
 
-__all__ = ["Relay", "Status", "Stuck", "add", "create_table", "drop", "retry", "status"]
+__all__ = ["Relay", "Status", "Stuck", "add", "create_table", "drop", "process_once", "retry", "status"]

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from ..answers import verdict
-from ..http import HttpClient
+from ..http import HttpClient, merged
 from ..io import LoopIo
 from ..nodes import message_of
+from .credentials import Credentials
+from .fairness import DELIVERIES_MAX
 from .table import ASKING, REVERSING, AttemptResult, Message
 
 _JSON: Final = {"Content-Type": "application/json"}
@@ -16,8 +18,9 @@ _JSON: Final = {"Content-Type": "application/json"}
 class Calls:
     """The transport for `http://` and `https://`. It also makes check-backs and calls compensations."""
 
-    def __init__(self, timeout_s: float) -> None:
-        self._http = HttpClient(LoopIo())
+    def __init__(self, timeout_s: float, credentials: Credentials) -> None:
+        self._http = HttpClient(LoopIo(requests_max=DELIVERIES_MAX[0]))
+        self._credentials = credentials
         self._timeout_s = timeout_s
 
     async def close(self) -> None:
@@ -30,14 +33,15 @@ class Calls:
             url,
             timeout_s=self._timeout_s,
             params={"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op},
-            headers=_JSON,
+            headers=merged(_JSON, self._credentials.headers_for(url)),
             body="" if method == "GET" else message.payload,
         )
         result = verdict(reply.status, reply.text)
         if result == "SUCCESS":
             return AttemptResult(result)
         status = f"HTTP {reply.status}: " if reply.status else ""
-        return AttemptResult(result, f"{url}: {status}{message_of(reply)}", reply.was_sent)
+        text = self._credentials.redact(message_of(reply))
+        return AttemptResult(result, f"{url}: {status}{text}", reply.was_sent)
 
 
 def _call(message: Message) -> tuple[str, str, str, str]:

@@ -32,7 +32,14 @@ examples:
   PROGRAM relay shop:connect      deliver messages until interrupted
   PROGRAM list shop:connect       how many wait, and which keys are stuck, and why
   PROGRAM drop shop:connect ID    abandon a message, which unblocks the next one of its key
+
+A relay takes its settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and QUORUMLOG_RABBITMQ
+name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers for consumers: {"URL": {"NAME": "VALUE"}}.
 """
+
+
+class _BadSetting(Exception):
+    """An environment variable is malformed."""
 
 
 def main(arguments: Sequence[str], program: str) -> int:
@@ -45,6 +52,8 @@ def main(arguments: Sequence[str], program: str) -> int:
         return _complain(command, f"{args.source}: {error}", 2)
     try:
         not_pending = args.run(args, source)
+    except _BadSetting as error:
+        return _complain(command, str(error), 2)
     except KeyboardInterrupt:
         return 130
     except Exception as error:  # of any driver
@@ -86,13 +95,17 @@ def _complain(command: str, text: str, exit_status: int) -> int:
 
 def _relay(args: argparse.Namespace, source: Source) -> None:
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO)
+    try:
+        relay = Relay(source)
+    except ValueError as error:
+        raise _BadSetting(error) from None
 
     async def serve() -> None:
         stopped = asyncio.Event()
         with suppress(RuntimeError):  # on Windows, where an interrupt ends the process at once
             for number in (signal.SIGINT, signal.SIGTERM):
                 asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-        await Relay(source).run(stopped)
+        await relay.run(stopped)
 
     asyncio.run(serve())
 

@@ -8,15 +8,19 @@ rabbitmq      rabbitmq.py
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple, Protocol
-from urllib.parse import urlsplit
+import asyncio
+from collections.abc import Coroutine, Mapping
+from typing import Any, Final, NamedTuple, Protocol
 
 from .calls import Calls
+from .credentials import Credentials
 from .kafka import Kafka
 from .rabbitmq import RabbitMq
-from .table import AttemptResult, Message
+from .table import AttemptResult, Message, Result
 from .topics import Topics
+
+GRACE_S: Final = 2.0
+"""How long a transport may exceed its own timeout, or take to close, before the relay abandons it."""
 
 
 class Brokers(NamedTuple):
@@ -42,22 +46,23 @@ class Transport(Protocol):
 class Delivery:
     """The transports of one relay, each created on first use. Close it at the end."""
 
-    def __init__(self, timeout_s: float, brokers: Brokers) -> None:
+    def __init__(self, timeout_s: float, brokers: Brokers, credentials: Credentials) -> None:
         self._timeout_s = timeout_s
         self._brokers = brokers
+        self._credentials = credentials
         self._transports: dict[str, Transport] = {}
 
     async def close(self) -> None:
-        for transport in self._transports.values():
-            await transport.close()
+        closing = (_isolated(each.close(), GRACE_S) for each in self._transports.values())
+        await asyncio.gather(*closing, return_exceptions=True)
 
     async def deliver(self, message: Message) -> AttemptResult:
         """Make one attempt, and return its result. An exception fails only this message."""
         try:
-            scheme = urlsplit(message.url).scheme
+            scheme = message.url.partition("://")[0]
             if scheme not in self._transports:
                 self._transports[scheme] = self._new_transport(scheme)
-            return await self._transports[scheme].deliver(message)
+            return await _isolated(self._transports[scheme].deliver(message), self._timeout_s + GRACE_S)
         except Exception as error:
             return AttemptResult("", f"{message.url}: {type(error).__name__}: {error}")
 
@@ -68,4 +73,18 @@ class Delivery:
             return Kafka(self._brokers.kafka, self._timeout_s)
         if scheme == "rabbitmq":
             return RabbitMq(self._brokers.rabbitmq, self._timeout_s)
-        return Calls(self._timeout_s)
+        return Calls(self._timeout_s, self._credentials)
+
+
+async def _isolated(step: Coroutine[Any, Any, Result], timeout_s: float) -> Result:
+    """Run `step` in its own task, since a broker's client may ignore a cancellation, or raise one itself."""
+    task = asyncio.create_task(step)
+    try:
+        await asyncio.wait([task], timeout=timeout_s)
+    finally:
+        is_late = task.cancel()
+    if is_late:
+        raise TimeoutError("no answer in time")
+    if task.cancelled():
+        raise ConnectionError("the connection was closed")
+    return task.result()

@@ -13,6 +13,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
+from .destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER
 from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_KAFKA"
@@ -25,31 +26,47 @@ class Kafka:
     """The transport for `kafka://`. It needs confluent-kafka."""
 
     def __init__(self, settings: str | Mapping[str, Any] | None, timeout_s: float) -> None:
-        from confluent_kafka import Producer
-
         fixed = {"enable.idempotence": True, "message.timeout.ms": int(timeout_s * 1000)}
-        self._producer = Producer({**_parse(settings), **fixed}, logger=logger)
+        # By default, librdkafka refuses records that brokers accept.
+        self._settings = {"message.max.bytes": KAFKA_BATCH_BYTES_MAX, **_parse(settings), **fixed}
+        if "@" in str(self._settings.get("bootstrap.servers")):  # librdkafka would log it
+            raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")
+        self._producer: Any = None
 
     async def close(self) -> None:
-        """Do nothing: the relay has already waited for its deliveries."""
+        self._producer = None
 
     async def deliver(self, message: Message) -> AttemptResult:
-        reports: list[Any] = []
-        self._producer.produce(
-            message.url.removeprefix("kafka://"),
-            value=message.payload,
-            key=message.message_key,
-            headers=[("message-id", message.id.encode())],
-            on_delivery=lambda error, record: reports.append(error),
-        )
-        while not reports:  # the producer also reports a timeout, so this ends
-            self._producer.poll(0)
-            await asyncio.sleep(_POLL_S)
-        return (
-            AttemptResult("SUCCESS")
-            if reports[0] is None
-            else AttemptResult("", f"{message.url}: {reports[0].str()}")
-        )
+        from confluent_kafka import KafkaError, KafkaException, Producer
+
+        if self._producer is None:
+            self._producer = Producer(self._settings, logger=logger)
+        producer = self._producer
+        try:
+            error = await _produce(producer, message)
+        except KafkaException as raised:
+            error = raised.args[0]
+        if error is None:
+            return AttemptResult("SUCCESS")
+        if (error.fatal() or error.code() == KafkaError._FATAL) and producer is self._producer:
+            self._producer = None  # it would refuse every further record
+        return AttemptResult("", f"{message.url}: {error.str()}")
+
+
+async def _produce(producer: Any, message: Message) -> Any:
+    """Send a record, and return the error of its delivery report: None if the broker has acknowledged it."""
+    reports: list[Any] = []
+    producer.produce(
+        message.url.removeprefix("kafka://"),
+        value=message.payload,
+        key=message.message_key,
+        headers=[(KAFKA_ID_HEADER, message.id.encode())],
+        on_delivery=lambda error, record: reports.append(error),
+    )
+    while not reports:  # the producer also reports a timeout, so this ends
+        await asyncio.sleep(_POLL_S)
+        producer.poll(0)
+    return reports[0]
 
 
 def _parse(settings: str | Mapping[str, Any] | None) -> Mapping[str, Any]:

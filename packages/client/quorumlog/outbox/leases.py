@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import secrets
-from collections import Counter
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from ..backoff import backoff_s
 from ..databases import Database
+from .fairness import Candidate
 from .table import (
     ASKING,
     FINAL_STATES,
@@ -21,82 +21,38 @@ from .table import (
 )
 
 BACKOFF_S_MAX: Final = 300.0
-PER_URL_MAX: Final = 8
-"""Concurrent deliveries of one relay to one URL, so that an unresponsive consumer leaves capacity for
-others."""
-
-SCAN_ROWS: Final = 100
-"""How many of the longest-due messages to scan first. If one is deliverable, the rest of the backlog is not
-read."""
-
 REASON_CHARACTERS_MAX: Final = 300
-_REMOVE_ROWS: Final = 500
+REMOVE_ROWS: Final = 500
 """Rows to delete per transaction, so that services do not wait long for its locks."""
 
 
-async def claim(
-    database: Database, count: int, in_flight: Counter[str], lease_s: float, *, busy_from: int = PER_URL_MAX
-) -> list[Message]:
-    """Lease up to `count` messages that are due, each the oldest of its key.
+async def check_table(database: Database) -> None:
+    """Raise the driver's error unless the table can be read and updated."""
+    await database.execute("UPDATE quorumlog_outbox SET lease = lease WHERE number = -1")
 
-    `in_flight` counts this relay's deliveries in flight by URL. URLs with at least `busy_from` are skipped.
-    """
-    now, lease = now_ms(), secrets.token_hex(8)
-    busy_urls = [url for url, calls in in_flight.items() if calls >= busy_from]
-    condition = "is_open = 1 AND due_unix_ms <= ?"
-    condition += f" AND url NOT IN ({markers(busy_urls)})" if busy_urls else ""
-    found = await _find_due(database, condition, [now, *busy_urls], count)
-    calls = Counter(in_flight)
-    numbers = []
-    for number, url, old_lease, due in found:
-        calls[url] += 1
-        if calls[url] <= PER_URL_MAX:
-            # Another relay may have claimed it since. Then this changes nothing.
-            await database.execute(
-                "UPDATE quorumlog_outbox SET lease = ?, due_unix_ms = ?"
-                " WHERE number = ? AND lease = ? AND due_unix_ms = ? AND is_open = 1",
-                *(lease, now + int(lease_s * 1000), number, old_lease, due),
-            )
-            numbers.append(number)
-    if not numbers:
+
+async def claim(database: Database, candidates: Sequence[Candidate], lease_s: float) -> list[Message]:
+    """Lease the candidates that nobody else has claimed, and return their messages."""
+    if not candidates:
         return []
+    lease, until = secrets.token_hex(8), now_ms() + int(lease_s * 1000)
+    await _update_candidates(database, candidates, lease=lease, due_unix_ms=until)
     rows = await database.select(
         f"SELECT {', '.join(Message._fields)} FROM quorumlog_outbox"  # noqa: S608 - names and markers
-        f" WHERE number IN ({markers(numbers)}) AND lease = ?",
-        *numbers,
+        f" WHERE number IN ({markers(candidates)}) AND lease = ?",
+        *(candidate.number for candidate in candidates),
         lease,
     )
     claimed = sorted(Message(*row) for row in rows)
-    for message in claimed:
-        if message.reverse_url:  # if this relay crashes, the attempt's outcome is unknown
-            await database.execute(
-                "UPDATE quorumlog_outbox SET may_have_arrived = 1 WHERE number = ?", message.number
-            )
+    if reversible := [message.number for message in claimed if message.reverse_url]:
+        await _update(database, reversible, {"may_have_arrived": 1})  # in case this relay crashes
     return claimed
 
 
-async def _find_due(
-    database: Database, condition: str, values: Sequence[str | int], count: int
-) -> list[tuple[Any, ...]]:
-    """Return the number, URL, lease and due time of messages that are due, each the oldest of its key."""
-    oldest = await database.select(
-        "SELECT number, url, lease, due_unix_ms, (SELECT MIN(number) FROM quorumlog_outbox first"  # noqa: S608
-        " WHERE first.is_open = 1 AND first.message_key = message.message_key)"
-        f" FROM quorumlog_outbox message WHERE {condition} ORDER BY due_unix_ms LIMIT {SCAN_ROWS}",
-        *values,
-    )
-    found = sorted((number, *rest) for number, *rest, first in oldest if number == first)
-    if found or len(oldest) < SCAN_ROWS:
-        return found[:count]
-    # All of those are blocked by earlier messages of their keys. This query scans a single index, so 100,000
-    # messages behind a poison message cost little.
-    return await database.select(
-        "SELECT number, url, lease, due_unix_ms FROM quorumlog_outbox"  # noqa: S608 - only markers
-        " WHERE number IN (SELECT MIN(number) FROM quorumlog_outbox WHERE is_open = 1 GROUP BY message_key)"
-        f" AND {condition} ORDER BY number LIMIT ?",
-        *values,
-        count,
-    )
+async def postpone(database: Database, candidate: Candidate, reason: str, delay_s: float) -> None:
+    """Mark a candidate as stuck and retry it later, without reading its row."""
+    due = now_ms() + int(delay_s * 1000)
+    await _update_candidates(database, [candidate], reason=reason, lease="", due_unix_ms=due)
 
 
 def next_state(message: Message, result: AttemptResult) -> str:
@@ -114,23 +70,41 @@ def next_state(message: Message, result: AttemptResult) -> str:
     return ASKING if message.may_have_arrived or result.was_sent else REVERSING
 
 
-async def record_result(database: Database, message: Message, result: AttemptResult, keep_s: float) -> None:
-    """Write the result of an attempt and schedule the next one, unless the lease has been lost."""
+async def record_results(
+    database: Database, results: Iterable[tuple[Message, AttemptResult]], keep_s: float
+) -> None:
+    """Write the results of attempts and schedule the next ones, except where the lease has been lost."""
+    now = now_ms()
+    alike: dict[_Record, list[Message]] = {}  # all successes take one statement
+    for message, result in results:
+        alike.setdefault(_record(message, result, now, keep_s), []).append(message)
+    for record, messages in alike.items():
+        numbers, leases = [each.number for each in messages], {each.lease for each in messages}
+        await _update(database, numbers, record._asdict(), f"AND lease IN ({markers(leases)})", *leases)
+
+
+class _Record(NamedTuple):
+    """The columns that a result changes."""
+
+    state: str
+    is_open: int
+    failures: int
+    may_have_arrived: int
+    reason: str
+    due_unix_ms: int
+    lease: str = ""
+
+
+def _record(message: Message, result: AttemptResult, now: int, keep_s: float) -> _Record:
     state = next_state(message, result)
-    is_open = state not in FINAL_STATES
-    failed = result.verdict not in ("SUCCESS", "ONGOING")
-    failures = message.failures + failed if state == message.state else 0
-    delay_s = keep_s
-    if is_open:
-        delay_s = 0 if state != message.state else backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
-    await database.execute(
-        "UPDATE quorumlog_outbox SET state = ?, is_open = ?, failures = ?, may_have_arrived = ?, reason = ?,"
-        " lease = '', due_unix_ms = ? WHERE number = ? AND lease = ?",
-        *(state, int(is_open), failures, int(message.may_have_arrived or result.was_sent)),
-        _printable(result.reason) if is_open else "",
-        now_ms() + int(delay_s * 1000),
-        *(message.number, message.lease),
-    )
+    may_have_arrived = int(message.may_have_arrived or result.was_sent)
+    if state in FINAL_STATES:
+        return _Record(state, 0, 0, may_have_arrived, "", now + int(keep_s * 1000))
+    failures, delay_s = 0, 0.0
+    if state == message.state:
+        failures = message.failures + (result.verdict != "ONGOING")
+        delay_s = backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
+    return _Record(state, 1, failures, may_have_arrived, _printable(result.reason), now + int(delay_s * 1000))
 
 
 async def remove_expired(database: Database) -> int:
@@ -138,11 +112,38 @@ async def remove_expired(database: Database) -> int:
     rows = await database.select(
         "SELECT number FROM quorumlog_outbox WHERE is_open = 0 AND due_unix_ms <= ? LIMIT ?",
         now_ms(),
-        _REMOVE_ROWS,
+        REMOVE_ROWS,
     )
     for (number,) in rows:
         await database.execute("DELETE FROM quorumlog_outbox WHERE number = ?", number)
     return len(rows)
+
+
+async def _update_candidates(
+    database: Database, candidates: Sequence[Candidate], **columns: str | int
+) -> None:
+    """Update the rows of those candidates that nobody has claimed or dropped since they were read."""
+    due = " ".join(f"WHEN {int(each.number)} THEN {int(each.due_unix_ms)}" for each in candidates)
+    # With `is_open = 1`, a query planner could choose another index than the primary key.
+    is_unchanged = f"AND is_open <> 0 AND due_unix_ms = CASE number {due} END"
+    await _update(database, [each.number for each in candidates], columns, is_unchanged)
+
+
+async def _update(
+    database: Database,
+    numbers: Sequence[int],
+    columns: Mapping[str, str | int],
+    condition: str = "",
+    *values: str,
+) -> None:
+    """Set columns of the rows with these numbers that meet the condition."""
+    # MySQL locks every row that it scans, so it would wait for the uncommitted messages of the service.
+    hint = "FORCE INDEX (PRIMARY)" if database.is_mysql else ""
+    await database.execute(
+        f"UPDATE quorumlog_outbox {hint} SET {', '.join(f'{name} = ?' for name in columns)}"  # noqa: S608
+        f" WHERE number IN ({markers(numbers)}) {condition}",
+        *(*columns.values(), *numbers, *values),
+    )
 
 
 def _printable(text: str) -> str:

@@ -2,63 +2,202 @@
 
 A message counts as delivered once the broker has routed and confirmed it. It may be duplicated if a
 confirmation is lost or a relay crashes. Consumers deduplicate by the property `message_id`.
+
+Each publish has a channel to itself, because the broker closes a channel after an error. A connection is
+replaced when it has failed or a publish has timed out on it, unless the broker has said that it blocks it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
 from typing import Any, Final
+from urllib.parse import urlsplit
 
+from .destinations import EXCHANGE, exchange_and_key
 from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_RABBITMQ"
+CLOSE_S_MAX: Final = 1.0
+_MISSING_MAX: Final = 10_000
+"""Names of exchanges that a connection remembers as missing."""
+
+
+class _Refused(Exception):
+    """The broker did not take a message, and the connection is intact."""
+
+    def __init__(self, reason: str, is_unroutable: bool = False) -> None:
+        super().__init__(reason)
+        self.is_unroutable = is_unroutable
+        """Whether no queue got it. Otherwise the exchange is missing or forbidden."""
 
 
 class RabbitMq:
     """The transport for `rabbitmq://`. It needs aio-pika."""
 
     def __init__(self, url: str | None, timeout_s: float) -> None:
-        self._url = url or os.environ.get(VARIABLE, "")
-        if not self._url:
-            raise ValueError(f"no broker is known: set {VARIABLE} to amqp://USER:PASSWORD@HOST/")
+        self._url = _checked(url or os.environ.get(VARIABLE, ""))
         self._timeout_s = timeout_s
-        self._opening = asyncio.Lock()
-        self._connection: Any = None
-        self._exchanges: dict[str, Any] = {}
-        """Each has its own channel, because the broker closes a channel after an error."""
+        self._connection: _Connection | None = None
+        self._closing: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
         if self._connection is not None:
-            await self._connection.close()
+            self._retire(self._connection)
+        await asyncio.gather(*self._closing)
 
     async def deliver(self, message: Message) -> AttemptResult:
-        from aio_pika import DeliveryMode
+        if self._connection is not None and self._connection.has_failed():
+            self._retire(self._connection)
+        connection = self._connection = self._connection or _Connection(self._url)
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await connection.send(message)
+        except _Refused as refusal:
+            return AttemptResult("", f"{message.url}: {refusal}")
+        except TimeoutError:
+            if await connection.is_blocked():  # a new connection would be blocked, too
+                return AttemptResult("", f"{message.url}: the broker blocks publishers: see its alarms")
+            self._retire(connection)
+            return AttemptResult("", f"{message.url}: no confirmation from the broker in time")
+        return AttemptResult("SUCCESS")
+
+    def _retire(self, connection: _Connection) -> None:
+        """Use a connection for no further message, and close it in the background."""
+        if connection is self._connection:
+            self._connection = None
+            closing = asyncio.create_task(connection.close())
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
+
+
+class _Connection:
+    """One connection to the broker, from the attempt to open it."""
+
+    def __init__(self, url: str) -> None:
+        from aio_pika import connect
+
+        self._opening: asyncio.Task[Any] = asyncio.create_task(connect(url))
+        self._idle_channels: list[Any] = []
+        self._senders = 0
+        self._is_unused = asyncio.Event()
+        self._missing: set[str] = set()
+
+    def has_failed(self) -> bool:
+        """aio-pika's own `is_closed` stays false when the other side ends a connection."""
+        return self._opening.done() and self._transport() is None
+
+    async def is_blocked(self) -> bool:
+        if (transport := self._transport()) is not None:
+            try:
+                async with asyncio.timeout(0):
+                    await transport.ready()
+            except TimeoutError:
+                return True
+        return False
+
+    async def close(self) -> None:
+        """Wait for the messages in flight, and close. A broker that does not answer is not waited for."""
+        await self._is_unused.wait()
+        self._opening.cancel()
+        await asyncio.wait([self._opening], timeout=CLOSE_S_MAX)
+        if (opened := self._opened()) is not None:
+            closing = asyncio.create_task(opened.close())
+            closing.add_done_callback(lambda _: closing.cancelled() or closing.exception())
+            await asyncio.wait([closing], timeout=CLOSE_S_MAX)
+            closing.cancel()
+
+    async def send(self, message: Message) -> None:
+        """Return once the broker has routed and confirmed the message."""
+        self._senders += 1
+        self._is_unused.clear()
+        try:
+            await (await asyncio.shield(self._opening)).transport.ready()  # waits while it is blocked
+            await self._route(message)
+        finally:
+            self._senders -= 1
+            if not self._senders:
+                self._is_unused.set()
+
+    async def _route(self, message: Message) -> None:
+        """Publish to what the URL names.
+
+        Rows and programs of earlier versions split the URL at its last slash, and have no escapes. That
+        reading still holds if it names an exchange with a slash that exists, or if the other finds no queue.
+        """
+        exchange, _, routing_key = message.url.removeprefix("rabbitmq://").rpartition("/")
+        decoded = exchange_and_key(message.url)
+        if "/" in exchange and exchange not in self._missing and EXCHANGE.fullmatch(exchange):
+            try:
+                return await self._publish(message, exchange, routing_key)
+            except _Refused as refusal:
+                if refusal.is_unroutable:
+                    raise
+            if len(self._missing) >= _MISSING_MAX:
+                self._missing.clear()
+            self._missing.add(exchange)
+        try:
+            await self._publish(message, *decoded)
+        except _Refused:
+            self._missing.discard(exchange)  # it may be declared before the next attempt
+            if "/" not in exchange and (exchange, routing_key) != decoded:
+                with suppress(_Refused, ValueError):
+                    return await self._publish(message, exchange, routing_key)
+            raise
+
+    async def _publish(self, message: Message, exchange: str, routing_key: str) -> None:
+        from aio_pika import DeliveryMode, exceptions
         from aio_pika import Message as Record
 
-        name, _, routing_key = message.url.removeprefix("rabbitmq://").rpartition("/")
         record = Record(
             message.payload.encode(),
             message_id=message.id,
             content_type="application/json",
             delivery_mode=DeliveryMode.PERSISTENT,
         )
-        async with asyncio.timeout(self._timeout_s):
-            exchange = await self._exchange(name)
-            await exchange.publish(record, routing_key)  # raises an error if no queue gets it
-        return AttemptResult("SUCCESS")
+        channel = self._idle_channels.pop() if self._idle_channels else None
+        if channel is None or channel.is_closed:
+            channel = await self._opening.result().channel(on_return_raises=True)
+        try:
+            target = await channel.get_exchange(exchange, ensure=False)
+            answer = await target.publish(record, routing_key, mandatory=True)
+        except exceptions.DeliveryError as error:  # its text may quote the payload
+            answer = error.frame
+        except exceptions.ChannelClosed as error:
+            raise _Refused(str(error)) from None
+        finally:
+            self._idle_channels.append(channel)
+        if answer.name == "Basic.Return":
+            raise _Refused(f"{answer.reply_text}: no queue gets this routing key", is_unroutable=True)
+        if answer.name != "Basic.Ack":
+            raise ConnectionError("the broker has rejected the message: a queue may be full")
 
-    async def _exchange(self, name: str) -> Any:
-        from aio_pika import connect
+    def _opened(self) -> Any:
+        """Return aio-pika's connection; None if it is still opening, or that has failed."""
+        is_opened = self._opening.done() and not self._opening.cancelled() and not self._opening.exception()
+        return self._opening.result() if is_opened else None
 
-        async with self._opening:
-            if self._connection is None or self._connection.is_closed:
-                self._connection, self._exchanges = await connect(self._url), {}
-            exchange = self._exchanges.get(name)
-            if exchange is None or exchange.channel.is_closed:
-                channel = await self._connection.channel(on_return_raises=True)
-                exchange = (
-                    await channel.get_exchange(name, ensure=False) if name else channel.default_exchange
-                )
-                self._exchanges[name] = exchange
-            return exchange
+    def _transport(self) -> Any:
+        """Return the transport of the connection while that is open, and otherwise None."""
+        transport = getattr(self._opened(), "transport", None)
+        return transport if transport is not None and transport.connection.is_opened else None
+
+
+def _checked(url: str) -> str:
+    """Return the broker's URL if it is well-formed. Errors about a malformed one would quote its password."""
+    if not url:
+        raise ValueError(f"no broker is known: set {VARIABLE} to amqp://USER:PASSWORD@HOST/")
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        has_stray_password = "@" in url and "@" not in parts.netloc
+        if (
+            parts.scheme in ("amqp", "amqps")
+            and parts.hostname
+            and parts.port != 0
+            and not has_stray_password
+        ):
+            return url
+    raise ValueError(
+        "the broker's URL must be like amqp://USER:PASSWORD@HOST/, with a percent-encoded password"
+    )

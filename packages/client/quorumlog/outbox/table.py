@@ -9,22 +9,18 @@ from typing import Any, Final, NamedTuple, TypeVar, overload
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
 from ..http import split_url
-from ..tables import create_outbox
+from ..tables.creation import create
+from ..tables.definitions import OUTBOX
 from ..transactions import new_gid, to_payload
+from .destinations import BROKERS, check_size, check_url
 
 Result = TypeVar("Result")
-
-PAYLOAD_BYTES_MAX: Final = 1 << 20
-"""The same limit as the coordinator has for a whole transaction."""
 
 FAILURES_MAX: Final = 10
 """With their backoff, these attempts take about ten minutes."""
 
 KEEP_S: Final = 7 * 24 * 3600.0
 """How long finished messages are kept, so that operators can inspect them."""
-
-BROKERS: Final = ("topic", "kafka", "rabbitmq")
-"""URL schemes that go through a broker, so that the relay never sees the consumer's response."""
 
 WAITING: Final = "waiting"
 ASKING: Final = "asking"
@@ -73,8 +69,12 @@ def create_table(connection: Source) -> Awaitable[None] | None:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
             or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
             result.
+
+    Raises:
+        quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
+            work. If it exists, no privilege to create is needed. See docs/tables.md.
     """
-    return run_transaction(connection, create_outbox)
+    return create(connection, OUTBOX)
 
 
 @overload
@@ -115,7 +115,7 @@ def add(
         connection: The connection, cursor or session with which you change your data. If it is asynchronous,
             await the result.
         url: The consumer's HTTP URL, or `topic://NAME`, `kafka://TOPIC`, `rabbitmq://QUEUE` or
-            `rabbitmq://EXCHANGE/ROUTING-KEY`.
+            `rabbitmq://EXCHANGE/ROUTING-KEY`. RabbitMQ's names are percent-decoded.
         payload: The body, up to 1 MiB as JSON. Any JSON value or pydantic model. The default, None, is sent
             as `{}`.
         key: Messages with the same key are delivered in order. Update the row that the key stands for first:
@@ -130,18 +130,19 @@ def add(
             about ten minutes.
 
     Raises:
-        ValueError: An argument is invalid, or `connection` is in autocommit mode.
+        ValueError: An argument is invalid, the broker's defaults would refuse the name or the size, or
+            `connection` is in autocommit mode. Nothing was stored.
     """
     _check_urls(url, reverse, check_back)
     if failures_max < 1:
         raise ValueError("failures_max must be at least 1")
     content = to_payload(payload)
-    if len(content) > PAYLOAD_BYTES_MAX:
-        raise ValueError(f"the payload has {len(content)} bytes as JSON, over {PAYLOAD_BYTES_MAX}")
     gid = new_gid()
+    message_key = gid if key in ("", None) else check_name("key", str(key), 128)
+    check_size(url, gid, message_key, content)
     columns: dict[str, str | int] = {
         "id": gid,
-        "message_key": gid if key in ("", None) else check_name("key", str(key), 128),
+        "message_key": message_key,
         "url": url,
         "payload": content,
         "check_back": check_back,
@@ -174,15 +175,12 @@ async def _insert(database: Database, columns: dict[str, str | int]) -> str:
 
 def _check_urls(url: str, reverse: str, check_back: str) -> None:
     """Raise ValueError unless these are valid URLs for one message."""
-    scheme, _, name = url.partition("://")
-    if scheme not in BROKERS:
-        split_url(url)
-    elif not name or not name.isprintable() or " " in name:
-        raise ValueError(f"a name is needed after {scheme}://, without spaces and control characters")
-    elif reverse:
-        raise ValueError(f"a consumer of {scheme}:// cannot refuse it: leave reverse out")
     for each in filter(None, (check_back, reverse)):
         split_url(each)
+        check_url(each)
+    check_url(url)
+    if reverse and (scheme := url.partition("://")[0]) in BROKERS:
+        raise ValueError(f"a consumer of {scheme}:// cannot refuse it: leave reverse out")
     if bool(reverse) != bool(check_back):
         raise ValueError(
             "reverse and check_back need each other, so that no processed message is compensated"

@@ -6,11 +6,9 @@ a key in order.
 
 from __future__ import annotations
 
-import json
-
 from ..errors import TransactionError, Unavailable
 from ..initiator import Coordinator
-from ..transactions import Message as Transaction
+from .destinations import TopicMessage
 from .table import AttemptResult, Message
 
 
@@ -25,10 +23,8 @@ class Topics:
 
     async def deliver(self, message: Message) -> AttemptResult:
         """Submit the message and wait for it. A retry has the same id, so it only polls the coordinator."""
-        transaction = Transaction(gid=message.id, check_back="")
-        transaction.step(message.url, payload=json.loads(message.payload))
         try:
-            await self._coordinator.run(transaction)
+            await self._coordinator.run(TopicMessage(message.id, message.url, message.payload))
         except TransactionError as error:
             return AttemptResult("", str(error), was_sent=not isinstance(error, Unavailable))
         return AttemptResult("SUCCESS")

@@ -14,9 +14,10 @@ import os
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from functools import partial, wraps
-from threading import Lock, RLock, Thread
+from threading import Lock, RLock
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, TypeVarTuple
 
+from ..loops import start_loop
 from .arguments import HasFunction
 from .run import Run
 from .service import Workflow, Workflows
@@ -390,8 +391,7 @@ class _Loop:
     def get(self) -> asyncio.AbstractEventLoop:
         with self._lock:
             if self._loop is None:
-                self._loop = asyncio.new_event_loop()
-                Thread(target=self._loop.run_forever, daemon=True, name="workflows").start()
+                self._loop, _ = start_loop("workflows")
             return self._loop
 
 

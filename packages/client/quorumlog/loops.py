@@ -1,0 +1,69 @@
+"""Runs an event loop in a background thread, for programs without asyncio. The only module aware of gevent.
+
+gevent's monkey-patching turns threads into greenlets of one OS thread, and asyncio records the running loop
+per OS thread. So every greenlet would appear to run inside our loop, and Django, for one, would refuse all
+queries. A real thread is no way out: the service's pooled connections belong to gevent's hub, and fail in any
+other thread. Instead the loop stays a greenlet, and is marked as running only while that greenlet runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext
+from importlib import import_module
+from threading import Thread
+from typing import Any, Final
+
+CANCEL_S_MAX: Final = 1.0
+"""How long a stopped loop waits for the tasks that it has cancelled."""
+
+
+def start_loop(name: str) -> tuple[asyncio.AbstractEventLoop, Thread]:
+    """Start an event loop in a daemon thread. When it is stopped, it cancels its tasks and closes."""
+    monkey = sys.modules.get("gevent.monkey")
+    is_greenlet = monkey is not None and monkey.is_module_patched("threading")
+    if is_greenlet:  # any other selector, or uvloop, would block all greenlets
+        selector = import_module("gevent.selectors").GeventSelector()
+        loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop(selector)
+    else:
+        loop = asyncio.new_event_loop()
+
+    def run() -> None:
+        with closing(loop), _hidden_from_other_greenlets(loop) if is_greenlet else nullcontext():
+            loop.run_forever()
+            if tasks := asyncio.all_tasks(loop):
+                for task in tasks:
+                    task.cancel()
+                loop.run_until_complete(asyncio.wait(tasks, timeout=CANCEL_S_MAX))
+
+    thread = Thread(target=run, daemon=True, name=name)
+    thread.start()
+    return loop, thread
+
+
+@contextmanager
+def _hidden_from_other_greenlets(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Unset the running loop whenever its greenlet yields to gevent's hub, until that greenlet resumes."""
+    greenlet, hub = import_module("greenlet"), import_module("gevent").get_hub()
+    suspended = None
+
+    def trace(event: str, switch: tuple[Any, Any]) -> None:
+        nonlocal suspended
+        if previous is not None:
+            previous(event, switch)
+        origin, target = switch
+        if target is hub and asyncio._get_running_loop() is loop:
+            suspended = origin
+            asyncio._set_running_loop(None)
+        elif target is suspended:
+            suspended = None
+            asyncio._set_running_loop(loop)
+
+    previous: Callable[[str, tuple[Any, Any]], None] | None = greenlet.settrace(trace)
+    try:
+        yield
+    finally:
+        if greenlet.gettrace() is trace:  # otherwise a later tracer calls this one, which now only forwards
+            greenlet.settrace(previous)

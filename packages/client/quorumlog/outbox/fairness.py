@@ -1,0 +1,143 @@
+"""The queue in which due messages wait for a delivery slot, so that no destination can starve another.
+
+Messages are grouped in a tree: by host or broker, then by endpoint, then by URL. An endpoint is a URL without
+its query and its ids, such as `/orders/*/ship`. Retries count as an endpoint of their own, so that failing
+messages do not hold up new ones. Each level is served round robin.
+
+A branch may grow only while it holds less than its parent has left (a dynamic threshold, as in the shared
+buffers of network switches). So one that hangs takes at most half of what it finds, and leaves the rest to
+its siblings. This rule limits both the deliveries in flight and the messages that wait in memory.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import OrderedDict, deque
+from typing import Final, NamedTuple, TypeAlias
+
+from .destinations import BROKERS
+
+DELIVERIES_MAX: Final = (256, 64, 32, 8)
+"""Concurrent deliveries of one relay: in all, and per host, endpoint and URL. Each may hold a file
+descriptor, and a process often has only 1,024."""
+WAITING_PER_DELIVERY: Final = 128
+"""How many times as many messages may wait in memory. The others wait in the table."""
+ENDPOINTS_MAX: Final = 16
+"""With more endpoints than this on a host, the last segment of a path probably is an id, too."""
+
+_ID: Final = re.compile(r"[^/]*\d[^/]*")
+
+Route: TypeAlias = tuple[str, ...]
+"""The path from the root of the tree to a branch."""
+
+
+class Candidate(NamedTuple):
+    """A message that was due, and the oldest of its key, when the relay read it."""
+
+    number: int
+    due_unix_ms: int
+    url: str
+    is_retry: bool
+
+
+class _Branch:
+    """A host, endpoint or URL. It exists only while it has messages. Only URLs hold candidates."""
+
+    __slots__ = ("candidates", "children", "has_overflowed", "running", "waiting")
+
+    def __init__(self) -> None:
+        self.children: OrderedDict[str, _Branch] = OrderedDict()
+        self.candidates: deque[Candidate] | None = None
+        self.waiting = self.running = 0
+        self.has_overflowed = False
+
+
+class FairQueue:
+    """Candidates, from `put` until `release`. Between `take` and `release`, each holds a delivery slot."""
+
+    def __init__(self) -> None:
+        self._root = _Branch()
+        self._routes: dict[int, Route] = {}
+        self.starved: set[Route] = set()
+        """Branches that turned candidates away, and have run empty since. The table has more for them."""
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._routes
+
+    def put(self, candidate: Candidate) -> None:
+        """Add a candidate, unless it is there already or its destination has no room."""
+        if candidate.number in self._routes:
+            return
+        route = self._route(candidate)
+        parent = self._root
+        for depth, name in enumerate(route, 1):
+            branch = parent.children.get(name)
+            if not _has_room(depth, branch.waiting if branch else 0, parent.waiting, WAITING_PER_DELIVERY):
+                full, depth = (branch, depth) if branch and branch.waiting else (parent, depth - 1)
+                full.has_overflowed = True
+                self.starved.discard(route[:depth])
+                return
+            if branch is None:
+                break
+            parent = branch
+        self._routes[candidate.number] = route
+        branch = self._root
+        branch.waiting += 1
+        for name in route:
+            if name not in branch.children:
+                branch.children[name] = _Branch()
+            branch = branch.children[name]
+            branch.waiting += 1
+        branch.candidates = branch.candidates or deque()
+        branch.candidates.append(candidate)
+
+    def take(self) -> list[Candidate]:
+        """Return the candidates for which there are slots."""
+        return list(iter(lambda: self._take(self._root, ()), None))
+
+    def release(self, number: int) -> None:
+        """Free the slot of a candidate that was taken."""
+        branch = self._root
+        branch.running -= 1
+        for name in self._routes.pop(number):
+            parent, branch = branch, branch.children[name]
+            branch.running -= 1
+            if not branch.running and not branch.waiting:
+                del parent.children[name]
+
+    def _take(self, branch: _Branch, route: Route) -> Candidate | None:
+        found = branch.candidates.popleft() if branch.candidates else self._take_from_child(branch, route)
+        if found is not None:
+            branch.waiting -= 1
+            branch.running += 1
+            if branch.has_overflowed and not branch.waiting:
+                branch.has_overflowed = False
+                self.starved.add(route)
+        return found
+
+    def _take_from_child(self, parent: _Branch, route: Route) -> Candidate | None:
+        depth = len(route) + 1
+        if not _has_room(depth, 0, parent.running):
+            return None
+        for name, branch in parent.children.items():
+            may_run = branch.waiting and _has_room(depth, branch.running, parent.running)
+            if may_run and (found := self._take(branch, (*route, name))):
+                parent.children.move_to_end(name)
+                return found
+        return None
+
+    def _route(self, candidate: Candidate) -> Route:
+        """Return the host, the endpoint and the URL of a candidate."""
+        scheme, _, path = candidate.url.partition("://")
+        host = scheme
+        if scheme not in BROKERS:
+            host, _, path = path.partition("?")[0].partition("/")
+        endpoint = ("retry /" if candidate.is_retry else "first /") + _ID.sub("*", path)
+        known = self._root.children[host].children if host in self._root.children else {}
+        if len(known) >= ENDPOINTS_MAX and endpoint not in known:
+            endpoint = endpoint.rstrip("/").rpartition("/")[0] + "/*"
+        return host, endpoint, candidate.url
+
+
+def _has_room(depth: int, held: int, held_by_parent: int, scale: int = 1) -> bool:
+    return held < min(DELIVERIES_MAX[depth] * scale, DELIVERIES_MAX[depth - 1] * scale - held_by_parent)

@@ -1,0 +1,184 @@
+"""One poll of the table: record the results of attempts, find due messages, and claim those that may start.
+
+A pending message passes through these states in a relay:
+
+    state      in the table                         in the relay's memory   a crash leaves
+    ---------  -----------------------------------  ----------------------  ----------------------------------
+    due        its due time has passed              nothing                 the same
+    candidate  the same                             it waits in the queue   a due message
+    claimed    a lease, whose end is its due time   it holds a slot         a lease, which expires
+    attempted  the same                             its result              the same, and later a duplicate
+    recorded   finished, or due after its backoff   nothing                 the same
+
+A candidate is only a hint. The claim succeeds if the row still has the due time that was read, and every
+claim and result changes that time. So any number of relays can hold the same candidate, and one gets it.
+
+A poll is one transaction. If that fails although the database works, the poll is repeated with a transaction
+for each row, so that a row that cannot be read or written affects only itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from ..databases import Database, transact
+from . import leases
+from .fairness import Candidate, FairQueue
+from .scanner import Scanner
+from .table import AttemptResult, Message
+
+LEASE_MARGIN_S: Final = 20.0
+"""How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
+
+logger = logging.getLogger("quorumlog.outbox")
+
+
+class Poller:
+    """The state that one relay keeps between its polls. Only one call may run at a time."""
+
+    def __init__(self, timeout_s: float, poll_s: float, keep_s: float) -> None:
+        self._lease_s = timeout_s + LEASE_MARGIN_S
+        self._poll_s = poll_s
+        self._keep_s = keep_s
+        self._queue = FairQueue()
+        self._scanner = Scanner(self._queue, poll_s)
+        self._results: list[tuple[Message, AttemptResult]] = []
+        """Not recorded yet. Nothing is claimed until they are, so there is at most one for each slot."""
+        self._taken: list[Candidate] = []
+        """Candidates that hold a slot, and are not claimed yet."""
+        self._skipped_until: dict[int, float] = {}
+        """Rows that could not even be postponed, such as locked ones. Each is skipped for a lease's time."""
+        self._has_lost_claims = False
+        self._escapes_reasons = False
+        """Whether the database has refused the characters of an error text."""
+        self._remove_at = 0.0
+        self._can_remove = True
+
+    def pause_s(self) -> float:
+        """Return the time until the next poll, unless a delivery ends first."""
+        return 0.0 if self._has_lost_claims else self._scanner.pause_s()
+
+    def finish(self, message: Message, result: AttemptResult) -> None:
+        """Free the slot of a message, and keep the result of its attempt for the next poll."""
+        self._queue.release(message.number)
+        self._results.append((message, result))
+
+    async def poll(self, database: Database, *, claims: bool) -> list[Message]:
+        """Record the results, and return newly claimed messages. Raises if the database does not work."""
+        if claims:
+            await self._remove_expired(database)
+        try:
+            claimed = await _transact(database, partial(self._poll_at_once, claims=claims))
+        except Exception:
+            await _transact(database, leases.check_table)
+            claimed = await self._poll_row_by_row(database, claims=claims)
+        lost = {each.number for each in self._taken} - {each.number for each in claimed}
+        for number in lost:
+            self._queue.release(number)
+        self._results, self._taken, self._has_lost_claims = [], [], bool(lost)
+        return claimed
+
+    async def _poll_at_once(self, database: Database, *, claims: bool) -> list[Message]:
+        await self._record(database, self._results, escapes=self._escapes_reasons)
+        if not claims:
+            return []
+        await self._find(database)
+        return await leases.claim(database, self._claimable(), self._lease_s)
+
+    async def _poll_row_by_row(self, database: Database, *, claims: bool) -> list[Message]:
+        for message, result in self._results:
+            await self._record_alone(database, message, result)
+        if not claims:
+            return []
+        await _transact(database, self._find)
+        return [message for each in self._claimable() for message in await self._claim_alone(database, each)]
+
+    async def _find(self, database: Database) -> None:
+        """Fill the queue, and take the candidates for which there are slots."""
+        unfinished_keys = [
+            message.number
+            for message, result in self._results
+            if message.message_key != message.id or result.verdict != "SUCCESS"
+        ]
+        await self._scanner.find_oldest(database, unfinished_keys)
+        await self._scanner.scan(database)
+        self._taken += self._queue.take()
+
+    def _claimable(self) -> list[Candidate]:
+        now = time.monotonic()
+        self._skipped_until = {number: until for number, until in self._skipped_until.items() if until > now}
+        return [each for each in self._taken if each.number not in self._skipped_until]
+
+    async def _record(
+        self, database: Database, results: list[tuple[Message, AttemptResult]], *, escapes: bool
+    ) -> None:
+        if escapes:
+            results = [(message, _in_ascii(result)) for message, result in results]
+        await leases.record_results(database, results, self._keep_s)
+
+    async def _record_alone(self, database: Database, message: Message, result: AttemptResult) -> None:
+        record = partial(self._record, results=[(message, result)])
+        if not result.reason.isascii() and not self._escapes_reasons:
+            with suppress(Exception):  # perhaps the database's encoding lacks a character
+                return await _transact(database, partial(record, escapes=False))
+        try:
+            await _transact(database, partial(record, escapes=True))
+            self._escapes_reasons |= not result.reason.isascii()
+        except Exception as error:
+            _log_row(message.number, "cannot record its result", error)
+
+    async def _claim_alone(self, database: Database, candidate: Candidate) -> list[Message]:
+        try:
+            claim = partial(leases.claim, candidates=[candidate], lease_s=self._lease_s)
+            claimed: list[Message] = await _transact(database, claim)
+            return claimed
+        except Exception as error:
+            _log_row(candidate.number, "cannot read or claim it", error)
+            reason = f"the relay cannot read or claim this row: {type(error).__name__}"
+        try:
+            postpone = partial(leases.postpone, candidate=candidate, reason=reason, delay_s=self._lease_s)
+            await _transact(database, postpone)
+        except Exception:
+            self._skipped_until[candidate.number] = time.monotonic() + self._lease_s
+        return []
+
+    async def _remove_expired(self, database: Database) -> None:
+        """Delete old rows, in a transaction of its own: a failure must not stop deliveries."""
+        if time.monotonic() < self._remove_at:
+            return
+        self._remove_at = time.monotonic() + self._poll_s
+        try:
+            if await _transact(database, leases.remove_expired) == leases.REMOVE_ROWS:
+                self._remove_at = 0.0
+            self._can_remove = True
+        except Exception as error:
+            await _transact(database, leases.check_table)
+            if self._can_remove:
+                logger.warning(
+                    "the relay cannot delete old messages, and will retry: %s", type(error).__name__
+                )
+            self._can_remove = False
+
+
+async def _transact(database: Database, body: Callable[[Database], Awaitable[Any]]) -> Any:
+    """Run a transaction that does not wait long for a row that somebody else has locked."""
+
+    async def limited(database: Database) -> Any:
+        await database.limit_lock_waits()
+        return await body(database)
+
+    return await transact(database, limited)
+
+
+def _in_ascii(result: AttemptResult) -> AttemptResult:
+    return result._replace(reason=result.reason.encode("ascii", "backslashreplace").decode())
+
+
+def _log_row(number: int, problem: str, error: Exception) -> None:
+    """Log only the type of the error, since its text may quote the row."""
+    logger.warning("outbox row %d: the relay %s, and will retry: %s", number, problem, type(error).__name__)
