@@ -76,7 +76,7 @@ class Row:
         if not (database.is_mysql and stored and _mixes_types(key, stored[0])):
             return cls(database, place, key, key, stored)
         # MySQL has converted text to a number. Continue with the table's own key, which needs no conversion.
-        meant = [each for each in stored if _text(each) == str(key)]
+        meant = [each for each in stored if str(each) == str(key)]
         meant = meant or [each for each in stored if _is_same_number(each, key)]
         stored = meant or stored
         return cls(database, place, key, stored[0], stored, is_wrong_type=not meant)
@@ -119,15 +119,11 @@ class Row:
 
 def _mixes_types(key: Key, stored: Any) -> bool:
     """Return whether one of the two is text, and the other a number."""
-    return isinstance(stored, str | bytes | bytearray if isinstance(key, int) else int | float | Decimal)
-
-
-def _text(value: Any) -> str:
-    return value.decode(errors="replace") if isinstance(value, bytes | bytearray) else str(value)
+    return isinstance(stored, str | bytes if isinstance(key, int) else int | float | Decimal)
 
 
 def _is_same_number(stored: Any, key: Key) -> bool:
     try:
-        return Decimal(_text(stored)) == Decimal(key)
+        return Decimal(str(stored)) == Decimal(key)
     except InvalidOperation:
         return False

@@ -40,14 +40,13 @@ Connector, but not on MySQL itself.
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .errors import Refused
-from .tables.creation import create
+from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
 from .values import UNKNOWN, NotStorable, from_json, result_type, to_json
 
@@ -62,6 +61,10 @@ KEEP_S: Final = 90 * 24 * 3600
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
 _REFUSED: Final = "refused"
 _UNFINISHED: Final = "unfinished"
+_CREATE_TABLE: Final = (
+    "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
+    " migration: `python -m quorumlog tables` prints the DDL."
+)
 _FORGET_ROWS: Final = 500
 """Rows to delete per transaction, so that calls do not wait long for its locks."""
 
@@ -269,10 +272,8 @@ class Barrier:
                 *(gid, branch_id, barrier_id),
             )
         except Exception as error:
-            if lacks_table(error):
-                error.add_note(
-                    "If the table is missing, call create_table(...) once, when the service starts."
-                )
+            if may_be_missing(database, error):
+                error.add_note(_CREATE_TABLE)
             raise
         rows = {op: _Row(reason, answer) for op, reason, answer in found}
         for op, row in rows.items():
@@ -293,8 +294,8 @@ class Barrier:
 
 
 def lacks_table(error: Exception) -> bool:
-    """Return whether the error may mean that a table is missing, perhaps the barrier's."""
-    return re.search("no such table|exist", str(error)) is not None
+    """Return whether the barrier could not read its table, so that the work has not run."""
+    return _CREATE_TABLE in getattr(error, "__notes__", ())
 
 
 @overload

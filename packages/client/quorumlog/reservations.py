@@ -44,7 +44,6 @@ from typing import Any, Final, NamedTuple, overload
 from .amounts import Key, NotUnique, Place, Row
 from .barrier import Json, check_name, parameter
 from .databases import AsyncSource, Database, Source, UnstorableText, is_wrong_type, transact, use
-from .databases.errors import UnstorableText
 from .errors import Refused
 from .tables.creation import create
 from .tables.definitions import BARRIER, RESERVATIONS

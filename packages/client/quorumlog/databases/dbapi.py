@@ -70,7 +70,7 @@ class DbApi(Borrowed):
         elif connection.in_transaction:
             raise WrongUse(TRANSACTION_OPEN)
         try:
-            await self.execute("BEGIN IMMEDIATE")
+            await self.execute("BEGIN" if self.only_reads else "BEGIN IMMEDIATE")
         except self._driver.Error:
             if is_always_in_transaction(connection):
                 await self.execute("BEGIN")

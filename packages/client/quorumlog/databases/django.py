@@ -18,6 +18,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 
 from .base import Database, RowExists, Values, WrongUse, bind
+from .drivers import overridden
 from .prepared import Unsupported
 
 logger = logging.getLogger("quorumlog.client")
@@ -52,7 +53,8 @@ class Django(Database):
                     " work. Use an alias that has AUTOCOMMIT on"
                 )
         try:
-            self._enter(durable=True)
+            with overridden(connection, transaction_mode=None):  # SQLite's lock is chosen below
+                self._enter(durable=True)
         except RuntimeError as error:
             if not connection.in_atomic_block:
                 raise
@@ -64,7 +66,7 @@ class Django(Database):
         try:
             if self.is_sqlite and not self._is_in_test_case:
                 await self.execute("ROLLBACK")
-                await self.execute("BEGIN IMMEDIATE")  # see dbapi.py
+                await self.execute("BEGIN" if self.only_reads else "BEGIN IMMEDIATE")  # see dbapi.py
             self.close()
             self.handle = connection.cursor()
         except BaseException:

@@ -119,7 +119,7 @@ class Alchemy(Borrowed):
         if self.is_sqlite:
             if is_in_transaction(self._driver_connection):
                 await self.execute("ROLLBACK")
-            await self.execute("BEGIN IMMEDIATE")
+            await self.execute("BEGIN" if self.only_reads else "BEGIN IMMEDIATE")
 
     async def join(self) -> None:
         await self._connect()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable
 from functools import partial
+from typing import Final
 
 from ..databases import Database, Source, transact, use
 from ..databases.base import LOCK_TIMEOUT_S
@@ -18,6 +19,16 @@ from .catalog import Existing, describe
 from .definitions import BARRIER, Table
 
 logger = logging.getLogger("quorumlog.tables")
+
+_MISSING: Final = frozenset(
+    {
+        1054,  # MySQL and MariaDB: no such column
+        1142,  # no privilege, which they also say of a table that does not exist
+        1146,  # no such table
+        "42703",  # PostgreSQL: no such column
+        "42P01",  # no such table
+    }
+)
 
 
 class UnusableTable(RuntimeError):
@@ -47,8 +58,19 @@ def create(source: Source, *tables: Table) -> Awaitable[None] | None:
     return created
 
 
+def may_be_missing(database: Database, error: Exception) -> bool:
+    """Return whether a query's error may mean that its table is missing, or has other columns."""
+    if database.is_sqlite:
+        return "no such " in str(error)
+    return not _MISSING.isdisjoint(database.error_codes(error))
+
+
 async def _look(database: Database, table: Table) -> Existing | None:
-    return await transact(database, lambda database: describe(database, table.name))
+    database.only_reads = True
+    try:
+        return await transact(database, lambda database: describe(database, table.name))
+    finally:
+        database.only_reads = False
 
 
 async def _create(database: Database, table: Table, *following: Table) -> Existing:
