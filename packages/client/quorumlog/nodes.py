@@ -140,6 +140,8 @@ class Nodes:
                 if _is_definite(reply):
                     self._urls = (url, *(other for other in self._urls if other != url))
                     return reply
+                if not reply.status:  # a node that hangs could use up the timeout of every later request
+                    self._urls = (*(other for other in self._urls if other != url), url)
                 was_sent |= reply.was_sent
                 is_unreachable &= reply.is_unreachable
                 if reply.status or not is_answered:  # a server's message is more useful than a network error
