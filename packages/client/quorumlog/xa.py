@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress
 from types import TracebackType
 from typing import Any, Final
 
@@ -75,9 +75,9 @@ class Branch:
             work = await self._begin(database, coordinator)
             try:
                 await self._barrier.begin(database)
-                await database.set_savepoint()  # detects a block that commits
-                yield database.handle
-                await database.release_savepoint()
+                async with _savepoint(database):
+                    yield database.handle
+                await work.end_work()
                 await self._barrier.end(database)
                 database.check_preparable()
                 await work.prepare()
@@ -94,6 +94,7 @@ class Branch:
             database.check_preparable()
             if row := await self._barrier.find(database, "action"):
                 raise Refused(f"too late, after {row.reason}")
+            await work.check_setup()  # before the coordinator expects this service to finish the branch
             try:
                 await coordinator.register(self._ids | {"url": self._decision_url})
             except RolledBack as error:
@@ -126,6 +127,19 @@ class Branch:
 
     def _already_committed(self, handle: Any) -> None:
         raise RuntimeError(f"{self._name} was committed, and cannot be rolled back")
+
+
+@asynccontextmanager
+async def _savepoint(database: Database) -> AsyncIterator[None]:
+    """Detect a block that commits. After an error, let Django or SQLAlchemy accept statements again."""
+    await database.set_savepoint()
+    try:
+        yield
+    except BaseException:
+        with suppress(Exception):  # a deadlock or a lost connection has removed the savepoint
+            await database.roll_back_to_savepoint()
+        raise
+    await database.release_savepoint()
 
 
 class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextManager[Any, bool | None]):
@@ -182,7 +196,7 @@ def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None
 
     The block gets a cursor, connection or session. When it ends, the database prepares the transaction; if it
     raises, the work is rolled back. So respond with 200 after the block, not inside it. On an event loop,
-    write `async with`. The database must be PostgreSQL or MariaDB, with the table of `create_table`.
+    write `async with`. The database must be PostgreSQL, MySQL or MariaDB, with the table of `create_table`.
 
     This handles only the first phase. The initiator's `decision_url` must lead to a participant on the same
     database, such as one made with `flask_participant`, which commits or rolls back.
@@ -197,7 +211,7 @@ def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None
             cluster start`.
 
     Raises:
-        ValueError: The query is invalid, or the database cannot prepare transactions.
+        ValueError: The query is invalid, or the database could not prepare or finish the transaction.
         Refused: On entering the block, if the transaction has been decided already.
         TransactionError: On entering the block, if the branch could not be registered.
     """

@@ -13,6 +13,7 @@ import pytest
 
 from quorumlog_cli import main as cli
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
+from tests.coordinator.databases.shop import SLOW_MYSQL
 from tests.coordinator.page.fake import FakeCoordinator, transaction
 
 
@@ -40,7 +41,7 @@ def server(request: pytest.FixtureRequest, servers: Callable[[type[Server]], Ser
     server.end_all()
 
 
-@pytest.mark.parametrize("server", [Postgres, Mariadb], indirect=True)
+@pytest.mark.parametrize("server", [Postgres, Mariadb, SLOW_MYSQL], indirect=True)
 def test_only_what_nobody_will_end_is_listed(
     server: Server,
     fake: FakeCoordinator,

@@ -1,4 +1,4 @@
-"""Reservations on PostgreSQL and MariaDB, where transactions lock rows and not everything."""
+"""Reservations on PostgreSQL, MariaDB and MySQL, where transactions lock rows and not everything."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import pytest
 
 from quorumlog import reservations
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
+from tests.coordinator.databases.shop import SLOW_MYSQL
 from tests.library.fake_coordinator import FakeCoordinator
 from tests.library.shelf import Shelf
 
 
-@pytest.fixture(params=[Postgres, Mariadb])
+@pytest.fixture(params=[Postgres, Mariadb, SLOW_MYSQL])
 def shelf(request: pytest.FixtureRequest, servers: Callable[[type[Server]], Server]) -> Shelf:
     return Shelf(servers(request.param).connect)
 

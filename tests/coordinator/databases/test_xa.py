@@ -1,15 +1,13 @@
 """Branches of XA transactions in real databases, with each driver. A fake coordinator registers them.
 
-Where PostgreSQL or MariaDB is not installed, its tests are skipped.
+Where a server or driver is not installed, its tests are skipped.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import sqlite3
 import threading
-from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress
 from functools import partial
 from itertools import count
@@ -20,13 +18,9 @@ import asyncpg
 import psycopg
 import pymysql
 import pytest
-import sqlalchemy
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import sessionmaker
 
 from quorumlog import (
     Barrier,
-    Refused,
     answer_call,
     create_table,
     reservations,
@@ -37,112 +31,23 @@ from quorumlog.databases.dbapi import recognize
 from quorumlog.databases.prepared import NotPrepared, prepared
 from quorumlog.reservations import Column
 from tests.coordinator.databases.servers import Mariadb, Postgres, Server
+from tests.coordinator.databases.shop import (
+    GID,
+    SLOW_MYSQL,
+    SOURCES,
+    TAKE,
+    Shop,
+    query_of,
+    refuse,
+    sources,
+    sql,
+)
 from tests.library.fake_coordinator import FakeCoordinator
 
-TAKE = "UPDATE account SET balance = balance - 30"
-GID = "g'%s:?"
-"""Its characters have a meaning in SQL, or in one of the drivers."""
+with_each_source = pytest.mark.parametrize("shop", sources(*SOURCES), indirect=True)
 
 
-def sql(text: str) -> Callable[[Any], Any]:
-    """Return a function that runs a statement with whatever handle a database gives."""
-
-    def run(handle: Any) -> Any:
-        return handle.execute(text if hasattr(handle, "fetch") or hasattr(handle, "fetchall") else words)
-
-    words = sqlalchemy.text(text)
-    return run
-
-
-def query_of(op: str, gid: str = GID) -> dict[str, str]:
-    return {"gid": gid, "trans_type": "xa", "branch_id": "01", "op": op, "phase2_url": "http://a/"}
-
-
-def engine(server: Server) -> Any:
-    driver = "postgresql+psycopg" if isinstance(server, Postgres) else "mysql+pymysql"
-    return sqlalchemy.create_engine(f"{driver}://", creator=server.connect)
-
-
-def async_engine(server: Postgres) -> Any:
-    connect = partial(asyncpg.connect, server.url)
-    return create_async_engine("postgresql+asyncpg://", async_creator=connect)
-
-
-SOURCES = {
-    "psycopg": (Postgres, lambda server: server.connect),
-    "asyncpg": (Postgres, lambda server: partial(asyncpg.connect, server.url)),
-    "postgres engine": (Postgres, engine),
-    "postgres session": (Postgres, lambda server: sessionmaker(engine(server))),
-    "postgres async engine": (Postgres, async_engine),
-    "postgres async session": (Postgres, lambda server: async_sessionmaker(async_engine(server))),
-    "pymysql": (Mariadb, lambda server: server.connect),
-    "mariadb engine": (Mariadb, engine),
-    "mariadb session": (Mariadb, lambda server: sessionmaker(engine(server))),
-}
-
-
-async def close(source: Any) -> None:
-    """Close the pool of an engine or of sessions."""
-    pool = getattr(source, "kw", {"bind": source})["bind"]
-    closing = getattr(pool, "dispose", lambda: None)()
-    if closing is not None:
-        await closing
-
-
-class Shop:
-    """A service with an account of 100 euros."""
-
-    def __init__(self, name: str, server: Server, source: Any) -> None:
-        self.name = name
-        self.server = server
-        self.source = source
-        create_table(server.connect)
-        server.execute("CREATE TABLE IF NOT EXISTS account (balance INTEGER NOT NULL)")
-        for table in ("account", "dtm_barrier"):
-            server.execute(f"DELETE FROM {table}")  # noqa: S608
-        server.execute("INSERT INTO account VALUES (100)")
-
-    async def call(self, op: str, work: Callable[[Any], Any] = sql(TAKE), gid: str = GID) -> int:  # noqa: B008
-        """Make a call as the initiator or the coordinator does, and return the status of the answer."""
-        query = query_of(op, gid)
-        answering = await asyncio.to_thread(
-            answer_call, self.source, lambda handle, payload: work(handle), query, b""
-        )
-        return int((await answering if inspect.isawaitable(answering) else answering).status)
-
-    async def is_waiting(self) -> None:
-        """Return once a statement waits for a lock."""
-        waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
-        if isinstance(self.server, Mariadb):
-            waiting = "SELECT 1 FROM information_schema.innodb_trx WHERE trx_state = 'LOCK WAIT'"
-        while not self.server.execute(waiting):  # noqa: ASYNC110 - the server tells nobody
-            await asyncio.sleep(0.2)  # MariaDB's table changes only if nobody looks for 0.1 s
-
-    def balance(self) -> int:
-        [[balance]] = self.server.execute("SELECT balance FROM account")
-        return int(balance)
-
-
-@pytest.fixture
-async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeCoordinator]:
-    fake = FakeCoordinator()
-    async with fake.serve(1):
-        monkeypatch.setenv("QUORUMLOG_COORDINATOR", fake.urls)
-        yield fake
-
-
-@pytest.fixture(params=SOURCES)
-async def shop(
-    request: pytest.FixtureRequest, servers: Any, coordinator: FakeCoordinator
-) -> AsyncIterator[Shop]:
-    kind, open_source = SOURCES[request.param]
-    server = servers(kind)
-    coordinator.transactions[GID] = {"status": "prepared"}
-    source = open_source(server)
-    yield Shop(request.param, server, source)
-    await close(source)
-
-
+@with_each_source
 async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: FakeCoordinator) -> None:
     assert await shop.call("action") == 200
     assert (shop.server.prepared(), shop.balance()) == ([f"{GID}-01"], 100)
@@ -155,6 +60,7 @@ async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: Fake
     assert await shop.call("action") == 409
 
 
+@with_each_source
 async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
     assert await shop.call("action") == 200
     for _ in range(2):
@@ -165,31 +71,20 @@ async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
     assert await shop.call("action") == 409, "the same call has come twice, and nobody would end its work"
 
 
+@with_each_source
 async def test_any_exception_undoes_the_work(shop: Shop) -> None:
-    def refuse(handle: Any) -> None:
-        raise Refused("sold out")
-
     def fail(handle: Any) -> None:
         raise ZeroDivisionError
 
-    async def after_taking(handle: Any, work: Callable[[Any], Any]) -> None:
-        await sql(TAKE)(handle)
-        work(handle)
-
-    def take_and(work: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        if "async" in shop.name:
-            return lambda handle: after_taking(handle, work)
-        return lambda handle: (sql(TAKE)(handle), work(handle))
-
-    assert await shop.call("action", take_and(refuse)) == 409
+    assert await shop.call("action", shop.work(sql(TAKE), refuse)) == 409
     with pytest.raises(ZeroDivisionError):
-        await shop.call("action", take_and(fail))
+        await shop.call("action", shop.work(sql(TAKE), fail))
     assert (shop.server.prepared(), shop.balance(), await shop.call("rollback")) == ([], 100, 200)
     assert await shop.call("action") == 409, "it comes too late"
     assert shop.balance() == 100
 
 
-@pytest.mark.parametrize("name", ["psycopg", "pymysql"])
+@pytest.mark.parametrize("name", sources("psycopg", "pymysql", "mysql pymysql", "pgbouncer psycopg"))
 async def test_a_block(name: str, servers: Any, coordinator: FakeCoordinator) -> None:
     kind, open_source = SOURCES[name]
     shop = Shop(name, servers(kind), open_source(servers(kind)))
@@ -238,7 +133,7 @@ async def test_postgres_says_yes_to_a_failed_transaction(servers: Any, coordinat
     assert (server.prepared(), shop.balance()) == ([], 100)
 
 
-@pytest.mark.parametrize("name", ["psycopg", "pymysql"])
+@pytest.mark.parametrize("name", sources("psycopg", "pymysql", "mysql pymysql", "pgbouncer psycopg"))
 async def test_a_rollback_that_comes_during_the_work(
     name: str, servers: Any, coordinator: FakeCoordinator
 ) -> None:
@@ -265,7 +160,11 @@ async def test_a_rollback_that_comes_during_the_work(
 
 @pytest.mark.parametrize(
     ("name", "limit_s", "error"),
-    [("psycopg", 0.05, psycopg.errors.LockNotAvailable), ("pymysql", 0, pymysql.err.OperationalError)],
+    [
+        ("psycopg", 0.05, psycopg.errors.LockNotAvailable),
+        ("pymysql", 0, pymysql.err.OperationalError),
+        pytest.param("mysql pymysql", 1, pymysql.err.OperationalError, marks=pytest.mark.slow),
+    ],
 )
 async def test_others_do_not_wait_for_long(
     name: str,
@@ -306,10 +205,7 @@ async def test_what_cannot_work_says_what_to_write_instead(
         with pytest.raises(ValueError, match=said):
             xa_branch(connect, query_of("action") | changes)
     coordinator.transactions[GID] = {"status": "prepared"}
-    shop = Shop("pymysql", servers(Mariadb), None)
-    with closing(shop.server.connect()) as shop.source:
-        assert await shop.call("action") == 400, "MariaDB needs a connection for each"
-    shop.source = shop.server.connect
+    shop = Shop("pymysql", servers(Mariadb), servers(Mariadb).connect)
     assert await shop.call("action", gid="g" * 62) == 400, "the id is too long"
 
 
@@ -343,7 +239,7 @@ class Fate:
             raise Death
 
 
-@pytest.mark.parametrize("kind", [Postgres, Mariadb])
+@pytest.mark.parametrize("kind", [Postgres, Mariadb, SLOW_MYSQL])
 async def test_a_service_dies_at_each_statement(
     kind: type[Server], servers: Any, coordinator: FakeCoordinator
 ) -> None:

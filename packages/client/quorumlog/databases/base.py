@@ -139,6 +139,8 @@ class Database(ABC):
 
     def error_codes(self, error: BaseException) -> set[int | str]:
         """Return the error codes of a driver's exception. Each driver keeps them in a different attribute."""
+        if isinstance(error, RowExists):  # MySQL Connector also raises IntegrityError for errors of XA
+            error = error.__cause__ or error
         found = self.driver_error(error)
         if found is None:
             return set()

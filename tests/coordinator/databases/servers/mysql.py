@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -36,14 +36,18 @@ class _MysqlFamily(Server):
         return f"{self.directory}/socket"
 
     def prepared(self) -> list[str]:
-        return [data[:length].decode() for _, length, _, data in self.execute("XA RECOVER")]
+        return [name.decode(errors="replace") for name, _, _ in self._xids()]
 
     def end_all(self) -> None:
         with closing(self.connect()) as connection, connection.cursor() as cursor:
             connection.autocommit(True)
-            cursor.execute("XA RECOVER FORMAT='SQL'")
-            for *_, xid in cursor.fetchall():
-                cursor.execute(f"XA ROLLBACK {xid}")
+            for name, qualifier, format_id in self._xids():
+                cursor.execute(f"XA ROLLBACK X'{name.hex()}', X'{qualifier.hex()}', {format_id}")
+
+    def _xids(self) -> Iterator[tuple[bytes, bytes, int]]:
+        for format_id, size, _, data in self.execute("XA RECOVER /*!50705 CONVERT XID */"):
+            both = bytes.fromhex(data[2:]) if isinstance(data, str) else data
+            yield both[:size], both[size:], format_id
 
     def _command(self) -> list[str]:
         options = ["--no-defaults", "--skip-networking", f"--socket={self.socket}"]

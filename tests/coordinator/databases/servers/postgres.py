@@ -39,10 +39,12 @@ class Postgres(Server):
         return [gid for (gid,) in self.execute("SELECT gid FROM pg_prepared_xacts")]
 
     def end_all(self) -> None:
+        from psycopg.sql import SQL
+
         with closing(self.connect()) as connection:
             connection.autocommit = True
             for name in self.prepared():
-                connection.execute(f"ROLLBACK PREPARED '{name}'")
+                connection.execute(SQL("ROLLBACK PREPARED {}").format(name))
 
     def _options(self) -> dict[str, Any]:
         """PostgreSQL refuses to run as root."""
@@ -70,6 +72,7 @@ class Pgbouncer(Postgres):
 
     Consecutive transactions of a client get different server
     connections whenever the pool has several, so code that relies on the state of a session fails early.
+    It admits the users `test` and `shopper`, which a test may create.
     """
 
     program = Postgres.program and find("pgbouncer")
@@ -89,7 +92,7 @@ class Pgbouncer(Postgres):
 
     def _create(self) -> None:
         self._hand_over_directory()
-        (self.directory / "users").write_text('"test" ""\n')
+        (self.directory / "users").write_text('"test" ""\n"shopper" ""\n')
         (self.directory / "pgbouncer.ini").write_text(
             f"[databases]\n* = host={self.behind.directory}\n"
             f"[pgbouncer]\nlisten_addr =\nlisten_port = 5432\nunix_socket_dir = {self.directory}\n"

@@ -1,0 +1,44 @@
+"""Prepared transactions, which survive a crash of the database and keep their locks until the decision.
+
+A transaction that nobody can commit or roll back would keep its locks forever. So whatever could prevent that
+is checked before it is prepared.
+
+    base.py      `Prepared`, the interface
+    postgres.py  PREPARE TRANSACTION in PostgreSQL
+    mysql.py     XA statements in MySQL and MariaDB
+"""
+
+from __future__ import annotations
+
+from ..base import Database
+from .base import InDoubt, NotPrepared, Prepared, Unsupported
+from .mysql import OnMysql
+from .postgres import OnPostgres
+
+__all__ = ["InDoubt", "NotPrepared", "Prepared", "Unsupported", "list_prepared", "prepared"]
+
+
+def prepared(database: Database, name: str) -> Prepared:
+    """Return the transaction called `name`. `database` must be in a transaction. Raises Unsupported."""
+    return _kind(database)(database, name)
+
+
+async def list_prepared(database: Database) -> list[InDoubt]:
+    """Return all prepared transactions of a database. Raises Unsupported."""
+    await database.begin()
+    try:
+        return await _kind(database).list(database)
+    finally:
+        await database.rollback()
+        database.close()
+
+
+def _kind(database: Database) -> type[OnPostgres | OnMysql]:
+    if database.is_postgres:
+        return OnPostgres
+    if database.is_mysql:
+        return OnMysql
+    raise Unsupported(
+        "this database cannot prepare transactions, but PostgreSQL, MySQL and MariaDB can. Use a saga or TCC"
+        " here"
+    )

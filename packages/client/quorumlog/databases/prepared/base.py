@@ -1,0 +1,76 @@
+"""`Prepared`, the interface to the two-phase commit of a database."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import ClassVar, NamedTuple
+
+from ..base import Database
+
+
+class NotPrepared(Exception):
+    """The database has not prepared the transaction, or no longer knows it."""
+
+
+class Unsupported(ValueError):
+    """The database cannot prepare transactions, or not with this setup. The message says what to do."""
+
+
+class InDoubt(NamedTuple):
+    """A transaction that is prepared and awaits its decision, whichever program prepared it."""
+
+    name: str
+    database: str
+    age_s: int | None
+    """None if its start time was not recorded."""
+    locks: list[str] | None
+    """The locked tables, each with its lock mode; None if the database does not report them."""
+
+
+class Prepared(ABC):
+    """One transaction that is, or will be, prepared under a name.
+
+    The first phase is `check_setup`, `begin`, the work, `end_work`, and then `prepare` or `abort`. The second
+    phase, usually on another connection, is `find` and `end`.
+    """
+
+    name_bytes_max: ClassVar[int]
+
+    def __init__(self, database: Database, name: str) -> None:
+        """`database` must be in a transaction that has changed nothing. Raises Unsupported."""
+        size = len(name.encode())
+        if size > self.name_bytes_max:
+            raise Unsupported(
+                f"the ids of the transaction and its branch have {size} bytes together, and this database"
+                f" allows {self.name_bytes_max}. Give the transaction a shorter id"
+            )
+        self._database = database
+        self._name = name
+
+    @abstractmethod
+    async def check_setup(self) -> None:
+        """Raise Unsupported unless this server and user can prepare the transaction, and finish it later."""
+
+    @abstractmethod
+    async def begin(self) -> None:
+        """Begin the transaction to be prepared. Earlier reads are not part of it."""
+
+    @abstractmethod
+    async def end_work(self) -> None:
+        """Make sure that the work has left a transaction that can be finished. Raises Unsupported."""
+
+    @abstractmethod
+    async def prepare(self) -> None:
+        """Prepare the transaction, and free the connection. Raises NotPrepared, or the driver's error."""
+
+    @abstractmethod
+    async def abort(self) -> None:
+        """Roll the transaction back before it is prepared."""
+
+    @abstractmethod
+    async def find(self) -> str:
+        """Return the id of the prepared transaction as SQL; "" if there is none in this database."""
+
+    @abstractmethod
+    async def end(self, op: str, found: str) -> None:
+        """Apply the decision `op`, "commit" or "rollback", to the id that `find` returned."""

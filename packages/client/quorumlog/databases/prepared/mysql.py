@@ -1,0 +1,169 @@
+"""XA transactions in MySQL and MariaDB.
+
+A prepared transaction must be *detached* from its connection before the participant votes. Until then, that
+connection can do nothing else, and other connections are told that the transaction is unknown. MySQL detaches
+it at XA PREPARE unless `xa_detach_on_prepare` is off, and MariaDB does so in `pseudo_slave_mode`. Otherwise
+the connection must be closed.
+
+In statements, only MariaDB runs the text in `/*M! */`, and only MySQL 8.0.29 or later that in `/*!80029 */`.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from ...backoff import backoff_s
+from ...io import BlockingIo, LoopIo
+from ..base import Database
+from .base import InDoubt, Prepared, Unsupported
+
+END_ATTEMPTS_MAX: Final = 8
+"""Attempts to resolve a transaction, since a server takes a moment to notice a closed connection."""
+
+_UNKNOWN: Final = 1397
+"""XAER_NOTA: there is no such transaction, or it is not detached."""
+_MAY_NOT_RECOVER: Final = frozenset({1401, 1227})
+"""XAER_RMERR and "access denied", MySQL's two errors for XA RECOVER without the privilege."""
+_INCOMPLETE_ROLLBACK: Final = 1196
+"""The warning that a table without transactions has been changed."""
+_OUR_FORMAT: Final = 1
+_SCHEMA_BYTES_MAX: Final = 53
+"""What the time leaves of the 64 bytes of a qualifier."""
+
+
+class _Xid(NamedTuple):
+    """The id of an XA transaction.
+
+    XA RECOVER lists those of the whole server, with neither start time nor database. So the qualifier holds
+    both, separated by a space.
+    """
+
+    name: bytes
+    qualifier: bytes
+    format: int = _OUR_FORMAT
+
+    @property
+    def sql(self) -> str:
+        return f"X'{self.name.hex()}', X'{self.qualifier.hex()}', {self.format}"
+
+    @property
+    def origin(self) -> tuple[int | None, bytes]:
+        """The Unix time and the database in the qualifier. The time is None if another program chose it."""
+        since, _, schema = self.qualifier.partition(b" ")
+        return (int(since), schema) if since.isdigit() else (None, b"")
+
+
+class OnMysql(Prepared):
+    """An XA transaction in MySQL or MariaDB."""
+
+    name_bytes_max = 64
+
+    async def check_setup(self) -> None:
+        await _recover(self._database)  # the decision will need it
+        [[self._schema, self._detaches]] = await self._database.select(
+            "SELECT DATABASE(), 0 /*M! + 1 */ /*!80029 + @@xa_detach_on_prepare */"
+        )
+        may_close = self._database.disconnects and self._database.reopen is not None  # not the caller's own
+        if not self._detaches and not may_close:
+            raise Unsupported(
+                "without xa_detach_on_prepare, MySQL needs a connection for each XA transaction, so the work"
+                " was not run. Turn that setting on (MySQL 8.0.29 or later), or pass a function that opens a"
+                " connection, such as `lambda: pymysql.connect(...)`, or an engine of SQLAlchemy"
+            )
+
+    async def begin(self) -> None:
+        await self._database.restart()
+        await self._database.limit_lock_waits()
+        self._id = _Xid(self._name.encode(), b"%d %s" % (time.time(), _shorten(self._schema))).sql
+        await self._database.execute(f"XA START {self._id}")
+
+    async def end_work(self) -> None:
+        """Refuse work that a rollback would not undo. Any rollback warns of that, even an empty one."""
+        await self._database.execute("SAVEPOINT end_of_work")
+        await self._database.execute("ROLLBACK TO SAVEPOINT end_of_work")
+        if any(code == _INCOMPLETE_ROLLBACK for _, code, _ in await self._database.select("SHOW WARNINGS")):
+            raise Unsupported(
+                "the work has changed a table whose engine has no transactions, such as MyISAM, Aria or"
+                " MEMORY. That change remains, and the rest was rolled back. Convert the table with"
+                " ALTER TABLE ... ENGINE=InnoDB"
+            )
+
+    async def prepare(self) -> None:
+        await self._database.execute(f"XA END {self._id}")  # raises if a deadlock has rolled it back
+        await self._database.execute(f"/*M! SET STATEMENT pseudo_slave_mode = 1 FOR */ XA PREPARE {self._id}")
+        # The commit only tells the driver that its transaction is over.
+        await (self._database.commit() if self._detaches else self._database.disconnect())
+
+    async def abort(self) -> None:
+        try:
+            with suppress(Exception):  # after a deadlock, or if `prepare` has ended it
+                await self._database.execute(f"XA END {self._id}")
+            await self._database.execute(f"XA ROLLBACK {self._id}")
+            await self._database.rollback()
+        except Exception:  # the server rolls back what a closed connection has not prepared
+            await self._database.disconnect()
+
+    async def find(self) -> str:
+        [[schema]] = await self._database.select("SELECT DATABASE()")
+        # Version 0.4.0 truncates a long name, and DTM's clients record none.
+        ours = (_shorten(schema), schema.encode()[:_SCHEMA_BYTES_MAX], b"")
+        for xid in await _recover(self._database):
+            if (xid.name, xid.format) == (self._name.encode(), _OUR_FORMAT) and xid.origin[1] in ours:
+                return xid.sql
+        return ""
+
+    async def end(self, op: str, found: str) -> None:
+        io = LoopIo() if self._database.is_asynchronous else BlockingIo()
+        for number in range(END_ATTEMPTS_MAX):
+            try:
+                return await self._database.command(f"XA {op.upper()} {found}")
+            except Exception as error:
+                if _UNKNOWN not in self._database.error_codes(error) or number == END_ATTEMPTS_MAX - 1:
+                    raise
+            await io.sleep(backoff_s(number, first_s=0.005, max_s=0.32, jitter=0))
+
+    @staticmethod
+    async def list(database: Database) -> list[InDoubt]:
+        found = []
+        for xid in await _recover(database):
+            since, schema = xid.origin
+            age_s = None if since is None else max(int(time.time()) - since, 0)
+            found.append(
+                InDoubt(xid.name.decode(errors="replace"), schema.decode(errors="replace"), age_s, None)
+            )
+        return found
+
+
+async def _recover(database: Database) -> list[_Xid]:
+    """Return the ids of the server's prepared transactions. Raises Unsupported.
+
+    MariaDB sends them as bytes. MySQL would send text, which drivers fail to decode as soon as any program
+    has prepared a binary id, so it is asked for hexadecimal.
+    """
+    try:
+        rows = await database.select("XA RECOVER /*!50705 CONVERT XID */")
+    except Exception as error:
+        if _MAY_NOT_RECOVER.isdisjoint(database.error_codes(error)):
+            raise
+        raise Unsupported(
+            "this MySQL user may not list prepared transactions, and so cannot finish them. Nothing was"
+            " changed. Run GRANT XA_RECOVER_ADMIN ON *.* TO the user, or use a saga or TCC here"
+        ) from error
+    found = []
+    for format_id, name_size, qualifier_size, data in rows:
+        raw = data.encode() if isinstance(data, str) else bytes(data)
+        if len(raw) != name_size + qualifier_size:
+            raw = bytes.fromhex(raw.decode().removeprefix("0x"))
+        found.append(_Xid(raw[:name_size], raw[name_size:], format_id))
+    return found
+
+
+def _shorten(schema: str) -> bytes:
+    """Return the name of a database so that it fits into a qualifier, and still differs from other names."""
+    name = schema.encode()
+    if len(name) <= _SCHEMA_BYTES_MAX:
+        return name
+    return b"%s~%08x" % (name[: _SCHEMA_BYTES_MAX - 9].decode(errors="ignore").encode(), zlib.crc32(name))
