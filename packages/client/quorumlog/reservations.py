@@ -31,6 +31,9 @@ available.
 
 Expired reservations are released when a call needs their amount, or by `return_expired`. Every operation
 first locks the row of the service's table, so several processes may do this concurrently.
+
+A reservation is stored under the key as its request spells it. If the service's table takes several spellings
+for one row, operations find the row's reservations under all of them (amounts.py).
 """
 
 from __future__ import annotations
@@ -218,7 +221,10 @@ async def _select(row: Row, key: Key, condition: str, *values: str | int) -> lis
 
 
 async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) -> list[_Reservation]:
-    """Return a batch of a row's reservations for each spelling of its key. It scans those of the column."""
+    """Return a batch of a row's reservations for each spelling of its key.
+
+    This scans all reservations of the column, since any of their keys may be such a spelling.
+    """
     found = await row.database.select(
         f"SELECT DISTINCT row_key FROM quorumlog_reservations WHERE place = ? AND {condition}",  # noqa: S608
         " ".join(row.place),

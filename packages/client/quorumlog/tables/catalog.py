@@ -56,11 +56,9 @@ them. A schema that is first only because of the default "$user" does not."""
 
 
 async def _postgresql(database: Database, name: str) -> Existing | None:
-    # In this order, a table that another worker creates meanwhile is never confused with the one it hides.
-    if await database.select(_POSTGRESQL_NEEDS_ITS_OWN, name):
-        return None
+    # In this order, a table that is created in a later schema meanwhile is not taken for the tenant's own.
     columns = dict(await database.select(_POSTGRESQL_COLUMNS, name))
-    if not columns:
+    if not columns or await database.select(_POSTGRESQL_NEEDS_ITS_OWN, name):
         return None
     indexes = _indexes(await database.select(_POSTGRESQL_INDEXES, name))
     return Existing(set(columns), indexes, {column: how for column, how in columns.items() if how})
