@@ -89,3 +89,11 @@ async def test_a_relay_as_a_process(producer: Producer, tmp_path: Path) -> None:
         relay.terminate()
         assert (await relay.wait(), consumer.effects()) == (0, [1])
     assert outbox.status(producer.connect) == (0, 0.0, [])
+
+
+def test_malformed_headers_in_the_environment(
+    producer: Producer, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("QUORUMLOG_OUTBOX_HEADERS", "Authorization: secret")
+    assert run("relay", "a_service:connect") == 2
+    assert capsys.readouterr().err == "quorumlog outbox relay: QUORUMLOG_OUTBOX_HEADERS is not valid JSON\n"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -10,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from quorumlog import Barrier, outbox
+from quorumlog import outbox
 from tests.library.outbox.consumer import Consumer
-from tests.library.outbox.producer import Producer, until
+from tests.library.outbox.producer import Producer, largest_payload, until
 from tests.ports import free_port
 
 kafka = pytest.importorskip("confluent_kafka")
@@ -56,11 +58,12 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
     inbox = Producer(consumer.connect)
     async with consumer.serve() as url, inbox.relay():
         for record in records:
-            message_id = dict(record.headers())["message-id"].decode()
             payload = int(record.value())
-            Barrier(message_id, "msg", "01", "action").call(
+            outbox.process_once(
                 inbox.connect,
+                dict(record.headers())["message-id"],
                 lambda cursor, payload=payload: outbox.add(cursor, f"{url}/do", payload, key="k"),
+                consumer="stock",
             )
         await until(inbox.is_done)
     assert consumer.effects() == [1, 2, 3]
@@ -74,3 +77,61 @@ async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.Mon
     monkeypatch.delenv("QUORUMLOG_KAFKA", raising=False)
     async with producer.relay():
         await until(lambda: "set QUORUMLOG_KAFKA to HOST:PORT" in producer.status().stuck[0].reason)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["", "k", "é" * 128], ids=["no key", "short key", "long key"])
+async def test_the_largest_message_fills_a_batch_of_the_default_size(
+    producer: Producer, broker: str, key: str
+) -> None:
+    """The mock broker has no limit, so this compares the size that librdkafka reports with Kafka's."""
+    sizes = set()
+
+    def note(text: str) -> None:
+        sizes.update(topic["batchsize"]["max"] for topic in json.loads(text)["topics"].values())
+
+    producer.add("kafka://orders", [largest_payload("kafka://orders", "x", key=key)], key=key)
+    settings = {"bootstrap.servers": broker, "statistics.interval.ms": 10, "stats_cb": note}
+    async with producer.relay(kafka=settings):
+        await until(producer.is_done)
+        while max(sizes, default=0) < 1000:  # statistics arrive only while the relay has a delivery
+            producer.add("kafka://other", [1])
+            await until(producer.is_done)
+    assert max(sizes) == 1_048_588
+
+
+@pytest.fixture
+def failing_broker() -> Iterator[tuple[str, Any]]:
+    """A broker's address, and a function that fails its next produce request. That needs the C interface."""
+    [path] = Path(kafka.__file__).parent.parent.glob("confluent_kafka.libs/librdkafka*")
+    c, pointer, text = ctypes.CDLL(str(path)), ctypes.c_void_p, ctypes.create_string_buffer(512)
+    c.rd_kafka_conf_new.restype = c.rd_kafka_new.restype = c.rd_kafka_mock_cluster_new.restype = pointer
+    c.rd_kafka_mock_cluster_bootstraps.restype = ctypes.c_char_p
+    settings = pointer(c.rd_kafka_conf_new())
+    c.rd_kafka_conf_set(settings, b"log_level", b"0", text, ctypes.c_size_t(len(text)))
+    client = pointer(c.rd_kafka_new(0, settings, text, ctypes.c_size_t(len(text))))
+    cluster = pointer(c.rd_kafka_mock_cluster_new(client, 1))
+
+    def fail(code: int) -> None:
+        c.rd_kafka_mock_push_request_errors(cluster, ctypes.c_int16(0), ctypes.c_size_t(1), code)
+
+    yield c.rd_kafka_mock_cluster_bootstraps(cluster).decode(), fail
+    c.rd_kafka_mock_cluster_destroy(cluster)
+    c.rd_kafka_destroy(client)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "error", ["OUT_OF_ORDER_SEQUENCE_NUMBER", "CLUSTER_AUTHORIZATION_FAILED", "INVALID_PRODUCER_EPOCH"]
+)
+async def test_the_relay_recovers_from_a_fatal_error(
+    producer: Producer, failing_broker: Any, error: str
+) -> None:
+    broker, fail = failing_broker
+    async with producer.relay(kafka={"bootstrap.servers": broker} | QUIET):
+        producer.add("kafka://orders", [0])
+        await until(producer.is_done)
+        fail(getattr(kafka.KafkaError, error))
+        producer.add("kafka://orders", range(1, 6))
+        await until(producer.is_done)
+    assert set(producer.states()) == {"sent"}

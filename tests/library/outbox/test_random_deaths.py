@@ -59,8 +59,8 @@ def ending(process: Any) -> Iterator[Any]:
         process.kill()
 
 
-def subscribe(coordinator: str) -> None:
-    query = urllib.parse.urlencode({"topic": "sales", "url": f"{shop.URL}/do", "remark": ""})
+def subscribe(coordinator: str, url: str) -> None:
+    query = urllib.parse.urlencode({"topic": "sales", "url": url, "remark": ""})
     deadline = time.monotonic() + DEADLINE_S
     while True:
         try:
@@ -138,7 +138,7 @@ def test_random_deaths(
         victims += [Process(tmp_path, module, "relay") for _ in range(2)]
         for process in victims[1:]:
             all_ends.enter_context(ending(process))
-        subscribe(coordinator)
+        subscribe(coordinator, f"{shop.URL}/do")
         victims.append(all_ends.enter_context(ending(Process(tmp_path, module, "sell"))))
         while (before := progress()) < END:
             victim = random.choice(victims)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,6 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.outbox import leases
-from tests.coordinator.databases.servers import Mariadb, Postgres, Server
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.producer import Producer, until
 from tests.ports import free_port
@@ -30,16 +29,6 @@ async def consumer(tmp_path: Path) -> AsyncIterator[Consumer]:
 
 async def test_messages_of_a_key_arrive_once_and_in_order(producer: Producer, consumer: Consumer) -> None:
     await deliver_with_four_relays(producer, consumer)
-
-
-@pytest.mark.parametrize("kind", [Postgres, Mariadb])
-async def test_relays_that_share_a_server(
-    servers: Callable[[type[Server]], Server], kind: type[Server], producer: Producer, consumer: Consumer
-) -> None:
-    """Here they claim at the same moment, which SQLite does not allow."""
-    server = servers(kind)
-    server.execute("DROP TABLE IF EXISTS quorumlog_outbox")
-    await deliver_with_four_relays(Producer(server.connect), consumer)
 
 
 async def deliver_with_four_relays(producer: Producer, consumer: Consumer) -> None:

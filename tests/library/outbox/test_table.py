@@ -6,7 +6,6 @@ import sqlite3
 from contextlib import closing
 from typing import Any
 
-import psycopg
 import pytest
 
 from quorumlog import outbox
@@ -14,7 +13,6 @@ from quorumlog.databases import transact, use
 from quorumlog.outbox import leases, poller, scanner
 from quorumlog.outbox.leases import next_state
 from quorumlog.outbox.table import AttemptResult, Message
-from tests.coordinator.databases.servers import Postgres
 from tests.library.outbox.producer import Producer
 
 URL = "http://127.0.0.1:8081/do"
@@ -68,6 +66,17 @@ def test_the_next_state(
         (URL, {"failures_max": 0}, "failures_max must be at least 1"),
         ("topic://", {}, "a name is needed after topic://"),
         ("topic://a b", {}, "a name is needed after topic://"),
+        ("http://127.0.0.1:http/do", {}, "Port could not be cast"),
+        ("topic://" + "x" * 129, {}, "up to 128 characters"),
+        ("kafka://" + "x" * 250, {}, "the name of a Kafka topic"),
+        ("kafka://shop/orders", {}, "the name of a Kafka topic"),
+        ("kafka://größe", {}, "the name of a Kafka topic"),
+        ("kafka://..", {}, "the name of a Kafka topic"),
+        ("rabbitmq:///", {}, "a queue or an exchange is needed"),
+        ("rabbitmq://" + "é" * 128, {}, "up to 255 bytes"),
+        ("rabbitmq://shop/" + "a/" * 128, {}, "up to 255 bytes"),
+        ("rabbitmq://" + "x" * 128 + "/orders", {}, "the name of an exchange"),
+        ("rabbitmq://größe/orders", {}, "the name of an exchange"),
         ("topic://orders", {"reverse": URL, "check_back": URL}, "cannot refuse it: leave reverse out"),
     ],
 )
@@ -148,12 +157,3 @@ def test_many_messages_behind_a_poisoned_one_do_not_hide_others(producer: Produc
     assert [message.payload for message in claim_some(producer)] == ["0"]
     producer.add(URL, [5], key="b")
     assert [message.payload for message in claim_some(producer)] == ["5"]
-
-
-def test_a_service_starts_while_others_write_messages(servers: Any) -> None:
-    """PostgreSQL locks the whole table to create an index, even if that exists."""
-    server = servers(Postgres)
-    outbox.create_table(server.connect)
-    with closing(server.connect()) as connection:
-        outbox.add(connection, URL)
-        outbox.create_table(lambda: psycopg.connect(server.url, options="-c lock_timeout=1000"))

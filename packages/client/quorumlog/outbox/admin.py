@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Final, NamedTuple, overload
+from typing import Any, Final, NamedTuple, overload
 
 from ..databases import AsyncSource, Database, Source
 from .table import (
@@ -69,14 +69,20 @@ def status(connection: Source) -> Status | Awaitable[Status]:
         [(waiting, oldest)] = await database.select(
             "SELECT COUNT(*), MIN(created_unix_ms) FROM quorumlog_outbox WHERE is_open = 1"
         )
+        # SQLite stores any bytes as text, and its driver would fail the whole query for one damaged row.
+        texts = (
+            "CAST(message_key AS BLOB), CAST(url AS BLOB)"
+            if await _is_utf8_sqlite(database)
+            else "message_key, url"
+        )
         stuck = await database.select(
-            "SELECT id, message_key, url, state, failures, reason,"
+            f"SELECT id, {texts}, state, failures, reason,"  # noqa: S608 - names
             " (SELECT COUNT(*) FROM quorumlog_outbox later WHERE later.message_key = stuck.message_key"
             " AND later.is_open = 1 AND later.number > stuck.number)"
             " FROM quorumlog_outbox stuck WHERE is_open = 1 AND reason <> '' ORDER BY number LIMIT ?",
             STUCK_MAX,
         )
-        rows = [Stuck(*row) for row in stuck]
+        rows = [Stuck(*map(_readable, row)) for row in stuck]
         return Status(
             waiting,
             max(0, now_ms() - oldest) / 1000 if waiting else 0.0,
@@ -145,6 +151,14 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
         return was_open
 
     return run_transaction(connection, abandon)
+
+
+async def _is_utf8_sqlite(database: Database) -> bool:
+    return database.is_sqlite and await database.select("PRAGMA encoding") == [("UTF-8",)]
+
+
+def _readable(value: Any) -> Any:
+    return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
 async def _is_open(database: Database, message_id: str) -> bool:

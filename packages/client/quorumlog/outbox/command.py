@@ -94,11 +94,11 @@ def _complain(command: str, text: str, exit_status: int) -> int:
 
 
 def _relay(args: argparse.Namespace, source: Source) -> None:
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO)
     try:
         relay = Relay(source)
     except ValueError as error:
         raise _BadSetting(error) from None
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO)
 
     async def serve() -> None:
         stopped = asyncio.Event()

@@ -27,6 +27,7 @@ from functools import partial
 from typing import Any, Final
 
 from ..databases import Database, transact
+from ..databases.errors import RowExists
 from . import leases
 from .fairness import Candidate, FairQueue
 from .scanner import Scanner
@@ -51,8 +52,6 @@ class Poller:
         """Not recorded yet. Nothing is claimed until they are, so there is at most one for each slot."""
         self._taken: list[Candidate] = []
         """Candidates that hold a slot, and are not claimed yet."""
-        self._skipped_until: dict[int, float] = {}
-        """Rows that could not even be postponed, such as locked ones. Each is skipped for a lease's time."""
         self._has_lost_claims = False
         self._escapes_reasons = False
         """Whether the database has refused the characters of an error text."""
@@ -77,9 +76,11 @@ class Poller:
         except Exception:
             await _transact(database, leases.check_table)
             claimed = await self._poll_row_by_row(database, claims=claims)
-        lost = {each.number for each in self._taken} - {each.number for each in claimed}
-        for number in lost:
-            self._queue.release(number)
+        numbers = {message.number for message in claimed}
+        lost = [each for each in self._taken if each.number not in numbers]
+        for candidate in lost:
+            self._queue.release(candidate.number)
+            self._scanner.ignore(candidate, self._lease_s)
         self._results, self._taken, self._has_lost_claims = [], [], bool(lost)
         return claimed
 
@@ -88,7 +89,7 @@ class Poller:
         if not claims:
             return []
         await self._find(database)
-        return await leases.claim(database, self._claimable(), self._lease_s)
+        return await leases.claim(database, self._taken, self._lease_s)
 
     async def _poll_row_by_row(self, database: Database, *, claims: bool) -> list[Message]:
         for message, result in self._results:
@@ -96,7 +97,7 @@ class Poller:
         if not claims:
             return []
         await _transact(database, self._find)
-        return [message for each in self._claimable() for message in await self._claim_alone(database, each)]
+        return [message for each in self._taken for message in await self._claim_alone(database, each)]
 
     async def _find(self, database: Database) -> None:
         """Fill the queue, and take the candidates for which there are slots."""
@@ -108,11 +109,6 @@ class Poller:
         await self._scanner.find_oldest(database, unfinished_keys)
         await self._scanner.scan(database)
         self._taken += self._queue.take()
-
-    def _claimable(self) -> list[Candidate]:
-        now = time.monotonic()
-        self._skipped_until = {number: until for number, until in self._skipped_until.items() if until > now}
-        return [each for each in self._taken if each.number not in self._skipped_until]
 
     async def _record(
         self, database: Database, results: list[tuple[Message, AttemptResult]], *, escapes: bool
@@ -140,11 +136,9 @@ class Poller:
         except Exception as error:
             _log_row(candidate.number, "cannot read or claim it", error)
             reason = f"the relay cannot read or claim this row: {type(error).__name__}"
-        try:
+        with suppress(Exception):  # such as for a locked row. Like any lost claim, it is ignored for a while
             postpone = partial(leases.postpone, candidate=candidate, reason=reason, delay_s=self._lease_s)
             await _transact(database, postpone)
-        except Exception:
-            self._skipped_until[candidate.number] = time.monotonic() + self._lease_s
         return []
 
     async def _remove_expired(self, database: Database) -> None:
@@ -166,13 +160,20 @@ class Poller:
 
 
 async def _transact(database: Database, body: Callable[[Database], Awaitable[Any]]) -> Any:
-    """Run a transaction that does not wait long for a row that somebody else has locked."""
+    """Run a transaction in which no single row or query plan can hold up the relay for long."""
 
-    async def limited(database: Database) -> Any:
+    async def bounded(database: Database) -> Any:
         await database.limit_lock_waits()
-        return await body(database)
+        if database.is_postgres:
+            # An outbox is usually empty, and its statistics say so. The planner would then sort a whole
+            # backlog for each page, instead of reading an index in order.
+            await database.select("SELECT set_config('enable_sort', 'off', true)")
+        try:
+            return await body(database)
+        except RowExists as error:  # `transact` would retry it, but a relay inserts nothing
+            raise ValueError("a constraint or trigger refuses the change") from error
 
-    return await transact(database, limited)
+    return await transact(database, bounded)
 
 
 def _in_ascii(result: AttemptResult) -> AttemptResult:

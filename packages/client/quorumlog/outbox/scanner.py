@@ -16,18 +16,21 @@ candidates. Otherwise it takes a small share of the time, however many rows wait
 from __future__ import annotations
 
 import time
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from ..databases import Database
 from .fairness import Candidate, FairQueue, Route
-from .table import now_ms
+from .table import markers, now_ms
 
 PAGE_ROWS: Final = 1_000
 PAUSE_FACTOR: Final = 20
 """After each page, the sweep pauses this many times as long as the page took, up to the poll interval."""
 _LOOKUPS_MAX: Final = 100
 """Keys per statement. SQLite allows 500 terms in a compound query."""
+_IGNORED_MAX: Final = 10_000
+"""Most of these rows were claimed by other relays, and need not be remembered."""
 
 _KEY_OF: Final = "(SELECT message_key FROM quorumlog_outbox WHERE number = ?)"
 _IN_KEY_ORDER: Final = "ORDER BY message_key, number LIMIT"
@@ -56,15 +59,23 @@ class Scanner:
         self._urgent: dict[Route | None, int] = {None: 0}
         """For each starved branch, the last round that may hurry for it. None stands for all branches."""
         self._is_one_page = True
-        self._newest: set[tuple[int, int]] = set()
+        self._newest: set[tuple[int, ...]] = set()
         """The numbers and due times of the newest rows, when they were last read."""
         self._sweep_at = self._newest_at = 0.0
+        self._ignored_until: OrderedDict[tuple[int, int], float] = OrderedDict()
 
     def pause_s(self) -> float:
         """Return the time until the next scan should run."""
         if self._urgent or self._queue.starved:
             return 0.0
         return self._poll_s if self._cursor is None else max(0.0, self._sweep_at - time.monotonic())
+
+    def ignore(self, candidate: Candidate, seconds: float) -> None:
+        """Do not queue a row that could not be claimed for this long, unless its due time changes."""
+        self._ignored_until[candidate[:2]] = time.monotonic() + seconds
+        self._ignored_until.move_to_end(candidate[:2])
+        if len(self._ignored_until) > _IGNORED_MAX:
+            self._ignored_until.popitem(last=False)
 
     async def scan(self, database: Database) -> None:
         """Read the next page of the sweep, and the newest rows, if it is time for them."""
@@ -85,7 +96,7 @@ class Scanner:
         `>=` makes every query planner use the index of keys. If a key has no pending message, it finds the
         oldest of the next key, which does no harm.
         """
-        oldest = f"{_select(database)} AND message_key >= {_KEY_OF} {_IN_KEY_ORDER} 1"
+        oldest = f"{_select(database)} is_open = 1 AND message_key >= {_KEY_OF} {_IN_KEY_ORDER} 1"
         for start in range(0, len(numbers), _LOOKUPS_MAX):
             some = numbers[start : start + _LOOKUPS_MAX]
             lookups = (f"SELECT * FROM ({oldest}) AS oldest{index}" for index in range(len(some)))  # noqa: S608
@@ -97,7 +108,7 @@ class Scanner:
 
     async def _sweep(self, database: Database) -> None:
         after = [] if self._cursor is None else [self._cursor]
-        condition = f"AND message_key > {_KEY_OF}" if after else ""
+        condition = f"is_open = 1 AND message_key > {_KEY_OF}" if after else "is_open = 1"
         rows = await _read(database, f"{_select(database)} {condition} {_IN_KEY_ORDER} {PAGE_ROWS}", *after)
         self._offer(_first_of_each_key(rows))
         self._cursor = rows[-1].number if len(rows) == PAGE_ROWS else None
@@ -111,35 +122,35 @@ class Scanner:
         }
 
     async def _read_newest(self, database: Database) -> None:
-        rows = await _read(
-            database,
-            f"{_select(database)} AND due_unix_ms <= ? ORDER BY due_unix_ms DESC LIMIT {PAGE_ROWS}",
-            now_ms(),
+        newest = await database.select(  # reads only the index
+            "SELECT number, due_unix_ms FROM quorumlog_outbox WHERE is_open = 1 AND due_unix_ms <= ?"
+            " ORDER BY due_unix_ms DESC LIMIT ?",
+            *(now_ms(), PAGE_ROWS),
         )
-        unseen = [
-            row for row in reversed(rows) if row[:2] not in self._newest and row.number not in self._queue
-        ]
-        self._offer(row for row in unseen if not row.has_key)
-        await self.find_oldest(database, [row.number for row in _first_of_each_key(unseen) if row.has_key])
+        unseen = [row[0] for row in newest if row not in self._newest and row[0] not in self._queue]
+        if unseen:
+            rows = await _read(database, f"{_select(database)} number IN ({markers(unseen)})", *unseen)
+            self._offer(row for row in rows if not row.has_key)
+            await self.find_oldest(database, [row.number for row in _first_of_each_key(rows) if row.has_key])
         if len(unseen) > PAGE_ROWS // 2 and None not in self._urgent:  # a burst: there may be more
             self._hurry(None)
-        self._newest = {row[:2] for row in rows}
+        self._newest = set(newest)
 
     def _offer(self, rows: Iterable[_Row]) -> None:
         now = now_ms()
         for row in sorted(rows):
-            if row.due_unix_ms <= now:
+            if row.due_unix_ms <= now and self._ignored_until.get(row[:2], 0.0) < time.monotonic():
                 url = bytes.fromhex(row.url).decode(errors="replace")
                 self._queue.put(Candidate(row.number, row.due_unix_ms, url, row.is_retry))
 
 
 def _select(database: Database) -> str:
-    """Return the start of a query for pending rows, with the columns of `_Row`."""
+    """Return a query for the columns of `_Row`, up to its condition."""
     in_hex = "encode(convert_to({}, getdatabaseencoding()), 'hex')" if database.is_postgres else "HEX({})"
     return (
         f"SELECT number, due_unix_ms + 0 AS due, {in_hex.format('url')} AS hex_url,"  # noqa: S608 - no values
         f" {in_hex.format('message_key')} AS hex_key, message_key <> id AS has_key, reason <> '' AS is_retry"
-        " FROM quorumlog_outbox WHERE is_open = 1"
+        " FROM quorumlog_outbox WHERE"
     )
 
 
