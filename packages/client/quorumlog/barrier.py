@@ -32,9 +32,6 @@ A crash before the commit leaves nothing, so the retry counts as the first call.
 the response. Of two concurrent calls, one waits for the other's row or for SQLite's write lock. If that times
 out, the driver raises an error, nothing has changed, and the call is retried. After a deadlock or
 serialization failure, the work is retried at once in a new transaction.
-
-This has been tested on SQLite, PostgreSQL 15 and MariaDB 10.11, with psycopg2, psycopg 3, PyMySQL and MySQL
-Connector, but not on MySQL itself.
 """
 
 from __future__ import annotations
@@ -135,8 +132,8 @@ class Barrier:
 
         Args:
             connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
-                engine or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous,
-                await the result. It must not be in a transaction.
+                engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
+                asynchronous, await the result. It must have no uncommitted writes.
             work: Called with a cursor, connection or session. It must neither commit nor roll back. Its
                 result may have 65,535 bytes as JSON, and is restored by its annotation. After a deadlock it
                 is rolled back and runs again.
@@ -176,8 +173,8 @@ class Barrier:
 
         Args:
             connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
-                engine or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous,
-                await the result.
+                engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
+                asynchronous, await the result.
         """
         answer: bool | Awaitable[bool] = use(connection, self.was_committed_on)
         return answer
@@ -310,8 +307,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
@@ -332,8 +329,8 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
         older_than_s: The minimum age of the rows in seconds. Defaults to 90 days.
 
     Raises:

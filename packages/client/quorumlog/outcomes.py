@@ -50,8 +50,8 @@ def outcomes(
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
         gid: Return only the calls of this transaction. By default, those of all.
         after: The last outcome of the previous page. By default, start at the beginning.
         limit: The page size, from 1 to 1,000. Defaults to 100.

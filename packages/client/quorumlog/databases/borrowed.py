@@ -15,7 +15,7 @@ from typing import Any
 from .base import Database
 from .drivers import has_failed
 from .errors import WrongUse
-from .settings import acting_as, current_role
+from .settings import Settings, acting_as, current_role
 
 
 class Borrowed(Database):
@@ -23,6 +23,8 @@ class Borrowed(Database):
 
     _has_setup: bool = False
     """Whether the last transaction began with statements of the caller, which the next one needs too."""
+    _settings: Settings | None = None
+    """What those statements have set, if the connection was passed open and no source can repeat them."""
     _driver_connection: Any = None
 
     async def begin(self) -> None:

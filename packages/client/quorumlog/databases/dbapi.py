@@ -16,6 +16,7 @@ from typing import Any
 from .base import Values, bind
 from .borrowed import Borrowed
 from .drivers import (
+    check_encodable,
     completed,
     is_always_in_transaction,
     is_autocommit,
@@ -41,8 +42,6 @@ class DbApi(Borrowed):
         self.is_postgres = name.startswith(("psycopg", "pg8000"))
         self._has_savepoint = False
         """Whether the caller's transaction in PostgreSQL is open, with a savepoint after its settings."""
-        self._settings: Settings | None = None
-        """Those settings, if the connection was passed open, so that no source can make them again."""
 
     def _attach(self, connection: Any) -> None:
         self._driver_connection = connection
@@ -151,6 +150,7 @@ class DbApi(Borrowed):
         return self._open_cursor()
 
     async def _send(self, cursor: Any, sql: str, values: Values) -> None:
+        check_encodable(self._driver_connection, values)
         try:
             await completed(cursor.execute(*bind(self._driver.paramstyle, sql, values)))
         except self._driver.IntegrityError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Final
 
@@ -69,6 +69,13 @@ def has_failed(connection: Any) -> bool:
 
 def _libpq_status(connection: Any) -> int:
     return int(getattr(getattr(connection, "info", None), "transaction_status", 0))  # psycopg, psycopg2
+
+
+def check_encodable(connection: Any, values: Sequence[object]) -> None:
+    """Raise UnicodeEncodeError before pg8000 does, which would then mix up the server's next responses."""
+    if encoding := getattr(connection, "_client_encoding", None):
+        for value in values:
+            str(value).encode(encoding)
 
 
 @contextmanager

@@ -12,9 +12,10 @@ from sqlalchemy.orm import Session
 
 from .base import Result, Values, Work, bind
 from .borrowed import Borrowed
-from .drivers import is_autocommit, is_in_transaction, plain_statements, set_autocommit
+from .drivers import check_encodable, is_autocommit, is_in_transaction, plain_statements, set_autocommit
 from .errors import RowExists, WrongUse
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, has_written, is_open, refuse_writes
+from .settings import Settings
 
 _AUTOCOMMIT: Final = (
     "the engine is in autocommit mode: remove the isolation level AUTOCOMMIT, or the driver's own option"
@@ -34,6 +35,8 @@ class Alchemy(Borrowed):
         self._connection: Any = None
         """The Connection of the current transaction. A session may have another one in the next."""
         self._savepoint: Any = None
+        self._continued: Any = None
+        """The session or connection whose transaction was continued for its settings."""
 
     def _attach(self, connection: Any) -> None:
         self.handle = connection
@@ -44,8 +47,15 @@ class Alchemy(Borrowed):
 
     async def _begin(self) -> None:
         if self._inner.in_transaction():
+            if self.reopen is None:
+                raise WrongUse(TRANSACTION_OPEN)
             await self._continue_transaction()
             return
+        if self._inner is self._continued:
+            raise WrongUse(
+                "the session had a transaction open, whose settings cannot be repeated for another one."
+                " Commit it first, or pass a function that returns a new session each time"
+            )
         self._check_not_bound_to_transaction()
         try:
             await self._run(self._inner.begin)
@@ -54,8 +64,12 @@ class Alchemy(Borrowed):
             # Listeners for `begin` and `checkout` may have run statements, which are part of the transaction.
             if is_in_transaction(self._driver_connection):
                 self._has_setup = self.is_postgres
+                if self.is_postgres and self.reopen is None:  # no new connection will repeat a checkout
+                    self._settings = self._settings or await Settings.read(self)
                 if self.is_sqlite and await has_written(self, self._driver_connection):
                     return
+            elif self._settings is not None:
+                await self._settings.apply(self)
             await self._lock_sqlite()
         except BaseException:
             await self.rollback()
@@ -63,8 +77,6 @@ class Alchemy(Borrowed):
 
     async def _continue_transaction(self) -> None:
         """Take over a transaction that the source has begun for its settings."""
-        if self.reopen is None:
-            raise WrongUse(TRANSACTION_OPEN)
         if isinstance(self._inner, Session) and (self._inner.new or self._inner.dirty or self._inner.deleted):
             raise WrongUse(UNCOMMITTED_WRITES)
         await self._connect()
@@ -72,7 +84,7 @@ class Alchemy(Borrowed):
         self._check_transactional()
         if await is_open(self, self._driver_connection):
             await refuse_writes(self, self._driver_connection)
-        self._has_setup = True
+        self._has_setup, self._continued = True, self._inner
         if self.is_mysql:
             await self.restart()
         await self._lock_sqlite()
@@ -162,6 +174,7 @@ class Alchemy(Borrowed):
             return await self._run(lambda: [tuple(row) for row in self._send(sql, values)])
 
     def _send(self, sql: str, values: Values) -> Any:
+        check_encodable(self._driver_connection, values)
         text, named = bind("named", sql, values)
         try:
             return self._connection.execute(sqlalchemy.text(text), named)
