@@ -52,7 +52,8 @@ class _MysqlFamily(Server):
     def _command(self) -> list[str]:
         options = ["--no-defaults", "--skip-networking", f"--socket={self.socket}"]
         options += [f"--datadir={self.directory}/data", *(["--user=root"] if IS_ROOT else [])]
-        return [str(self.program), *options]
+        # At its start, a server deletes all temporary tables in this directory, also those of other servers.
+        return [str(self.program), *options, f"--tmpdir={self.directory}"]
 
 
 class Mariadb(_MysqlFamily):
