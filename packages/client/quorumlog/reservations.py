@@ -264,8 +264,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: A table is missing and cannot be created, or its definition cannot
@@ -286,8 +286,8 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
     """
 
     async def find(database: Database) -> list[tuple[str, str]]:

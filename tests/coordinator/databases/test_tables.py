@@ -410,7 +410,8 @@ def test_django(site, tmp_path):
     settings = f"INSTALLED_APPS = ['shop']\nDATABASES = {{'default': {site.django_settings()}}}"
     (tmp_path / "settings.py").write_text(settings)
     manage("makemigrations", "--empty", "--name", "quorumlog", "shop")
-    (tmp_path / "shop/migrations/0001_quorumlog.py").write_text(DJANGO_MIGRATION)
+    migration = tmp_path / "shop/migrations/0001_quorumlog.py"
+    migration.write_text(migration.read_text().partition("class ")[0] + DJANGO_MIGRATION)
     create_table(site.connect)  # a service that has run without migrations so far
     manage("migrate")
     assert site.indexes("quorumlog_outbox") == set(OUTBOX.indexes)
