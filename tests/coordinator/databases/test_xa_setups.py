@@ -85,28 +85,41 @@ async def test_postgres_without_prepared_transactions(servers: Any, coordinator:
 
 
 @shops("psycopg", "pgbouncer psycopg")
-async def test_work_that_changes_its_role(shop: Shop, coordinator: FakeCoordinator) -> None:
-    """PostgreSQL lets only the role that prepared a transaction finish it. A deferred trigger checks that it
-    still runs in the role of the work."""
+async def test_a_branch_in_another_role(shop: Shop, coordinator: FakeCoordinator) -> None:
+    """PostgreSQL lets only the role that prepared a transaction finish it, and that must happen outside any
+    transaction. A deferred trigger checks that it still runs in the role of the work."""
     change = [
-        "CREATE ROLE app",
-        "CREATE ROLE tenant ROLE app",
-        "GRANT ALL ON dtm_barrier TO app",
-        "GRANT ALL ON account TO tenant",
+        "CREATE ROLE tenant",
+        "CREATE ROLE shopper LOGIN IN ROLE tenant",
+        "GRANT ALL ON account, dtm_barrier TO tenant",
         "CREATE FUNCTION is_tenant() RETURNS trigger LANGUAGE plpgsql"
         " AS 'BEGIN ASSERT current_user = ''tenant''; RETURN NULL; END'",
         "CREATE CONSTRAINT TRIGGER late AFTER UPDATE ON account INITIALLY DEFERRED"
         " FOR EACH ROW EXECUTE FUNCTION is_tenant()",
-        "CREATE ROLE shopper LOGIN IN ROLE app",
     ]
-    undo = ["DROP FUNCTION is_tenant CASCADE", "DROP OWNED BY app, tenant", "DROP ROLE shopper, app, tenant"]
+    undo = ["DROP FUNCTION is_tenant CASCADE", "DROP OWNED BY tenant", "DROP ROLE shopper, tenant"]
+    log_in, take_role = (
+        partial(psycopg.connect, shop.server.url, user="shopper"),
+        sql("SET LOCAL ROLE tenant"),
+    )
+
+    def connect_in_role() -> Any:
+        return log_in().execute("SET LOCAL ROLE tenant").connection
+
+    ways = [(log_in, shop.work(take_role, sql(TAKE))), (connect_in_role, sql(TAKE))]
     with temporarily(shop.server, change, undo):
-        shop.source = partial(psycopg.connect, shop.server.url, user="shopper")
-        for decision in ("commit", "rollback"):
-            coordinator.transactions[decision] = {"status": "prepared"}
-            work = shop.work(sql("SET LOCAL ROLE tenant"), sql(TAKE))
-            assert [await shop.call(op, work, gid=decision) for op in ("action", decision)] == [200, 200]
-            assert (shop.server.prepared(), shop.balance()) == ([], 70)
+        with connect_in_role(), connect_in_role():  # pgbouncer will alternate between two connections
+            pass
+        for number, (shop.source, work) in enumerate(ways, 1):
+            for decision in ("commit", "rollback"):
+                gid = f"{decision}{number}"
+                coordinator.transactions[gid] = {"status": "prepared"}
+                assert [await shop.call(op, work, gid=gid) for op in ("action", decision)] == [200, 200]
+                assert (shop.server.prepared(), shop.balance()) == ([], 100 - 30 * number)
+        with log_in() as first, log_in() as second:
+            assert {each.execute("SELECT current_user").fetchone() for each in (first, second)} == {
+                ("shopper",)
+            }
 
 
 @shops("psycopg", "pymysql", "mysql pymysql", "mysql django", "mariadb django")

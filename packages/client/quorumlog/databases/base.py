@@ -127,6 +127,11 @@ class Database(ABC):
     async def command(self, sql: str) -> None:
         """Run a statement outside any transaction."""
 
+    async def session_role(self) -> str:
+        """Return the PostgreSQL role in which `command` runs. The transaction must only have read."""
+        [(role,)] = await self.select("SELECT current_user")
+        return str(role)
+
     def check_preparable(self) -> None:  # noqa: B027 - most have no objection
         """Raise Unsupported if this transaction must not be prepared for XA."""
 

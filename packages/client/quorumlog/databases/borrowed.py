@@ -15,7 +15,7 @@ from typing import Any
 from .base import Database
 from .drivers import has_failed
 from .errors import WrongUse
-from .settings import Settings, acting_as, current_role
+from .settings import Settings
 
 
 class Borrowed(Database):
@@ -49,12 +49,20 @@ class Borrowed(Database):
         await self.rollback()
         await self.begin()
         try:
-            role = await current_role(self) if self.is_postgres and self._has_setup else ""
-            async with self._autocommit(), acting_as(self, role):
+            async with self._autocommit():
                 await self.execute(sql)
         finally:
             await self.rollback()
             self.close()
+
+    async def session_role(self) -> str:
+        if not self._has_setup:
+            return await super().session_role()
+        async with self._autocommit():  # which ends a SET LOCAL ROLE
+            role = await super().session_role()
+        await self.rollback()
+        await self.begin()
+        return role
 
     @abstractmethod
     def _attach(self, connection: Any) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
 from .base import Database
@@ -53,25 +51,3 @@ async def is_continuable(database: Database) -> bool:
             " AND current_setting('transaction_read_only') = 'off'"
         )
     )
-
-
-async def current_role(database: Database) -> str:
-    [(role,)] = await database.select("SELECT current_setting('role')")
-    return str(role)
-
-
-@asynccontextmanager
-async def acting_as(database: Database, role: str) -> AsyncIterator[None]:
-    """Take a role outside a transaction, where SET LOCAL ROLE cannot. "" keeps the current one.
-
-    Only the role that has prepared a transaction may commit it or roll it back.
-    """
-    before = role and await current_role(database)
-    if role == before:
-        yield
-        return
-    await database.select("SELECT set_config('role', ?, false)", role)
-    try:
-        yield
-    finally:
-        await database.select("SELECT set_config('role', ?, false)", before)

@@ -1,4 +1,8 @@
-"""Prepared transactions in PostgreSQL. They use no state of the session, so they work through pgbouncer."""
+"""Prepared transactions in PostgreSQL. They use no state of the session, so they work through pgbouncer.
+
+Only the role that prepared a transaction may finish it, and that happens outside any transaction. So a role
+from SET LOCAL ROLE, as is common with row-level security, is left before PREPARE TRANSACTION.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,8 @@ class OnPostgres(Prepared):
     name_bytes_max = 199
 
     async def check_setup(self) -> None:
-        [[self._role, limit, other_database]] = await self._database.select(
-            "SELECT current_user, current_setting('max_prepared_transactions'),"
+        [[self._role, login, limit, other_database]] = await self._database.select(
+            "SELECT current_user, session_user, current_setting('max_prepared_transactions'),"
             " (SELECT database FROM pg_prepared_xacts WHERE gid = ? AND database <> current_database())",
             self._name,
         )
@@ -28,22 +32,24 @@ class OnPostgres(Prepared):
                 " which allows each name only once, so the work was not run. Use a branch for each database,"
                 " and a different id for each transaction"
             )
+        self._owner = login if self._role == login else await self._database.session_role()
 
     async def begin(self) -> None:
         await self._database.restart()
         await self._database.limit_lock_waits()
 
     async def end_work(self) -> None:
-        """Return to the connection's role if the work has left it, for example for row-level security.
-
-        Only the role that prepared a transaction may finish it, and the decision does not run the work.
-        """
         [[role]] = await self._database.select("SELECT current_user")
         if role != self._role:
-            await self._database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # runs triggers in the work's role
-            await self._database.select("SELECT set_config('role', ?, true)", self._role)
+            await self._take_role(self._role)
+
+    async def _take_role(self, role: str) -> None:
+        await self._database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # deferred triggers keep the old role
+        await self._database.select("SELECT set_config('role', ?, true)", role)
 
     async def prepare(self) -> None:
+        if self._owner != self._role:
+            await self._take_role(self._owner)
         await self._database.execute(f"PREPARE TRANSACTION {self._id}")
         if not await self.find():  # PostgreSQL reports no error in this case
             raise NotPrepared("a statement has failed before, so PostgreSQL has rolled everything back")
