@@ -110,7 +110,8 @@ def _record(message: Message, result: AttemptResult, now: int, keep_s: float) ->
 async def remove_expired(database: Database) -> int:
     """Delete a batch of finished messages whose retention has expired, and return their number."""
     rows = await database.select(
-        "SELECT number FROM quorumlog_outbox WHERE is_open = 0 AND due_unix_ms <= ? ORDER BY due_unix_ms LIMIT ?",
+        "SELECT number FROM quorumlog_outbox WHERE is_open = 0 AND due_unix_ms <= ?"
+        " ORDER BY due_unix_ms LIMIT ?",
         now_ms(),
         REMOVE_ROWS,
     )

@@ -27,13 +27,11 @@ from .table import markers, now_ms
 PAGE_ROWS: Final = 1_000
 PAUSE_FACTOR: Final = 20
 """After each page, the sweep pauses this many times as long as the page took, up to the poll interval."""
-_LOOKUPS_MAX: Final = 100
-"""Keys per statement. SQLite allows 500 terms in a compound query."""
 _IGNORED_MAX: Final = 10_000
 """Most of these rows were claimed by other relays, and need not be remembered."""
 
-_KEY_OF: Final = "(SELECT message_key FROM quorumlog_outbox WHERE number = ?)"
-_IN_KEY_ORDER: Final = "ORDER BY message_key, number LIMIT"
+_IN_KEY_ORDER: Final = "ORDER BY is_open, message_key, number"
+"""All columns of the index, or MySQL would sort."""
 
 
 class _Row(NamedTuple):
@@ -91,16 +89,20 @@ class Scanner:
             self._newest_at = began + self._poll_s
 
     async def find_oldest(self, database: Database, numbers: Sequence[int]) -> None:
-        """Queue the oldest pending message of the key of each of these rows.
-
-        `>=` makes every query planner use the index of keys. If a key has no pending message, it finds the
-        oldest of the next key, which does no harm.
-        """
-        oldest = f"{_select(database)} is_open = 1 AND message_key >= {_KEY_OF} {_IN_KEY_ORDER} 1"
-        for start in range(0, len(numbers), _LOOKUPS_MAX):
-            some = numbers[start : start + _LOOKUPS_MAX]
-            lookups = (f"SELECT * FROM ({oldest}) AS oldest{index}" for index in range(len(some)))  # noqa: S608
-            self._offer(await _read(database, " UNION ALL ".join(lookups), *some))
+        """Queue the oldest pending message of the key of each of these rows."""
+        if not numbers:
+            return
+        # With `=`, PostgreSQL may walk the primary key instead, and with `>=` MySQL scans. `>=` finds the
+        # oldest message of the next key if this one has none, which does no harm.
+        same_key = (
+            "message_key >= given.message_key" if database.is_postgres else "message_key = given.message_key"
+        )
+        found = await database.select(
+            f"SELECT (SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND {same_key} {_IN_KEY_ORDER}"  # noqa: S608
+            f" LIMIT 1) FROM quorumlog_outbox given WHERE given.number IN ({markers(numbers)})",
+            *numbers,
+        )
+        self._offer(await self._read_unless_queued(database, [number for (number,) in found if number]))
 
     def _hurry(self, route: Route | None) -> None:
         """Sweep without pauses until every row has been read once more."""
@@ -108,8 +110,11 @@ class Scanner:
 
     async def _sweep(self, database: Database) -> None:
         after = [] if self._cursor is None else [self._cursor]
-        condition = f"is_open = 1 AND message_key > {_KEY_OF}" if after else "is_open = 1"
-        rows = await _read(database, f"{_select(database)} {condition} {_IN_KEY_ORDER} {PAGE_ROWS}", *after)
+        # No row has 2. With `=`, MariaDB would start each page at the first key.
+        condition = "is_open IN (1, 2)" if database.is_mysql else "is_open = 1"
+        if after:
+            condition += " AND message_key > (SELECT message_key FROM quorumlog_outbox WHERE number = ?)"
+        rows = await _read(database, f"{condition} {_IN_KEY_ORDER} LIMIT {PAGE_ROWS}", *after)
         self._offer(_first_of_each_key(rows))
         self._cursor = rows[-1].number if len(rows) == PAGE_ROWS else None
         self._is_one_page = not after and self._cursor is None
@@ -127,14 +132,16 @@ class Scanner:
             " ORDER BY due_unix_ms DESC LIMIT ?",
             *(now_ms(), PAGE_ROWS),
         )
-        unseen = [row[0] for row in newest if row not in self._newest and row[0] not in self._queue]
-        if unseen:
-            rows = await _read(database, f"{_select(database)} number IN ({markers(unseen)})", *unseen)
-            self._offer(row for row in rows if not row.has_key)
-            await self.find_oldest(database, [row.number for row in _first_of_each_key(rows) if row.has_key])
-        if len(unseen) > PAGE_ROWS // 2 and None not in self._urgent:  # a burst: there may be more
+        rows = await self._read_unless_queued(database, [row[0] for row in newest if row not in self._newest])
+        self._offer(row for row in rows if not row.has_key)
+        await self.find_oldest(database, [row.number for row in _first_of_each_key(rows) if row.has_key])
+        if len(rows) > PAGE_ROWS // 2 and None not in self._urgent:  # a burst: there may be more
             self._hurry(None)
         self._newest = set(newest)
+
+    async def _read_unless_queued(self, database: Database, numbers: Iterable[int]) -> list[_Row]:
+        wanted = [number for number in numbers if number not in self._queue]
+        return await _read(database, f"number IN ({markers(wanted)})", *wanted) if wanted else []
 
     def _offer(self, rows: Iterable[_Row]) -> None:
         now = now_ms()
@@ -144,18 +151,15 @@ class Scanner:
                 self._queue.put(Candidate(row.number, row.due_unix_ms, url, row.is_retry))
 
 
-def _select(database: Database) -> str:
-    """Return a query for the columns of `_Row`, up to its condition."""
+async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
     in_hex = "encode(convert_to({}, getdatabaseencoding()), 'hex')" if database.is_postgres else "HEX({})"
-    return (
+    rows = await database.select(
         f"SELECT number, due_unix_ms + 0 AS due, {in_hex.format('url')} AS hex_url,"  # noqa: S608 - no values
         f" {in_hex.format('message_key')} AS hex_key, message_key <> id AS has_key, reason <> '' AS is_retry"
-        " FROM quorumlog_outbox WHERE"
+        f" FROM quorumlog_outbox WHERE {condition}",
+        *values,
     )
-
-
-async def _read(database: Database, sql: str, *values: int) -> list[_Row]:
-    return list(map(_Row._make, await database.select(sql, *values)))
+    return list(map(_Row._make, rows))
 
 
 def _first_of_each_key(rows: Iterable[_Row]) -> Iterable[_Row]:
