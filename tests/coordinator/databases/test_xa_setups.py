@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
@@ -185,7 +184,7 @@ async def test_another_program_has_prepared_a_binary_id(shop: Shop, coordinator:
 
 
 @shops("pymysql")
-@pytest.mark.parametrize("qualifier", [f"{int(time.time())} shop", ""], ids=["version 0.4.0", "DTM"])
+@pytest.mark.parametrize("qualifier", ["1798299000 shop", ""], ids=["version 0.4.0", "DTM"])
 async def test_a_branch_of_another_client_is_finished(shop: Shop, qualifier: str) -> None:
     prepare_by_hand(shop.server, f"'old-01', '{qualifier}'", TAKE)
     assert (await shop.call("commit", gid="old"), shop.balance()) == (200, 70)
@@ -268,24 +267,43 @@ async def test_the_callers_connection_is_not_closed_to_detach(shop: Shop) -> Non
         await shop.run(serve)
 
 
-@shops("pymysql", "mariadb session", "mariadb django", *MYSQL_SOURCES)
-async def test_a_branch_loses_a_deadlock(shop: Shop) -> None:
-    """The server has then rolled back its work and its savepoint, but the XA transaction must be ended."""
-    change = ["CREATE TABLE ballast (n INTEGER PRIMARY KEY)", "INSERT INTO ballast VALUES (0)"]
+async def _win_a_deadlock(shop: Shop, branch: Callable[[Any], Coroutine[Any, Any, Any]]) -> None:
+    """Run `branch` with work that loses a deadlock. The server then rolls back that work and its savepoint,
+    but the XA transaction must still be ended."""
+    change = ["CREATE TABLE ballast (n INTEGER PRIMARY KEY)"]
     with (
         temporarily(shop.server, change, ["DROP TABLE ballast"]),
         closing(shop.server.connect()) as other,
         closing(other.cursor()) as cursor,
     ):
-        cursor.execute("DELETE FROM ballast")
-        cursor.executemany(
-            "INSERT INTO ballast VALUES (%s)", [[n] for n in range(50)]
-        )  # the smaller one loses
-        action = asyncio.create_task(shop.call("action", shop.work(sql(TAKE), sql("DELETE FROM ballast"))))
+        cursor.executemany("INSERT INTO ballast VALUES (%s)", [[n] for n in range(50)])  # the smaller loses
+        action = asyncio.create_task(branch(shop.work(sql(TAKE), sql("DELETE FROM ballast"))))
         await shop.is_waiting()
         await asyncio.to_thread(cursor.execute, TAKE)
+        await action
+    assert [await shop.call(op) for op in ("action", "commit")] == [200, 200]
+    assert shop.balance() == 70
+
+
+@shops("mariadb session", "mysql session", "mysql async session")
+async def test_a_session_loses_a_deadlock(shop: Shop) -> None:
+    async def branch(work: Any) -> None:
         with pytest.raises(Exception, match="Deadlock found"):
-            await action
-        other.rollback()
-        assert [await shop.call(op) for op in ("action", "commit")] == [200, 200]
-        assert shop.balance() == 70
+            await shop.call("action", work)
+
+    await _win_a_deadlock(shop, branch)
+
+
+@shops("pymysql", "mariadb django", *CALLERS)
+async def test_the_callers_connection_survives_a_deadlock(shop: Shop) -> None:
+    def serve(source: Any, work: Any) -> None:
+        with _callers_connection(source) as (connection, run):
+            before = run("SELECT CONNECTION_ID()")
+            with (
+                pytest.raises(Exception, match="Deadlock found"),
+                xa_branch(connection, query_of("action")) as handle,
+            ):
+                work(handle)
+            assert run("SELECT CONNECTION_ID()") == before
+
+    await _win_a_deadlock(shop, partial(shop.run, serve))

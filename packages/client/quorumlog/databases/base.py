@@ -135,6 +135,9 @@ class Database(ABC):
     def check_preparable(self) -> None:  # noqa: B027 - most have no objection
         """Raise Unsupported if this transaction must not be prepared for XA."""
 
+    def clear_failure(self) -> None:  # noqa: B027 - most always accept statements
+        """Accept statements again in a transaction that has failed, so that they can roll it back."""
+
     async def disconnect(self) -> None:  # noqa: B027 - most end with their use
         """Take the connection out of its pool, and close it."""
 

@@ -117,6 +117,9 @@ class Django(Database):
                 " request, perhaps in another process. Add a message to the outbox instead, or use TCC"
             )
 
+    def clear_failure(self) -> None:
+        self._connection.needs_rollback = False
+
     async def disconnect(self) -> None:
         self._connection.close()  # Django opens another when it needs one
         await self.rollback()

@@ -98,6 +98,7 @@ class OnMysql(Prepared):
         await (self._database.commit() if self._detaches else self._database.disconnect())
 
     async def abort(self) -> None:
+        self._database.clear_failure()
         try:
             with suppress(Exception):  # after a deadlock, or if `prepare` has ended it
                 await self._database.execute(f"XA END {self._id}")
