@@ -97,6 +97,7 @@ def test_every_operation_finds_the_other_spelling(site, key_type, stored, one, o
     assert call("confirm", 9, one, gid="h") == (DONE, 1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("site", "driver"), drivers(*SPELLINGS), indirect=["site"])
 def test_many_at_once_with_each_driver(site, driver):
     """Four reservations have expired, and eight customers come with their own spellings."""
@@ -138,6 +139,7 @@ def test_a_call_sees_what_was_committed_while_it_waited_for_the_row(site, op):
     assert (answer.result()[:3], shelf.free(), shelf.reserved()) == ("200", 9, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", kinds(*SPELLINGS), indirect=True)
 def test_reservations_of_other_rows_stay_and_hide_nothing(site):
     """Ann has reservations of more rows than one query compares, and of one row in two spellings."""

@@ -67,6 +67,7 @@ def shop(site):
 # --- workers that start together ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @with_each_driver_on(*DATABASES, "pgbouncer")
 def test_eight_workers_at_once(site, driver):
     together = threading.Barrier(8)
