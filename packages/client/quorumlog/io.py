@@ -170,8 +170,14 @@ class LoopIo:
             slots.release()
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, deadline: float) -> Stream:
-        reader, writer = await _until(deadline, asyncio.open_connection(host, port, ssl=tls))
+        reader, writer = await _until(deadline, self.open(host, port, tls))
         return _Streams(reader, writer)
+
+    async def open(
+        self, host: str, port: int, tls: ssl.SSLContext | None
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Look up a host, and connect to it."""
+        return await asyncio.open_connection(host, port, ssl=tls)
 
     async def call(self, function: Callable[[], Any], threads: Executor | None = None) -> Any:
         """Call `function` in one of `threads`, and await its result if that is awaitable.

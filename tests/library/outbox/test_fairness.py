@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import socket
+import threading
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from typing import Any
 
 import pytest
 
@@ -60,6 +63,7 @@ def test_retries_do_not_hold_up_a_new_message_to_the_same_url() -> None:
     assert 4_999 in [each.number for each in queue.take()]
 
 
+@pytest.mark.slow
 def test_the_queue_is_bounded_and_gives_out_what_it_has_once() -> None:
     queue, numbers = FairQueue(), range(40_000)
     for number in numbers:
@@ -110,6 +114,28 @@ async def test_several_hosts_that_hang(producer: Producer, endpoints: Endpoints)
         await until(lambda: hosts[0].requests)
         producer.add(f"{endpoints.url}/mail", [1])
         await until(lambda: endpoints.requests)
+
+
+async def test_names_whose_lookup_hangs(
+    producer: Producer, endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The healthy name has two addresses, and only the second accepts connections."""
+    release, look_up = threading.Event(), socket.getaddrinfo
+
+    def answer(host: str, *args: Any, **kwargs: Any) -> Any:
+        if host == "mail.invalid":
+            return look_up("127.0.0.2", *args, **kwargs) + look_up("127.0.0.1", *args, **kwargs)
+        release.wait()
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", answer)
+    producer.store(f"http://dead{number}.invalid/do" for number in range(40))
+    producer.add(endpoints.url.replace("127.0.0.1", "mail.invalid"), [1])
+    async with producer.relay():
+        try:
+            await until(lambda: endpoints.requests)
+        finally:
+            release.set()
 
 
 async def test_a_busy_key_does_not_hide_another_message(producer: Producer, endpoints: Endpoints) -> None:

@@ -24,14 +24,14 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from ..databases import Database, transact
 from ..databases.errors import RowExists
 from . import leases
 from .fairness import Candidate, FairQueue
 from .scanner import Scanner
-from .table import AttemptResult, Message
+from .table import AttemptResult, Message, Result
 
 LEASE_MARGIN_S: Final = 20.0
 """How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
@@ -131,8 +131,7 @@ class Poller:
     async def _claim_alone(self, database: Database, candidate: Candidate) -> list[Message]:
         try:
             claim = partial(leases.claim, candidates=[candidate], lease_s=self._lease_s)
-            claimed: list[Message] = await _transact(database, claim)
-            return claimed
+            return await _transact(database, claim)
         except Exception as error:
             _log_row(candidate.number, "cannot read or claim it", error)
             reason = f"the relay cannot read or claim this row: {type(error).__name__}"
@@ -159,10 +158,10 @@ class Poller:
             self._can_remove = False
 
 
-async def _transact(database: Database, body: Callable[[Database], Awaitable[Any]]) -> Any:
+async def _transact(database: Database, body: Callable[[Database], Awaitable[Result]]) -> Result:
     """Run a transaction in which no single row or query plan can hold up the relay for long."""
 
-    async def bounded(database: Database) -> Any:
+    async def bounded(database: Database) -> Result:
         await database.limit_lock_waits()
         if database.is_postgres:
             # An outbox is usually empty, and its statistics say so. The planner would then sort a whole
