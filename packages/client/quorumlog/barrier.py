@@ -32,22 +32,18 @@ A crash before the commit leaves nothing, so the retry counts as the first call.
 the response. Of two concurrent calls, one waits for the other's row or for SQLite's write lock. If that times
 out, the driver raises an error, nothing has changed, and the call is retried. After a deadlock or
 serialization failure, the work is retried at once in a new transaction.
-
-This has been tested on SQLite, PostgreSQL 15 and MariaDB 10.11, with psycopg2, psycopg 3, PyMySQL and MySQL
-Connector, but not on MySQL itself.
 """
 
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .errors import Refused
-from .tables.creation import create
+from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
 from .values import UNKNOWN, NotStorable, from_json, result_type, to_json
 
@@ -65,6 +61,10 @@ KEEP_S: Final = 90 * 24 * 3600
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
 _REFUSED: Final = "refused"
 _UNFINISHED: Final = "unfinished"
+_CREATE_TABLE: Final = (
+    "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
+    " migration: `python -m quorumlog tables` prints the DDL."
+)
 _FORGET_ROWS: Final = 500
 """Rows to delete per transaction, so that calls do not wait long for its locks."""
 
@@ -143,8 +143,8 @@ class Barrier:
 
         Args:
             connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
-                engine or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous,
-                await the result. It must not be in a transaction.
+                engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
+                asynchronous, await the result. It must have no uncommitted writes.
             work: Called with a cursor, connection or session. It must neither commit nor roll back. Its
                 result may have 65,535 bytes as JSON, and is restored by its annotation. After a deadlock it
                 is rolled back and runs again.
@@ -184,8 +184,8 @@ class Barrier:
 
         Args:
             connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
-                engine or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous,
-                await the result.
+                engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
+                asynchronous, await the result.
         """
         answer: bool | Awaitable[bool] = use(connection, self.was_committed_on)
         return answer
@@ -283,10 +283,8 @@ class Barrier:
                 *(gid, branch_id, barrier_id),
             )
         except Exception as error:
-            if lacks_table(error):
-                error.add_note(
-                    "If the table is missing, call create_table(...) once, when the service starts."
-                )
+            if may_be_missing(database, error):
+                error.add_note(_CREATE_TABLE)
             raise
         rows = {op: _Row(reason, answer) for op, reason, answer in found}
         for op, row in rows.items():
@@ -307,8 +305,8 @@ class Barrier:
 
 
 def lacks_table(error: Exception) -> bool:
-    """Return whether the error may mean that a table is missing, perhaps the barrier's."""
-    return re.search("no such table|exist", str(error)) is not None
+    """Return whether the barrier could not read its table, so that the work has not run."""
+    return _CREATE_TABLE in getattr(error, "__notes__", ())
 
 
 @overload
@@ -323,8 +321,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
@@ -345,8 +343,8 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
         older_than_s: The minimum age of the rows in seconds. Defaults to 90 days.
 
     Raises:

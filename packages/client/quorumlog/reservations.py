@@ -31,6 +31,9 @@ available.
 
 Expired reservations are released when a call needs their amount, or by `return_expired`. Every operation
 first locks the row of the service's table, so several processes may do this concurrently.
+
+A reservation is stored under the key as its request spells it. If the service's table takes several spellings
+for one row, operations find the row's reservations under all of them (amounts.py).
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ from typing import Any, Final, NamedTuple, overload
 
 from .amounts import Key, NotUnique, Place, Row
 from .barrier import Json, check_name, parameter
-from .databases import AsyncSource, Database, Source, is_wrong_type, transact, use
+from .databases import AsyncSource, Database, Source, UnstorableText, is_wrong_type, transact, use
 from .errors import Refused
 from .tables.creation import create
 from .tables.definitions import BARRIER, RESERVATIONS
@@ -143,6 +146,8 @@ class Column:
         """Release the earlier reservation, if any, and subtract the amount. Raises Refused."""
         try:
             await self._take_amount(database, request)
+        except UnstorableText as error:  # no row has such a key
+            raise Refused(str(error)) from None
         except Exception as error:
             if not is_wrong_type(database, error):
                 raise
@@ -216,7 +221,10 @@ async def _select(row: Row, key: Key, condition: str, *values: str | int) -> lis
 
 
 async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) -> list[_Reservation]:
-    """Return a batch of a row's reservations for each spelling of its key. It scans those of the column."""
+    """Return a batch of a row's reservations for each spelling of its key.
+
+    This scans all reservations of the column, since any of their keys may be such a spelling.
+    """
     found = await row.database.select(
         f"SELECT DISTINCT row_key FROM quorumlog_reservations WHERE place = ? AND {condition}",  # noqa: S608
         " ".join(row.place),
@@ -256,8 +264,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: A table is missing and cannot be created, or its definition cannot
@@ -278,8 +286,8 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
     """
 
     async def find(database: Database) -> list[tuple[str, str]]:

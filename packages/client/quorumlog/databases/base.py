@@ -54,6 +54,8 @@ class Database(ABC):
     """The cursor, connection or session that the work gets. Each transaction may have another one."""
     reopen: Callable[[], Awaitable[Any]] | None = None
     """Gives the connection back to its source, and returns a new one. None if it was passed open."""
+    only_reads: bool = False
+    """Whether the next transactions only read, so that `begin` does not wait for SQLite's write lock."""
     _has_limited_lock_waits: bool = False
 
     @abstractmethod
@@ -125,8 +127,16 @@ class Database(ABC):
     async def command(self, sql: str) -> None:
         """Run a statement outside any transaction."""
 
+    async def session_role(self) -> str:
+        """Return the PostgreSQL role in which `command` runs. The transaction must only have read."""
+        [(role,)] = await self.select("SELECT current_user")
+        return str(role)
+
     def check_preparable(self) -> None:  # noqa: B027 - most have no objection
         """Raise Unsupported if this transaction must not be prepared for XA."""
+
+    def clear_failure(self) -> None:  # noqa: B027 - most always accept statements
+        """Accept statements again in a transaction that has failed, so that they can roll it back."""
 
     async def disconnect(self) -> None:  # noqa: B027 - most end with their use
         """Take the connection out of its pool, and close it."""
@@ -137,6 +147,8 @@ class Database(ABC):
 
     def error_codes(self, error: BaseException) -> set[int | str]:
         """Return the error codes of a driver's exception. Each driver keeps them in a different attribute."""
+        if isinstance(error, RowExists):  # MySQL Connector also raises IntegrityError for errors of XA
+            error = error.__cause__ or error
         found = self.driver_error(error)
         if found is None:
             return set()

@@ -15,7 +15,7 @@ from typing import Any
 from .base import Database
 from .drivers import has_failed
 from .errors import WrongUse
-from .settings import acting_as, current_role
+from .settings import Settings
 
 
 class Borrowed(Database):
@@ -23,6 +23,8 @@ class Borrowed(Database):
 
     _has_setup: bool = False
     """Whether the last transaction began with statements of the caller, which the next one needs too."""
+    _settings: Settings | None = None
+    """What those statements have set, if the connection was passed open and no source can repeat them."""
     _driver_connection: Any = None
 
     async def begin(self) -> None:
@@ -47,12 +49,20 @@ class Borrowed(Database):
         await self.rollback()
         await self.begin()
         try:
-            role = await current_role(self) if self.is_postgres and self._has_setup else ""
-            async with self._autocommit(), acting_as(self, role):
+            async with self._autocommit():
                 await self.execute(sql)
         finally:
             await self.rollback()
             self.close()
+
+    async def session_role(self) -> str:
+        if not self._has_setup:
+            return await super().session_role()
+        async with self._autocommit():  # which ends a SET LOCAL ROLE
+            role = await super().session_role()
+        await self.rollback()
+        await self.begin()
+        return role
 
     @abstractmethod
     def _attach(self, connection: Any) -> None:

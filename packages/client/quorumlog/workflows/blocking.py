@@ -15,10 +15,11 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Seque
 from concurrent.futures import Future
 from contextvars import Context, copy_context
 from functools import partial, wraps
-from threading import Lock, RLock, Thread, get_ident
+from threading import Lock, RLock, get_ident
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, TypeVarTuple
 
 from ..databases import WrongUse
+from ..loops import start_loop
 from .arguments import HasFunction
 from .run import STEP_IN_STEP, Run
 from .service import Workflow, Workflows
@@ -427,8 +428,7 @@ class _Loop:
     def get(self) -> asyncio.AbstractEventLoop:
         with self._lock:
             if self._loop is None:
-                self._loop = asyncio.new_event_loop()
-                Thread(target=self._loop.run_forever, daemon=True, name="workflows").start()
+                self._loop, _ = start_loop("workflows")
             return self._loop
 
 
