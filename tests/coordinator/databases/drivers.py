@@ -160,7 +160,8 @@ class Way:
             options = {"ssl_disabled": True} if self.name in ("pymysql", "connector") else {}
             return {"unix_socket": self.server.socket, "user": "root", database: self._name, **options}
         if self.name == "pg8000":
-            return {"unix_sock": self.server.socket, "user": "test", "database": self._name}
+            options = {"ssl_context": False}  # loading certificates takes longer than a test
+            return {"unix_sock": self.server.socket, "user": "test", "database": self._name, **options}
         if self.is_postgres:
             database = "database" if self.name == "asyncpg" else "dbname"
             return {"host": str(self.server.directory), "user": "test", database: self._name}

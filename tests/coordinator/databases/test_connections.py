@@ -47,7 +47,8 @@ def tenant(way: Way) -> Iterator[None]:
     )
     yield
     for (name,) in way.sql(f"SELECT gid FROM pg_prepared_xacts WHERE database = '{DATABASE}'"):  # noqa: S608
-        way.sql("COMMIT", f"ROLLBACK PREPARED '{name}'")
+        with psycopg.connect(way.server.url, dbname=DATABASE, autocommit=True) as connection:
+            connection.execute(f"ROLLBACK PREPARED '{name}'")
     way.sql("DROP SCHEMA acme CASCADE", "DROP ROLE service, clerk")
 
 
@@ -265,17 +266,25 @@ async def test_a_connection_that_has_only_read(way: Way) -> None:
 
 
 @ways("mysql", layers="alone", drivers="pymysql")
-async def test_mysql_without_privileges(way: Way) -> None:
-    way.sql("CREATE USER IF NOT EXISTS clerk", f"GRANT ALL ON {DATABASE}.* TO clerk")
-    with closing(way.connect(user="clerk")) as connection:
+@pytest.mark.parametrize(("has_log", "privilege"), [(1, "USAGE"), (0, "PROCESS"), (0, "USAGE")])
+async def test_what_mysql_reveals_of_a_transaction(way: Way, has_log: int, privilege: str) -> None:
+    way.sql("DROP USER IF EXISTS teller", "CREATE USER teller", f"GRANT ALL ON {DATABASE}.* TO teller")
+    way.sql(f"GRANT {privilege}, SESSION_VARIABLES_ADMIN ON *.* TO teller")
+    with closing(way.connect(user="teller")) as connection:
+        for statement in (f"SET sql_log_bin = {has_log}", "SELECT * FROM wallet"):
+            execute(connection, statement)
+        assert await way.call(connection, gid="first") == "done"
         execute(connection, TAKE)
-        with pytest.raises(ValueError, match="uncommitted writes"):
+        with pytest.raises(ValueError, match="has a transaction open"):
             await way.call(connection)
         connection.commit()
         execute(connection, "SELECT * FROM wallet")
+        if not has_log and privilege != "PROCESS":
+            with pytest.raises(ValueError, match="does not tell whether it has written"):
+                await way.call(connection)
+            connection.rollback()
         assert await way.call(connection) == "done"
-    way.sql("DROP USER clerk")
-    assert way.euros() == 40
+    assert way.euros() == 10
 
 
 @ways("postgres", layers="alone", drivers="psycopg")

@@ -91,7 +91,7 @@ async def test_rows_of_any_shape(way: Way) -> None:
     await use_everything(way, source)
 
 
-@ways("mariadb", "mysql")
+@ways("mariadb", "mysql", layers="alone")
 async def test_sql_modes(way: Way) -> None:
     await use_everything(way, way.source(init_command="SET sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES'"))
 

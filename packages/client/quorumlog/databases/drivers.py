@@ -21,7 +21,7 @@ def is_autocommit(connection: Any) -> bool:
     """Return whether the connection is in autocommit mode. SQLite's `isolation_level=None` does not count."""
     if hasattr(connection, "get_autocommit"):  # PyMySQL, mysqlclient, aiomysql
         return bool(connection.get_autocommit())
-    return _autocommit(connection) == 1  # sqlite3 has -1 for its default mode
+    return bool(_autocommit(connection) == 1)  # sqlite3 has -1 for its default mode
 
 
 def is_always_in_transaction(connection: Any) -> bool:
