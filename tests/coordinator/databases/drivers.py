@@ -59,7 +59,6 @@ DATABASES: dict[str, tuple[Any, dict[str, Driver]]] = {
 QUICK = {
     "sqlite sqlite3 alone",
     "postgres psycopg-async alone",
-    "postgres asyncpg session",
     "mariadb pymysql alone",
 }
 

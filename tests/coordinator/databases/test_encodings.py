@@ -40,6 +40,7 @@ async def assert_only_foreign_text_is_refused(way: Way, source: Any, encoding: s
 
 
 @ways("postgres", layers="alone")
+@pytest.mark.slow
 async def test_sql_ascii(way: Way) -> None:
     use_encoding(way, "SQL_ASCII")
     await use_everything(way, way.source())
@@ -51,6 +52,7 @@ async def test_sql_ascii(way: Way) -> None:
 
 
 @ways("postgres")
+@pytest.mark.slow
 async def test_latin1(way: Way) -> None:
     use_encoding(way, "LATIN1")
     await assert_only_foreign_text_is_refused(way, way.source(), "LATIN1")
