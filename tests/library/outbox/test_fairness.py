@@ -141,7 +141,7 @@ async def test_names_whose_lookup_hangs(
 async def test_a_busy_key_does_not_hide_another_message(producer: Producer, endpoints: Endpoints) -> None:
     producer.store([f"{endpoints.url}/archive"] * 3_000, lambda index: "ledger")
     producer.add(f"{endpoints.url}/mail", [1], key="mail")
-    async with producer.relay():
+    async with producer.relay(poll_s=600):
         await until(lambda: endpoints.bodies("/mail"))
     assert [request.path for request in endpoints.requests].index("/mail") < 100
 
