@@ -16,8 +16,9 @@ from importlib import import_module
 from threading import Thread
 from typing import Any, Final
 
-CANCEL_S_MAX: Final = 1.0
-"""How long a stopped loop waits for the tasks that it has cancelled."""
+CANCEL_ROUNDS_MAX: Final = 5
+CANCEL_ROUND_S: Final = 0.2
+"""A stopped loop cancels its tasks repeatedly, since their cleanup may hang or start further tasks."""
 
 
 def start_loop(name: str) -> tuple[asyncio.AbstractEventLoop, Thread]:
@@ -33,14 +34,19 @@ def start_loop(name: str) -> tuple[asyncio.AbstractEventLoop, Thread]:
     def run() -> None:
         with closing(loop), _hidden_from_other_greenlets(loop) if is_greenlet else nullcontext():
             loop.run_forever()
-            if tasks := asyncio.all_tasks(loop):
-                for task in tasks:
-                    task.cancel()
-                loop.run_until_complete(asyncio.wait(tasks, timeout=CANCEL_S_MAX))
+            _cancel_tasks(loop)
 
     thread = Thread(target=run, daemon=True, name=name)
     thread.start()
     return loop, thread
+
+
+def _cancel_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    for _ in range(CANCEL_ROUNDS_MAX):
+        if tasks := asyncio.all_tasks(loop):
+            for task in tasks:
+                task.cancel()
+            loop.run_until_complete(asyncio.wait(tasks, timeout=CANCEL_ROUND_S))
 
 
 @contextmanager
