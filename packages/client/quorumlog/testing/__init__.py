@@ -12,7 +12,3 @@ The modules of this package:
     clocks.py        detects reads of clocks and random numbers outside steps
     virtual_loop.py  an event loop with virtual time
 """
-
-from .crashes import Outcome, everywhere
-
-__all__ = ["Outcome", "everywhere"]
