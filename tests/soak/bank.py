@@ -1,11 +1,12 @@
 """Moves money between banks through three nodes, while all of them are killed, paused and cut off.
 
-The banks are processes with databases of their own that use `quorumlog`. Clients start sagas, TCCs
-and messages with that library, and also sagas with plain requests, as a client of DTM would. Some reserve the
-money before they begin, and some leave a message in the outbox of the bank. Where all databases can prepare
-transactions, there is also XA. Nodes are killed, paused and cut off from the others. Banks are killed and
-paused, and so are their database servers. Banks also fail, answer late, twice or never, and send garbage or
-incomplete answers.
+The banks are processes with databases of their own that use `quorumlog`. Clients start sagas, TCCs and
+messages with that library, and also sagas with plain requests, as a client of DTM would. Some reserve the
+money before they begin, some leave a message in the outbox of the bank, and some ask the bank to run a
+workflow. Where all databases can prepare transactions, there is also XA. Once each of these models has
+succeeded, nodes are killed, paused and cut off from the others. Banks are killed and paused, and their
+database servers are killed. Banks also fail, answer late, twice or never, and send garbage or incomplete
+answers.
 
 Then all faults stop, and all transactions must finish without help. No money may be missing. Each effect
 must have occurred once or not at all, depending on the result of its transaction, and each timeline must
@@ -14,6 +15,7 @@ be complete. No message, no reservation and no prepared transaction may be left.
     python -m tests.soak.bank                      half an hour, with SQLite
     python -m tests.soak.bank --minutes 1 --seed 7
     python -m tests.soak.bank --databases postgres,mariadb
+    python -m tests.soak.bank --databases mysql,mysql    after tests/install-servers
 
 The seed decides the actions, and the machine their timing. If a check fails, the exit status is 1 and all
 files are kept.
@@ -29,7 +31,7 @@ import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from itertools import count
 from pathlib import Path
@@ -60,7 +62,7 @@ from tests.coordinator.bank.transfers import Step
 from tests.coordinator.databases.servers import KINDS
 from tests.ports import free_port
 
-from .bank_service import ACCOUNTS, RESERVE, SQLITE, create_tables, opener, sent
+from .bank_service import ACCOUNTS, RESERVE, SQLITE, TRANSFER, create_tables, opener, sent
 from .common import MB, Memory, parser_of, run, say
 
 INITIATORS = 12
@@ -114,7 +116,17 @@ class Load:
     def __init__(self, coordinators: list[str], banks: list[Bank], seed: int) -> None:
         self._coordinators = coordinators
         self._banks = {bank.url: bank for bank in banks}
-        self._can_prepare = all(bank.server for bank in banks)
+        self._initiators: dict[str, Callable[[Coordinator, str], Awaitable[None]]] = {
+            "saga": self._saga,
+            "plain saga": self._plain_saga,
+            "TCC": self._tcc,
+            "message": self._message,
+            "reservation": self._reservation,
+            "workflow": self._workflow,
+            **({"XA": self._xa} if all(bank.server for bank in banks) else {}),
+        }
+        self.successes = dict.fromkeys([*self._initiators, "outbox"], 0)
+        """How often a client was told of success, by model."""
         self._random = random.Random(seed)
         self._numbers = count(1)
         self.orders: dict[str, Order] = {}
@@ -128,23 +140,25 @@ class Load:
                 tasks.create_task(self._initiate())
             tasks.create_task(self._write_messages())
 
+    async def has_shown_every_model(self) -> bool:
+        return all(self.successes.values())
+
     async def _initiate(self) -> None:
         urls = self._random.sample(self._coordinators, len(self._coordinators))
-        kinds = [self._saga, self._plain_saga, self._tcc, self._message, self._reservation]
-        kinds += [self._xa] if self._can_prepare else []
         async with Coordinator(",".join(urls), timeout_s=15) as coordinator:
             while not self.is_over:
-                gid = f"t{next(self._numbers):06}"
+                gid, model = f"t{next(self._numbers):06}", self._random.choice([*self._initiators])
                 patience_s = self._random.choice((0.2, 2, 60, 60, 60))  # Then the client is gone.
                 try:
                     async with asyncio.timeout(patience_s):
-                        await self._random.choice(kinds)(coordinator, gid)
+                        await self._initiators[model](coordinator, gid)
                 except (RolledBack, Refused):
                     self.orders[gid].promised = "failed"
                 except (OutcomeUnknown, Unavailable, TimeoutError):
                     pass
                 else:
                     self.orders[gid].promised = "succeed"
+                    self.successes[model] += 1
                 self.ends[self.orders[gid].promised] += 1
 
     async def _saga(self, coordinator: Coordinator, gid: str) -> None:
@@ -156,16 +170,13 @@ class Load:
         """Send a saga as a client of DTM would, which knows only one node."""
         wire = transfers.saga(self._random, gid, list(self._banks)).to_wire() | {"wait_result": True}
         self.orders[gid] = Order(transfers.moves(wire))
-        url = f"{self._random.choice(self._coordinators)}/api/dtmsvr/submit"
-        try:
-            async with aiohttp.request("POST", url, json=wire) as response:
-                status, text = response.status, await response.text()
-        except aiohttp.ClientError as error:
-            raise OutcomeUnknown(gid, str(error)) from error
-        if status == 409:
-            raise RolledBack(gid, text)
-        if status != 200:
-            raise OutcomeUnknown(gid, text)
+        await _post(gid, f"{self._random.choice(self._coordinators)}/api/dtmsvr/submit", wire)
+
+    async def _workflow(self, _: Coordinator, gid: str) -> None:
+        """The payer's bank is the worker, so killing that bank interrupts the workflow."""
+        payer, receivers = transfers.transfer(self._random, list(self._banks))
+        self.orders[gid] = Order({f"{n + 1:02}": 1 for n in range(len(payer.moves) + len(receivers))})
+        await _post(gid, f"{payer.url.rstrip('/')}{TRANSFER}?gid={gid}", [payer.moves, receivers])
 
     async def _tcc(self, coordinator: Coordinator, gid: str) -> None:
         tcc, steps = transfers.tcc(self._random, gid, list(self._banks))
@@ -233,6 +244,20 @@ class Load:
             connection.commit()
             for gid in gids:
                 self.orders[gid].promised = "succeed"
+            self.successes["outbox"] += len(gids)
+
+
+async def _post(gid: str, url: str, body: Any) -> None:
+    """Ask for a transaction with a plain request. Raises RolledBack or OutcomeUnknown."""
+    try:
+        async with aiohttp.request("POST", url, json=body) as response:
+            status, text = response.status, await response.text()
+    except aiohttp.ClientError as error:
+        raise OutcomeUnknown(gid, str(error)) from error
+    if status == 409:
+        raise RolledBack(gid, text)
+    if status != 200:
+        raise OutcomeUnknown(gid, text)
 
 
 class Faults:
@@ -244,10 +269,15 @@ class Faults:
         self._banks = banks
         self._random = random.Random(seed)
         self.count = 0
+        self.kills: Counter[str] = Counter()
+        """The number of killed nodes, banks and database servers."""
 
     async def run(self, seconds: float) -> None:
         """Inject faults for this time, and return when all processes work again."""
         end_s = time.monotonic() + seconds
+        self._kill_all_nodes()  # so that even the shortest run kills every process
+        await self._kill_all_banks()
+        self.count += 2
         await asyncio.gather(self._strike_nodes(end_s), self._strike_banks(end_s))
 
     async def _strike_nodes(self, end_s: float) -> None:
@@ -259,6 +289,7 @@ class Faults:
                 self._kill_all_nodes()
             else:
                 await fault(self._cluster, self._random.choice(self._cluster.running()), self._while_s())
+                self.kills["nodes"] += fault is kill
             self.count += 1
             if self._random.random() < 0.8:  # otherwise, the next fault comes while they recover
                 await self._cluster.wait_healthy(timeout_s=RECOVERY_S_MAX)
@@ -282,16 +313,19 @@ class Faults:
         indices = self._cluster.running()
         self._cluster.kill(*indices)
         self._cluster.start(*indices)
+        self.kills["nodes"] += len(indices)
 
     async def _kill_bank(self) -> None:
         bank = self._random.choice(self._banks)
         bank.kill()
+        self.kills["banks"] += 1
         await self._pass()
         bank.start()
 
     async def _kill_database(self) -> None:
         server = self._random.choice([bank.server for bank in self._banks if bank.server])
         server.kill()
+        self.kills["databases"] += 1
         await self._pass()
         await asyncio.to_thread(server.start)
 
@@ -300,6 +334,7 @@ class Faults:
         servers = [bank.server for bank in self._banks if bank.server]
         for one in (*self._banks, *servers):
             one.kill()
+        self.kills.update(banks=len(self._banks), databases=len(servers))
         for server in servers:
             await asyncio.to_thread(server.start)
         for bank in self._banks:
@@ -398,6 +433,9 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
         load, faults = Load(cluster.urls, banks, seed), Faults(cluster, banks, seed)
         async with _reports(load, faults), asyncio.TaskGroup() as tasks:
             tasks.create_task(load.run())
+            await wait_until(
+                load.has_shown_every_model, "every model has succeeded", RECOVERY_S_MAX, poll_s=1.0
+            )
             await faults.run(seconds)
             load.is_over = True
         say("no more faults: everything has to finish")
@@ -416,7 +454,9 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
             "transactions": len(load.orders),
             "initiators were told: it succeeded": load.ends["succeed"],
             "initiators were told: it was rolled back": load.ends["failed"],
+            "successes by model": load.successes,
             "faults": faults.count,
+            "killed": dict(faults.kills),
             "s until all were finished": round(finished_s, 1),
             "MB of each node at the start": [round(size / MB) for size in memory],
             "MB of each node at the end": [round(Memory.of(one).total / MB) for one in cluster.members],

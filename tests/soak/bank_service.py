@@ -13,13 +13,23 @@ import random
 import sqlite3
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from typing import Any, TypeAlias
 
 from aiohttp import web
 
-from quorumlog import aiohttp_reservations, answer_call, outbox, reservations
+from quorumlog import (
+    RolledBack,
+    Run,
+    TransactionError,
+    Workflows,
+    aiohttp_reservations,
+    answer_call,
+    outbox,
+    reservations,
+)
 from tests.coordinator.bank import ledger
 from tests.coordinator.bank.audit import Sent
 from tests.coordinator.bank.ledger import Connection, Effect, Move
@@ -33,6 +43,9 @@ ACCOUNTS = 30
 SQLITE = "sqlite"
 RESERVE = "/reserve"
 RESERVED_S = 5
+TRANSFER = "/transfer"
+THREADS = 48
+"""Calls that wait for a lock must leave threads for the decision that releases it."""
 
 
 def opener(kind: str, place: str) -> Callable[[], Connection]:
@@ -109,6 +122,59 @@ class Service:
             yield
 
 
+class Worker:
+    """Runs transfers as workflows, which pay from this bank's database and call the receivers."""
+
+    def __init__(self, connect: Callable[[], Connection], name: str) -> None:
+        self._flows = Workflows(name)
+        self._has_started = asyncio.Event()
+
+        @self._flows.workflow
+        async def transfer(run: Run, pays: list[Move], receivers: list[tuple[str, list[Move]]]) -> None:
+            for number, move in enumerate(pays, 1):
+                step = run.id, f"{number:02}", move
+                await run.transaction(connect, _pay, *step, undo=_pay_back)
+            for url, moves in receivers:
+                await run.post(url, moves, undo=url)
+
+        self._transfer = transfer
+
+    async def handle(self, request: web.Request) -> web.Response:
+        pays, receivers = await request.json()
+        await self._has_started.wait()
+        try:
+            await self._transfer.run(
+                request.query["gid"],
+                [*map(tuple, pays)],
+                [(url, [*map(tuple, moves)]) for url, moves in receivers],
+            )
+        except RolledBack as error:
+            return web.Response(status=409, text=str(error))
+        return web.Response()
+
+    async def work(self, _: web.Application) -> AsyncIterator[None]:
+        """Work in the background, so that the bank also starts while the coordinator is down."""
+
+        async def work() -> None:
+            while True:
+                with suppress(TransactionError):
+                    async with self._flows:
+                        self._has_started.set()
+                        await asyncio.Future()
+
+        task = asyncio.create_task(work())
+        yield
+        task.cancel()
+
+
+def _pay(cursor: Any, gid: str, branch_id: str, move: Move) -> None:
+    ledger.work(Effect(gid, branch_id, "action", 0), move)(cursor)
+
+
+def _pay_back(cursor: Any, gid: str, branch_id: str, move: Move) -> None:
+    ledger.work(Effect(gid, branch_id, "compensate", 0), move)(cursor)
+
+
 def _make_all(query: dict[str, str], cursor: Any, moves: list[Move]) -> None:
     """Make all moves of a request in one transaction."""
     for number, move in enumerate(moves):
@@ -172,6 +238,10 @@ async def never_end(request: web.Request, serve: Serve) -> web.StreamResponse:
 MISBEHAVIOURS = (fail, redirect, answer_late, work_late, serve_twice, break_off, send_garbage, never_end)
 
 
+async def _add_threads(_: web.Application) -> None:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.soak.bank_service", description=__doc__)
     parser.add_argument("kind", choices=(SQLITE, *KINDS), help="the kind of the database")
@@ -183,11 +253,14 @@ def main() -> None:
     )
     arguments = parser.parse_args()
     os.environ["QUORUMLOG_COORDINATOR"] = arguments.coordinator
-    service = Service(opener(arguments.kind, arguments.place), arguments.misbehaves_until)
+    connect = opener(arguments.kind, arguments.place)
+    service, worker = Service(connect, arguments.misbehaves_until), Worker(connect, f"bank-{arguments.port}")
     app = web.Application()
     app.router.add_route("*", "/", service.handle)
     app.router.add_route("*", RESERVE, service.handle)
-    app.cleanup_ctx.append(service.deliver)
+    app.router.add_post(TRANSFER, worker.handle)
+    app.on_startup.append(_add_threads)
+    app.cleanup_ctx.extend((service.deliver, worker.work))
     web.run_app(app, host="127.0.0.1", port=arguments.port, print=None, access_log=None)
 
 

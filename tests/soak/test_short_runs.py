@@ -81,7 +81,7 @@ async def test_bad_services_leave_no_saga_unfinished(tmp_path: Path) -> None:
     assert "s until all were finished" in figures
 
 
-@pytest.mark.parametrize("databases", ["sqlite,sqlite,sqlite", "postgres,mariadb"])
+@pytest.mark.parametrize("databases", ["sqlite,sqlite,sqlite", "postgres,mariadb", "mysql,mysql"])
 async def test_no_money_is_lost_while_nodes_and_banks_fail(tmp_path: Path, databases: str) -> None:
     for kind in {*databases.split(",")} & {*KINDS}:
         if KINDS[kind].program is None:
@@ -90,6 +90,11 @@ async def test_no_money_is_lost_while_nodes_and_banks_fail(tmp_path: Path, datab
     figures = await run_briefly(tmp_path, "tests.soak.bank", "--minutes", "0.33", "--databases", databases)
     assert figures["faults"]
     assert figures["initiators were told: it succeeded"]
+    assert (
+        bool(figures["killed"]["databases"])
+        == ("XA" in figures["successes by model"])
+        == ("sqlite" not in databases)
+    )
 
 
 async def test_transactions_continue_after_a_restart_of_all_nodes(tmp_path: Path) -> None:

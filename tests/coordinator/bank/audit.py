@@ -25,6 +25,8 @@ EFFECTS = {
     ("msg", "failed"): [set()],
     ("xa", "succeed"): [{"action"}],
     ("xa", "failed"): [set()],
+    ("workflow", "succeed"): [{"action"}],
+    ("workflow", "failed"): [set(), {"action", "compensate"}],
 }
 """The allowed effects for each move of each branch, by the type and the result of the transaction."""
 
@@ -99,7 +101,8 @@ def check(
                 ops = done[gid][branch_id, move]
                 if ops not in allowed:
                     yield f"{gid}: {outcome.status}, but branch {branch_id}, move {move} has {sorted(ops)}"
-        yield from (f"{gid}: {problem}" for problem in check_timeline(outcome))
+        if outcome.type != "workflow":  # whose timeline has a worker's steps, not the coordinator's attempts
+            yield from (f"{gid}: {problem}" for problem in check_timeline(outcome))
 
 
 def check_timeline(outcome: Report) -> Iterator[str]:
