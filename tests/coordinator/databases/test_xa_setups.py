@@ -278,7 +278,10 @@ async def _win_a_deadlock(shop: Shop, branch: Callable[[Any], Coroutine[Any, Any
     ):
         cursor.executemany("INSERT INTO ballast VALUES (%s)", [[n] for n in range(50)])  # the smaller loses
         action = asyncio.create_task(branch(shop.work(sql(TAKE), sql("DELETE FROM ballast"))))
-        await shop.is_waiting()
+        # Not `is_waiting`: InnoDB's list of transactions is a cache, and may still show the last test's.
+        running = "SELECT 1 FROM information_schema.processlist WHERE info = 'DELETE FROM ballast'"
+        while not shop.server.execute(running) and not action.done():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
         await asyncio.to_thread(cursor.execute, TAKE)
         await action
     assert [await shop.call(op) for op in ("action", "commit")] == [200, 200]
