@@ -238,13 +238,20 @@ def test_login_required_above(bank: Bank, is_known: bool, status: int) -> None:
         (quorumlog.django_participant, login_required),
         (quorumlog.django_participant, require_POST),
         (quorumlog.aiohttp_participant, without_wraps),
-        (quorumlog.flask_participant, needs_token),
         (quorumlog.fastapi_participant, requires("authenticated")),
     ],
 )
 def test_a_guard_below_is_refused(bank: Bank, participant: Any, decorator: Any) -> None:
     with pytest.raises(TypeError, match="write it above the decorator of the participant"):
         participant(bank.connect)(decorator(lambda cursor, count, request: None))
+
+
+def test_a_guard_below_in_flask_gets_a_warning_and_still_works(bank: Bank) -> None:
+    app = flask.Flask("shop")
+    with pytest.warns(UserWarning, match="write it above the decorator of the participant") as warned:
+        app.post("/do")(quorumlog.flask_participant(bank.connect)(needs_token(lambda cursor, count: count)))
+    assert warned[0].filename == __file__
+    assert ask_flask(app, Request("POST", "/do", QUERY + "&token", b"3")) == (200, "3")
 
 
 @pytest.mark.parametrize("decorator", [csrf_exempt, transaction.atomic, transaction.non_atomic_requests])

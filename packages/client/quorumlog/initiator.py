@@ -222,7 +222,7 @@ class Coordinator:
         Args:
             message: The calls to make. They are made in the background.
             connect: The service's database: a function that opens a connection, such as `lambda:
-                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
                 `django.db.connection`. It needs the table of `create_table`.
             work: Called with a cursor, connection or session. It returns a JSON value, and must neither
                 commit nor roll back. It takes effect at most once for each message id.

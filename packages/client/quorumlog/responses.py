@@ -68,7 +68,8 @@ def answer_call(
 
     Args:
         connect: The database: a function that opens a connection, an open connection, a SQLAlchemy engine or
-            sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the result.
+            sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
         work: Called as `work(handle, payload)` with a cursor, connection or session and the parsed body (None
             if it is empty). It returns a JSON value or raises `Refused`, and must neither commit nor roll
             back.
@@ -104,7 +105,8 @@ def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | A
 
     Args:
         connect: The database: a function that opens a connection, an open connection, a SQLAlchemy engine or
-            sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the result.
+            sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
         query: The query parameters of the request.
 
     Returns:

@@ -103,7 +103,7 @@ class Saga(Transaction):
             action: The URL that does the work. Status 409 refuses, and rolls the saga back.
             compensate: The URL that reverses the action. By default there is none, and the action's effect
                 survives a rollback.
-            payload: The body of both calls. Any JSON value or pydantic model. The default, None, is sent as
+            payload: The body of both calls. Any JSON value, model or dataclass. The default, None, is sent as
                 `{}`.
             after: In a concurrent saga, the indexes (from 0) of earlier steps that must succeed first. None
                 by default.
@@ -132,7 +132,7 @@ class Saga(Transaction):
 
         Args:
             action: The URL to call. Status 409 rolls the saga back.
-            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+            payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
                 `{}`.
 
         Returns:
@@ -153,7 +153,7 @@ class Saga(Transaction):
 
         Args:
             action: The URL to call.
-            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+            payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
                 `{}`.
             instead: A fallback URL to call if `action` refuses or fails three times, or "" to give up then.
                 The default, None, retries `action` forever.
@@ -245,7 +245,7 @@ class Message(Transaction):
 
         Args:
             action: The URL to call, or `topic://NAME` for all subscribers of a topic.
-            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+            payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
                 `{}`.
 
         Raises:

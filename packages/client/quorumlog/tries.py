@@ -16,6 +16,7 @@ from .headers import given_headers, redact
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .transactions import Tcc, Xa, to_payload
+from .values import InvalidValue, from_json
 
 TRY_TIMEOUT_S: Final = 8
 
@@ -55,7 +56,7 @@ class FirstPhase:
         self.pending[branch_id] = PendingBranch(url)
         return {"gid": self._transaction.gid, "trans_type": self._transaction.KIND, "branch_id": branch_id}
 
-    async def _request_vote(self, url: str, params: Mapping[str, str], content: str) -> Any:
+    async def _request_vote(self, url: str, params: Mapping[str, str], content: str, returns: Any) -> Any:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
         timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
@@ -68,8 +69,13 @@ class FirstPhase:
             refusal = PendingBranch(url, text, is_refused=result == "FAILURE")
             self.pending[branch_id] = refusal
             raise RollingBack(self._transaction.gid, refusal.reason)
+        try:
+            answer = content_of(reply) if returns is Any else from_json(reply.text or "null", returns)
+        except InvalidValue as error:
+            refusal = self.pending[branch_id] = PendingBranch(url, f"its response is {error}")
+            raise RollingBack(self._transaction.gid, refusal.reason) from None
         del self.pending[branch_id]
-        return content_of(reply)
+        return answer
 
 
 class Tries(FirstPhase):
@@ -83,7 +89,13 @@ class Tries(FirstPhase):
         self._register = register
 
     async def call(
-        self, try_url: str, confirm_url: str | None = None, cancel_url: str | None = None, payload: Any = None
+        self,
+        try_url: str,
+        confirm_url: str | None = None,
+        cancel_url: str | None = None,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
     ) -> Any:
         """Register a branch, call its participant's try, and return the response: parsed JSON, or else text.
 
@@ -92,11 +104,13 @@ class Tries(FirstPhase):
             confirm_url: Makes the reservation final. Defaults to `try_url`; the query parameter `op` tells
                 the calls apart.
             cancel_url: Releases the reservation. Defaults to `try_url`.
-            payload: The body of all three calls. Any JSON value or pydantic model. The default, None, is sent
-                as `{}`.
+            payload: The body of all three calls. Any JSON value, model or dataclass. The default, None, is
+                sent as `{}`.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
 
         Raises:
-            RollingBack: The participant refused, failed or timed out. All branches will be cancelled.
+            RollingBack: The participant refused, failed or timed out, or its response does not match
+                `returns`. All branches will be cancelled.
             TransactionError: The branch could not be registered with the coordinator.
         """
         content = to_payload(payload)
@@ -106,7 +120,7 @@ class Tries(FirstPhase):
             "cancel": try_url if cancel_url is None else cancel_url,
         }
         await self._register(branch | {"data": content} | urls)
-        return await self._request_vote(try_url, branch | {"op": "try"}, content)
+        return await self._request_vote(try_url, branch | {"op": "try"}, content, returns)
 
 
 class Branches(FirstPhase):
@@ -115,20 +129,22 @@ class Branches(FirstPhase):
     Each participant registers its own branch with the coordinator, as in DTM.
     """
 
-    async def call(self, url: str, payload: Any = None, *, decision_url: str = "") -> Any:
+    async def call(self, url: str, payload: Any = None, *, decision_url: str = "", returns: Any = Any) -> Any:
         """Ask a participant to prepare its branch, and return the response: parsed JSON, or else text.
 
         Args:
             url: Does the work and prepares it. It is called once, without retries.
-            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+            payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
                 `{}`.
             decision_url: Where the coordinator sends the commit or rollback. Defaults to `url`.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
 
         Raises:
-            RollingBack: The participant refused, failed or timed out. All branches will be rolled back.
+            RollingBack: The participant refused, failed or timed out, or its response does not match
+                `returns`. All branches will be rolled back.
         """
         params = {"op": "action", "dtm": self._nodes.api, "phase2_url": decision_url or url}
-        return await self._request_vote(url, self._new_branch(url) | params, to_payload(payload))
+        return await self._request_vote(url, self._new_branch(url) | params, to_payload(payload), returns)
 
 
 class SyncTries:
@@ -138,7 +154,13 @@ class SyncTries:
         self._tries = tries
 
     def call(
-        self, try_url: str, confirm_url: str | None = None, cancel_url: str | None = None, payload: Any = None
+        self,
+        try_url: str,
+        confirm_url: str | None = None,
+        cancel_url: str | None = None,
+        payload: Any = None,
+        *,
+        returns: Any = Any,
     ) -> Any:
         """Register a branch, call its participant's try, and return the response: parsed JSON, or else text.
 
@@ -147,14 +169,16 @@ class SyncTries:
             confirm_url: Makes the reservation final. Defaults to `try_url`; the query parameter `op` tells
                 the calls apart.
             cancel_url: Releases the reservation. Defaults to `try_url`.
-            payload: The body of all three calls. Any JSON value or pydantic model. The default, None, is sent
-                as `{}`.
+            payload: The body of all three calls. Any JSON value, model or dataclass. The default, None, is
+                sent as `{}`.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
 
         Raises:
-            RollingBack: The participant refused, failed or timed out. All branches will be cancelled.
+            RollingBack: The participant refused, failed or timed out, or its response does not match
+                `returns`. All branches will be cancelled.
             TransactionError: The branch could not be registered with the coordinator.
         """
-        return run_outside_loop(self._tries.call(try_url, confirm_url, cancel_url, payload))
+        return run_outside_loop(self._tries.call(try_url, confirm_url, cancel_url, payload, returns=returns))
 
 
 class SyncBranches:
@@ -163,16 +187,18 @@ class SyncBranches:
     def __init__(self, branches: Branches) -> None:
         self._branches = branches
 
-    def call(self, url: str, payload: Any = None, *, decision_url: str = "") -> Any:
+    def call(self, url: str, payload: Any = None, *, decision_url: str = "", returns: Any = Any) -> Any:
         """Ask a participant to prepare its branch, and return the response: parsed JSON, or else text.
 
         Args:
             url: Does the work and prepares it. It is called once, without retries.
-            payload: The body of the call. Any JSON value or pydantic model. The default, None, is sent as
+            payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
                 `{}`.
             decision_url: Where the coordinator sends the commit or rollback. Defaults to `url`.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
 
         Raises:
-            RollingBack: The participant refused, failed or timed out. All branches will be rolled back.
+            RollingBack: The participant refused, failed or timed out, or its response does not match
+                `returns`. All branches will be rolled back.
         """
-        return run_outside_loop(self._branches.call(url, payload, decision_url=decision_url))
+        return run_outside_loop(self._branches.call(url, payload, decision_url=decision_url, returns=returns))

@@ -203,7 +203,7 @@ def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
         query: The query parameters of the request.
         urls: The base URLs of the coordinator's nodes, separated by commas, for registering the branch.

@@ -33,7 +33,7 @@ def aiohttp_participant(connect: Source) -> Callable[[Participant], AiohttpView]
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`. With an asynchronous one, define the function with `async def`; otherwise
             it runs in a thread.
 
@@ -52,7 +52,7 @@ def aiohttp_check_back(connect: Source) -> AiohttpView:
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
 
     Raises:
@@ -73,7 +73,7 @@ def aiohttp_reservations(
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
         table: The name of your table, optionally with its schema.
         key: The name of the unique column that identifies a row.

@@ -39,7 +39,7 @@ def fastapi_participant(connect: Source) -> Callable[[Participant], FastapiView]
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`. A dependency that yields a session works too. With an asynchronous one,
             define the function with `async def`; otherwise it runs in a thread.
 
@@ -58,7 +58,7 @@ def fastapi_check_back(connect: Source) -> FastapiView:
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
 
     Raises:
@@ -79,7 +79,7 @@ def fastapi_reservations(
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
         table: The name of your table, optionally with its schema.
         key: The name of the unique column that identifies a row.

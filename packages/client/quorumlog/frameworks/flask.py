@@ -9,7 +9,7 @@ from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
 from .calls import Answer, Call, check_back, participant, reservations
-from .order import check_no_guard
+from .order import warn_of_guards
 from .parameters import Function
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def _view(answer: Answer, connect: Source, function: Function | None = None) -> 
     from werkzeug.exceptions import HTTPException
 
     if function is not None:
-        check_no_guard(function.work)
+        warn_of_guards(function.work)
 
     def read_exception(error: Exception) -> tuple[int, str] | None:
         if not isinstance(error, HTTPException):

@@ -9,13 +9,16 @@ request. So the participant's decorator checks whether an app or router already 
 
 A decorator for views, such as `login_required`, belongs above the participant's too. Below it, it would be
 part of the work, which the barrier skips for duplicates, null compensations and XA decisions. Others, such as
-`transaction.atomic`, are meant to be part of the work, so only those that we recognize are refused.
+`transaction.atomic`, are meant to be part of the work, so only those that we recognize are reported.
+One that takes the request cannot work there, and is refused. One for Flask still guards the work itself, and
+gets a warning.
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import CellType, FunctionType
 from typing import Any, Final
@@ -34,10 +37,9 @@ _FUNCTIONS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
 }
 """For the module and name of each class that holds routes: how to list their handlers."""
 
-_GUARD_PACKAGES: Final = frozenset(
-    {"aiohttp_security", "flask_httpauth", "flask_jwt_extended", "flask_login", "slowapi", "starlette"}
-)
+_GUARD_PACKAGES: Final = frozenset({"aiohttp_security", "slowapi", "starlette"})
 """Their decorators are for views, although the first parameter of their wrappers is not `request`."""
+_FLASK_GUARD_PACKAGES: Final = frozenset({"flask_httpauth", "flask_jwt_extended", "flask_login"})
 _REJECTIONS: Final = ("abort", "redirect", "Forbidden", "Unauthorized", 401, 403, 429)
 """Names and constants with which a Flask decorator turns a request away."""
 
@@ -50,16 +52,19 @@ def check_order(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
         takes_request = wrapper.__code__.co_varnames[: wrapper.__code__.co_argcount][:1] == ("request",)
         is_harmless = module == "django.views.decorators.csrf"  # `csrf_exempt`, which the view is anyway
         if (takes_request and not is_harmless) or module.partition(".")[0] in _GUARD_PACKAGES:
-            raise _misplaced(wrapper)
+            raise TypeError(_misplaced(wrapper))
 
 
-def check_no_guard(work: Callable[..., Any]) -> None:
-    """Raise TypeError if a decorator of `work` rejects requests. Flask's show that only in their code."""
+def warn_of_guards(work: Callable[..., Any]) -> None:
+    """Warn if a decorator of `work` rejects requests. Flask's show that only in their code."""
     for wrapper in _wrappers(work):
         code = wrapper.__code__
         constants = [part for each in code.co_consts for part in (each if type(each) is tuple else [each])]
-        if any(each in _REJECTIONS for each in (*code.co_names, *constants)):
-            raise _misplaced(wrapper)
+        package = wrapper.__globals__.get("__name__", "").partition(".")[0]
+        if package in _FLASK_GUARD_PACKAGES or any(
+            each in _REJECTIONS for each in (*code.co_names, *constants)
+        ):
+            warnings.warn(_misplaced(wrapper), stacklevel=4)
 
 
 def _wrappers(work: Any) -> Iterator[FunctionType]:
@@ -71,9 +76,9 @@ def _wrappers(work: Any) -> Iterator[FunctionType]:
         work = inner
 
 
-def _misplaced(wrapper: FunctionType) -> TypeError:
+def _misplaced(wrapper: FunctionType) -> str:
     decorator = f"{wrapper.__globals__.get('__name__')}.{wrapper.__code__.co_qualname.partition('.')[0]}"
-    return TypeError(
+    return (
         f"{wrapper.__name__} has a decorator for views, from {decorator}: write it above the decorator of the"
         " participant. Below it, it would not run for every request"
     )

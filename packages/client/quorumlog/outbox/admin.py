@@ -61,8 +61,8 @@ def status(connection: Source) -> Status | Awaitable[Status]:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
     """
 
     async def look(database: Database) -> Status:
@@ -101,8 +101,8 @@ def retry(connection: Source, message_id: str) -> bool | Awaitable[bool]:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
         message_id: The id that `add` returned, or that `status` lists.
 
     Returns:
@@ -132,8 +132,8 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
         message_id: The id that `add` returned, or that `status` lists.
 
     Returns:

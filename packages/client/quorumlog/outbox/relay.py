@@ -50,7 +50,7 @@ class Relay:
 
         Args:
             connect: The service's database: a function that opens a connection, such as `lambda:
-                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
                 `django.db.connection`.
             coordinator: For `topic://` URLs: the base URLs of the coordinator's nodes, separated by commas.
                 Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to a local cluster.

@@ -67,8 +67,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, an asyncpg pool, or `django.db.connection`. If it is asynchronous, await the
-            result.
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
@@ -116,7 +116,7 @@ def add(
             await the result.
         url: The consumer's HTTP URL, or `topic://NAME`, `kafka://TOPIC`, `rabbitmq://QUEUE` or
             `rabbitmq://EXCHANGE/ROUTING-KEY`. RabbitMQ's names are percent-decoded.
-        payload: The body, up to 1 MiB as JSON. Any JSON value or pydantic model. The default, None, is sent
+        payload: The body, up to 1 MiB as JSON. Any JSON value, model or dataclass. The default, None, is sent
             as `{}`.
         key: Messages with the same key are delivered in order. Update the row that the key stands for first:
             its lock makes that order the order of the commits. Up to 128 characters without spaces. By

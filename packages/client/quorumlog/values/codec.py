@@ -200,7 +200,7 @@ class _Numbers:
 
 
 class _LongNumber(float):
-    """A number with more digits than a float holds. `str` has them all, and pydantic makes a Decimal of it."""
+    """A number with more digits than a float holds. pydantic makes a Decimal of its `str`, which has all."""
 
     def __init__(self, digits: str) -> None:
         self._digits = digits
