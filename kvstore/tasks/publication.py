@@ -53,6 +53,7 @@ async def publish_member(
         and before is not None
         and (before.may_go_back or not set(kinds) <= set(before.command_kinds)),
         shortage=context.shortages.get(member_id, 0),
+        knows_journals=True,
     )
     while context.store.published_members().get(member_id) != request:
         if not await _publish(context, request):

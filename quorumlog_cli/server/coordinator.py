@@ -83,6 +83,7 @@ async def coordinating(
         random=random.Random(),
         unix_ms=lambda: time.time_ns() // 1_000_000,
         node=name,
+        outdated_members=partial(outdated_members, node, store),
     )
     coordinator = Coordinator(
         tools,
@@ -104,6 +105,19 @@ async def coordinating(
         for task in background:
             task.cancel()
         await participants.close()
+
+
+def outdated_members(node: Node, store: Store) -> list[str]:
+    """Return the names of the members whose release cannot read the journals of workflows.
+
+    A member that has published nothing yet does not count, or a new cluster with one member down could run no
+    workflow. One of an earlier release counts even without a coordinator, since it does not publish that.
+    """
+    return [
+        published.name
+        for member_id, published in store.published_members().items()
+        if not published.knows_journals and member_id in node.members
+    ]
 
 
 class _Leadership:
