@@ -156,7 +156,7 @@ class _Batch:
         )
 
     async def cancel_child(self, gid: str, fields: Fields) -> Json:
-        """Roll back a child of the workflow `parent`. The answer is `busy` until nothing is left to wait for."""
+        """Roll back a child of the workflow `parent`. The answer is `busy` until the child has ended."""
         parent = fields.text("parent")
         if not parent or not await self._flows.is_child(gid, parent):
             return {"is": "over"}

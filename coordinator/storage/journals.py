@@ -37,7 +37,7 @@ def event_digest(data: str) -> bytes:
 
 
 async def digest_of_sent_event(kv: KV, service: str, gid: str, name: str) -> bytes | None:
-    """Return the digest of an event that was sent, to the journal or before there was one; None if none was."""
+    """Return the digest of an event that was sent, to the journal or to the mailbox; None if none was."""
     if item := await kv.get(event_key(gid, name)):
         return item.value
     item = await kv.get(workflows.event_key(service, gid, name))

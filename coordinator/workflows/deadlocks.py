@@ -13,8 +13,8 @@ from coordinator.workflows.index import Index
 def find_deadlocked(index: Index) -> set[str]:
     """Return the queued children whose queue is stuck.
 
-    A queue is stuck if it is full, and each holder of a slot waits, directly or not, for a workflow in a queue
-    that is stuck.
+    A queue is stuck if it is full, and each holder of a slot waits, directly or not, for a workflow in a
+    queue that is stuck.
     """
     queued: defaultdict[tuple[str, str], dict[str, Run]] = defaultdict(dict)
     for name, service in index.services.items():

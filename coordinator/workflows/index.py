@@ -65,7 +65,7 @@ class Service:
         return gid in self.runs and bool(self.runs[gid].process)
 
     def free(self, worker: str, now: int, *, reads_journals: bool) -> Iterator[tuple[str, int]]:
-        """Yield the workflows that a worker can take over, each with the number of workers that it has lost."""
+        """Yield the workflows that a worker can take over, each with the number of workers it has lost."""
         slots: dict[str, float] = {}
         for owner, runs in self.by_worker.items():
             lease = self.lease(owner)

@@ -19,7 +19,7 @@ from coordinator.transaction import Status
 SUSPECT_FROM: Final = 3
 """A workflow that has lost this many workers in a row may be what kills them. A worker runs only one such
 suspect at a time, so that the innocent ones make progress and are cleared."""
-EXPIRIES_MAX: Final = 6
+EXPIRIES_MAX: Final = 5
 """After this many, it is set aside until an operator retries it."""
 
 EVENT_BYTES_MAX: Final = 400_000
@@ -86,7 +86,7 @@ def is_barred(run: Run, worker: str) -> bool:
 
 
 def needs_slot(run: Run) -> bool:
-    """Return whether a workflow must pass the limits of its function. One whose worker died keeps its slot."""
+    """Return whether a workflow must pass its function's limits. One whose worker died keeps its slot."""
     return bool(run.queue) and not run.process
 
 
@@ -135,9 +135,9 @@ def mark_deadlock(run: Run, *, is_deadlocked: bool) -> Decision:
     if run.is_deadlocked == is_deadlocked or (is_deadlocked and not needs_slot(run)):
         return Decision(run)
     attention = (
-        f"it waits for a slot of {run.queue}, but all {run.at_once} are held by workflows that wait for queued"
-        f" children, as {run.parent} does for this one. Give the children a function of their own, or raise"
-        " at_once; then cancel the parents and start them again"
+        f"it waits for a slot of {run.queue}, but all {run.at_once} are held by workflows that wait for"
+        f" queued children, as {run.parent} does for this one. Give the children a function of their own, or"
+        " raise at_once; then cancel the parents and start them again"
     )
     return Decision(run._replace(is_deadlocked=is_deadlocked), attention=attention if is_deadlocked else "")
 

@@ -80,7 +80,7 @@ class Workflows:
         transaction, gid = request.transaction, request.transaction.gid
         has_journal = worker.reads_journals and not self.tools.outdated_members()
         run = request.run._replace(has_journal=has_journal)
-        if not run.queue and has_journal == worker.reads_journals:
+        if not run.queue and has_journal == worker.reads_journals and self._has_lease(worker):
             run = run._replace(process=worker.id, starts=1)
         new = replace(transaction, digest=request.digest) if has_journal and request.digest else transaction
         while await self.tools.kv.get(keys.state_key(gid)) is None:
@@ -111,7 +111,7 @@ class Workflows:
     async def claim(
         self, worker: Worker, gid: str, *, takes_suspect: bool = False, parent: str = ""
     ) -> Claimed | Ended | Busy:
-        """Give a workflow to a worker if it is free. This is idempotent. `parent` is one that waits for it."""
+        """Give a workflow to a worker if it is free. This is idempotent. `parent` waits for it."""
 
         async def decide(workflow: Workflow) -> Decision:
             run, transaction = workflow.run, (await workflow.stored()).transaction
@@ -121,6 +121,8 @@ class Workflows:
             if (converts and self.tools.outdated_members()) or (
                 run.has_journal and not worker.reads_journals
             ):
+                return Decision(run)
+            if run.process != worker.id and not self._has_lease(worker):
                 return Decision(run)
             if run.process == worker.id and not run.has_journal:
                 return Decision(run._replace(is_unread=False))
@@ -146,6 +148,10 @@ class Workflows:
             return Claimed(decision.run, transaction, revision or before.revision)
         return Busy(transaction.last_error if machine.is_barred(decision.run, worker.id) else "")
 
+    def _has_lease(self, worker: Worker) -> bool:
+        """Without one, a worker would lose a new workflow at once. Its next heartbeat gets it as a hint."""
+        return not worker.reads_journals or self.index.service(worker.service).is_alive(worker.id)
+
     async def _lease_of_owner(self, workflow: Workflow) -> Lease:
         """A takeover is conditional on the owner's heartbeat, so one that arrives meanwhile prevents it."""
         owner = workflow.run.process
@@ -157,11 +163,11 @@ class Workflows:
         return service.lease(owner) if known and known.revision == item.revision else Lease.HELD
 
     async def _queue_with(self, workflow: Workflow) -> Queue | None:
-        """Return the queue of a workflow's function with a slot taken for it; None if there is no free one."""
+        """Return the queue of a workflow's function with a slot taken for it; None if none is free."""
         run, now, service = workflow.run, self.tools.clock.now(), self.index.service(workflow.service)
         item = await workflow.get(workflows.queue_key(workflow.service, run.queue))
         queue = Queue() if item is None else workflows.queue(item.value)
-        # A workflow gets a slot only by a write of the queue. So if one has none now, it has none until this write.
+        # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
         running = []
         for gid in queue.running:
             if not service.has_owner(gid):
@@ -251,7 +257,7 @@ class Workflows:
                 raise Conflict(f"transaction {gid} waits for no event: it has ended") from None
 
     async def _was_sent(self, service: str, gid: str, name: str, digest: bytes) -> bool:
-        """Return whether this very event was sent before. Raises Conflict if its name was, with other data."""
+        """Return whether this event was sent before. Raises Conflict if its name was, with other data."""
         known = await journals.digest_of_sent_event(self.tools.kv, service, gid, name)
         if known not in (None, digest):
             raise Conflict(

@@ -106,8 +106,8 @@ class Barrier:
             branch_id: The id of the step within it, such as "01", up to 128 characters.
             op: The operation, such as "action", "compensate", "try", "confirm" or "cancel", up to 45
                 characters.
-            action_done: For a compensation: whether its caller knows that the action has succeeded. Then it runs
-                even if `forget` has deleted the action's row.
+            action_done: For a compensation: whether its caller knows that the action has succeeded. Then it
+                runs even if `forget` has deleted the action's row.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.

@@ -56,7 +56,7 @@ class Attempts:
         return not (self.only_waits or self._backoff or self.awaited_children)
 
     def stop(self, *, interrupt: bool = False) -> None:
-        """Begin no further attempt. `interrupt` also cancels an async one. One in a thread always finishes."""
+        """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
         self._is_stopped = True
         if (interrupt or self.only_waits or self._backoff) and not self._is_interrupted:
             self._is_interrupted = True
@@ -126,8 +126,9 @@ class Attempts:
             }
         except Halted as error:
             raise ResultLost(
-                f"{error}. Step {self.operation.id} was executed, and a retry executes it again: fix the code,"
-                f" then run `quorumlog tx retry {self.execution.gid}` if that does no harm, or `tx rollback`"
+                f"{error}. Step {self.operation.id} was executed, and a retry executes it again: fix the"
+                f" code, then run `quorumlog tx retry {self.execution.gid}` if that does no harm, or"
+                " `tx rollback`"
             ) from None
 
     async def _back_off(self, error: Exception) -> None:

@@ -72,7 +72,8 @@ class SyncRun:
         if get_ident() != self._thread:
             coroutine.close()
             raise WrongUse(
-                f"only the thread of its own function may use `run`. For concurrency use run.gather; {STEP_IN_STEP}"
+                f"only the thread of its own function may use `run`: for concurrency, use run.gather."
+                f" Also, {STEP_IN_STEP}"
             )
         return self._waiting.wait(coroutine)
 
@@ -163,7 +164,7 @@ class SyncRun:
 
 
 class _Race(Iterator[Result]):
-    """An iterator that is closed when a `for` loop over it ends in any way, even if a variable refers to it."""
+    """An iterator that is closed when a `for` loop over it ends, even if a variable refers to it."""
 
     def __init__(self, results: Iterator[Result]) -> None:
         self._results = results

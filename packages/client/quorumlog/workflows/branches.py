@@ -151,7 +151,7 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
         start: Callable[[], Fork[Result]] | None,
         next_index: Callable[[Fork[Result], set[int]], Awaitable[int]],
     ) -> None:
-        """`start` is None if there are no branches. `next_index` returns the next to finish, of those left."""
+        """`start` is None if there are no branches. `next_index` picks the next to finish."""
         self._start = start
         self._next_index = next_index
         self._fork: Fork[Result] | None = None

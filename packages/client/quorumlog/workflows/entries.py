@@ -35,7 +35,7 @@ class Entry(NamedTuple):
     deadline: int = 0
     """Instead of that, for a timer from before the workflow had a journal: the deadline in Unix time."""
     began: int = 0
-    """For operators, like `ended` and `attempts`: when the last attempt began, in milliseconds of Unix time."""
+    """For operators, like `ended` and `attempts`: when the last attempt began, in Unix time."""
     ended: int = 0
     attempts: int = 0
 

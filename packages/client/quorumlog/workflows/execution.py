@@ -35,7 +35,7 @@ from .world import World
 Result = TypeVar("Result")
 
 DATA_BYTES_MAX: Final = 400_000
-"""The limit of one result. The coordinator accepts requests of 1 MiB, in which escaping doubles each quote."""
+"""The limit of one result. The coordinator accepts requests of 1 MiB, and escaping may double it."""
 ALL_DATA_BYTES_MAX: Final = 6 << 20
 STEPS_MAX: Final = 10_000
 STALL_S: Final = 10.0
@@ -262,8 +262,8 @@ class Execution:
                 )
             elif recorded.undo:
                 raise Halted(
-                    f"nondeterminism: step {operation.id} had the compensation {recorded.undo}, and now it has"
-                    " none. A worker with the old code can roll it back"
+                    f"nondeterminism: step {operation.id} had the compensation {recorded.undo}, and now it"
+                    " has none. A worker with the old code can roll it back"
                 )
         return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
 
@@ -450,8 +450,8 @@ class Execution:
         if replay.position == last_position and (blocker := replay.blocker):
             what = "end the wait for step" if blocker.kind == "closed" else "come to step"
             attention = (
-                f"its replay waits for the function to {what} {blocker.id}. Either the code has changed, or it"
-                " awaits something that is no step: use run.sleep and run.event(timeout_s=...) for long waits"
+                f"its replay waits for the function to {what} {blocker.id}. Either the code has changed, or"
+                " it awaits something that is not a step. For long waits, use run.sleep and run.event"
             )
         self.health.flag("replay", attention)
         if replay.is_replaying:

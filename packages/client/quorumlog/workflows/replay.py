@@ -88,7 +88,7 @@ class Replay:
         self._recorded_branches: dict[str, Entry] = {}
         self._closures: dict[str, Entry] = {}
         self._asked_at: defaultdict[int, list[Entry]] = defaultdict(list)
-        """For each position: the steps and closures that must be asked for before its entry is handed over."""
+        """For each position: what the function must have asked for before that entry is handed over."""
         self._replayed_at = 0
         for position, entry in enumerate(entries):
             is_legacy = position < self._offset
@@ -234,7 +234,7 @@ class Replay:
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:
-        """A step runs only after the journal has its beginning, if it has a compensation or follows a closure."""
+        """A step with a compensation, or after a closure, runs only once the journal has its beginning."""
         if operation.result.done():
             return
         if self._to_record:

@@ -20,7 +20,7 @@ class Work(NamedTuple):
     returns: Any = Any
     """The annotation of its result."""
     undo: Callable[[str, bool], Awaitable[Any]] | None = None
-    """The compensation. It gets the step's result as JSON, and whether the step is known to have succeeded."""
+    """The compensation. It gets the step's result as JSON, and whether the step has succeeded."""
     only_waits: bool = False
     """Whether it has no effect, so that it can be interrupted at any time."""
 
@@ -47,7 +47,7 @@ class Operation:
 
 
 class Scope:
-    """The branches of one `gather` or `as_finished`, or the whole workflow. Once closed, it starts no step."""
+    """The branches of a `gather` or `as_finished`, or the whole workflow. Once closed, it starts no step."""
 
     def __init__(self, scope_id: str, parent: Scope | None = None) -> None:
         self.id = scope_id

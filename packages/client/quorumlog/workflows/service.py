@@ -148,8 +148,8 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
     async def cancel(self, gid: str, reason: str = "") -> None:
         """Request the rollback of a workflow, on whichever worker it runs. This does not wait for it.
 
-        A step that runs in a thread finishes, an async one is cancelled, and so are the child workflows that it
-        waits for. Then its steps are compensated, and callers of `run` get `RolledBack`.
+        A step that runs in a thread finishes, an async one is cancelled, and so are the child workflows that
+        it waits for. Then its steps are compensated, and callers of `run` get `RolledBack`.
 
         Args:
             gid: The workflow id.
@@ -221,7 +221,7 @@ class Workflows:
         """
         if patience_s < 2 * HEARTBEAT_INTERVAL_S:
             raise ValueError(
-                f"patience_s must be at least {2 * HEARTBEAT_INTERVAL_S:g}: the heartbeat interval is a second"
+                f"patience_s must be at least {2 * HEARTBEAT_INTERVAL_S:g}: heartbeats come every second"
             )
         self._functions: dict[str, Callable[..., Awaitable[Any]]] = {}
         self._settings = Settings(name, self._functions, patience_s, attempts_max, home=urls)
@@ -297,7 +297,7 @@ class Workflows:
         await self.close()
 
     async def open(self, transport: Transport, world: World) -> None:
-        """Internal: start the worker with a given transport and world, and close these later. Use `async with`."""
+        """Internal: start the worker with a given transport and world, which `close` closes."""
         if self._transport is not None:
             raise RuntimeError(f"the workflows of {self._settings.service} run already")
         self._transport, self._end = transport, asyncio.Lock()

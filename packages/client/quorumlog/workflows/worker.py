@@ -75,7 +75,7 @@ class Worker:
     execution_class = Execution
 
     def __init__(self, settings: Settings, transport: Transport, world: World, context: Context) -> None:
-        """Every workflow runs with a copy of `context`, whoever has started it: a replay would not have theirs."""
+        """Every workflow runs with a copy of `context`, since a replay would not have its caller's."""
         self.connection = Connection(transport, settings.service)
         self.world = world
         self.executions: dict[str, Execution] = {}
@@ -340,7 +340,7 @@ class Worker:
     async def _start(
         self, gid: str, command: Answer, first: asyncio.Future[Answer | TransactionError | None]
     ) -> None:
-        """Send a start. If its outcome is unknown, go on until that is known: the workflow may be this worker's."""
+        """Send a start, and retry for as long as its outcome is unknown: this worker may own the workflow."""
         loop = asyncio.get_running_loop()
         deadline, retries, may_be_stored = loop.time() + TIMEOUT_S, 0, False
         while True:
