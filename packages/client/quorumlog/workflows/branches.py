@@ -88,7 +88,7 @@ class Fork(Generic[Result]):
                 execution.replay.check_unused(branch_id, "concurrent branches begin", may_be_a_branch=True)
         except Halted as error:
             execution.fail(error)
-        self._scope = Scope(f"{ids[0]}.", parent.scope)
+        self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{each}." for each in ids))
         self.finished: asyncio.Queue[int] = asyncio.Queue(len(functions))
         """The indexes of the branches in the order in which they have ended."""
         self.tasks = [

@@ -443,6 +443,7 @@ class Execution:
             work.result()
         finally:
             work.cancel()
+            work.add_done_callback(lambda _: work.cancelled() or work.exception())  # or asyncio would log it
 
     def _check_for_stall(self, last_position: int) -> None:
         """The function may await things that are no steps, so a replay cannot know that it waits in vain."""

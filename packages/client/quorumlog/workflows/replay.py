@@ -120,14 +120,23 @@ class Replay:
     def blocker(self) -> Entry | None:
         """The recorded step or closure that the function must come to before the replay can go on."""
         gate = self._asked_at.get(self.position)
-        while gate:
-            entry = gate[-1]
-            if entry.id not in (self._closing if entry.kind == "closed" else self.operations):
-                return entry
+        while gate and self._is_asked(gate[-1]):
             gate.pop()
-            if entry.kind == "closed":
-                self._to_close.append(self._closing[entry.id])
-        return None
+        return gate[-1] if gate else None
+
+    def _is_asked(self, entry: Entry) -> bool:
+        return entry.id in (self._closing if entry.kind == "closed" else self.operations)
+
+    def _is_due(self, scope: Scope) -> bool:
+        """Return whether to close a scope now. Its branches must have asked for their steps at this position.
+
+        Other steps and closures at this position may follow from its closing, so it cannot wait for those.
+        """
+        recorded = self._closures.get(scope.id)
+        if recorded is None:
+            return self.position >= self._recorded_length
+        inside = (each for each in self._asked_at[self.position] if each.id.startswith(scope.branches))
+        return self.position >= recorded.seen + self._offset and all(map(self._is_asked, inside))
 
     # --- what the function does -----------------------------------------------------------------------------
 
@@ -167,7 +176,7 @@ class Replay:
             self.position < self._offset
         ):  # release 7a785aa recorded no closures, and later entries may need it
             self._close(scope)
-        elif recorded is None:
+        else:
             self._to_close.append(scope)
         self.schedule()
 
@@ -214,12 +223,12 @@ class Replay:
     def _advance(self) -> None:
         """Hand over entries until one wakes the function. After the last one, start the new steps."""
         self._is_scheduled = False
-        while not self._is_scheduled and self.blocker is None:
-            is_recorded_past = self.position < self._recorded_length
-            due = [scope for scope in self._to_close if scope.id in self._closures or not is_recorded_past]
-            for scope in due:
+        while not self._is_scheduled:
+            for scope in [*filter(self._is_due, self._to_close)]:
                 self._to_close.remove(scope)
                 self._close(scope)
+            if self.blocker is not None:
+                break
             if self._unread:
                 self._hand_over(self._unread.popleft())
             else:
@@ -314,6 +323,8 @@ class Replay:
             self._effects.stop(operation, interrupt=False)
         elif operation.id not in self._has_result:
             self._resolve(operation, None)
+        elif operation.entry.type == "sleep":  # a converted one, whose end may be placed after what waits here
+            self._resolve(operation, operation.entry)
 
     def _resolve(self, operation: Operation, entry: Entry | None) -> None:
         operation.scope.waiting.pop(operation.id, None)

@@ -49,8 +49,10 @@ class Operation:
 class Scope:
     """The branches of a `gather` or `as_finished`, or the whole workflow. Once closed, it starts no step."""
 
-    def __init__(self, scope_id: str, parent: Scope | None = None) -> None:
+    def __init__(self, scope_id: str, parent: Scope | None = None, branches: tuple[str, ...] = ()) -> None:
         self.id = scope_id
+        self.branches = branches
+        """The prefixes of the ids of its steps."""
         self.waiting: dict[str, Operation] = {}
         """Its operations that have no result yet."""
         self.is_closed: bool = parent is not None and parent.is_closed
