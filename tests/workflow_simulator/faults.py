@@ -1,0 +1,125 @@
+"""The faults. Each is a coroutine that injects one, and ends when it has been repaired."""
+
+import asyncio
+
+from quorumlog.http import Reply
+from tests.workflow_simulator.loop import now
+
+
+class Faults:
+    def __init__(self, simulation):
+        self._simulation = simulation
+        self._random = simulation.random
+        self._note = simulation.history.note
+
+    def choose(self):
+        """Return the faults of a run. Each seed has only a few kinds, and at most one that sets code or data back."""
+        random = self._random
+        kinds = [self.crash, self.pause, self.cut_off, self.lose_messages, self.deploy, self.retry]
+        kinds = random.sample([*kinds, self.stale_node, self.crash_node, self.outage], random.randint(1, 3))
+        faults = random.choices(kinds, k=random.randint(1, 5))
+        return faults + random.choices(([], [self.change_code], [self.restore]), (6, 1, 1))[0]
+
+    def _worker(self):
+        """Return a worker, preferably one that has workflows; None if none is running."""
+        running = [each for each in self._simulation.workers if each.is_open and each.is_running]
+        busy = [each for each in running if each.flows.worker.executions]
+        return self._random.choice(busy or running or [None])
+
+    def _seconds(self):
+        """Return a duration that is shorter or longer than a lease."""
+        return self._random.uniform(0.1, 4)
+
+    async def crash(self):
+        if worker := self._worker():
+            self._note(f"{worker.name} crashes")
+            worker.kill()
+            await asyncio.sleep(self._random.random())
+            self._simulation.start_worker()
+
+    async def pause(self):
+        if worker := self._worker():
+            self._note(f"{worker.name} is paused")
+            worker.may_lose_claims = True
+            worker.pause()
+            await asyncio.sleep(self._seconds())
+            self._note(f"{worker.name} resumes")
+            worker.resume()
+
+    async def cut_off(self):
+        if worker := self._worker():
+            worker.may_lose_claims, worker.cut_off_until = True, now() + self._seconds()
+            self._note(f"{worker.name} is cut off until {worker.cut_off_until:.3f}")
+
+    async def lose_messages(self):
+        if worker := self._worker():
+            worker.may_lose_claims, worker.lossy_until = True, now() + self._seconds()
+            self._note(f"{worker.name} has a bad network until {worker.lossy_until:.3f}")
+
+    async def deploy(self):
+        if worker := self._worker():
+            self._simulation.start_worker()
+            await self._shut_down(worker)
+
+    async def _shut_down(self, worker):
+        self._note(f"{worker.name} shuts down")
+        worker.spawn(worker.close())
+        await asyncio.shield(worker.died)
+
+    async def change_code(self):
+        """Replace a worker by one whose code differs in a recorded step of each workflow, and then go back."""
+        if worker := self._worker():
+            changed = []
+            for record in self._simulation.history.records.values():
+                done = [each["data"] for each in record.journal if each["kind"] == "done"]
+                names = [data.strip('"').partition("-")[0] for data in done if data.startswith('"s')]
+                changed += self._random.sample(names, min(1, len(names)))
+            new = self._simulation.start_worker(changed)
+            await self._shut_down(worker)
+            await asyncio.sleep(self._seconds())
+            self._simulation.start_worker()
+            await self._shut_down(new)
+
+    async def retry(self):
+        gid = self._random.choice([*self._simulation.history.programs])
+        await self._simulation.operate(f"/v1/transactions/{gid}/retry")
+
+    def _node(self):
+        return self._random.choice([*self._simulation.cluster.nodes.values()])
+
+    async def stale_node(self):
+        node = self._node()
+        node.stale_until = now() + self._seconds()
+        self._note(f"{node.name} is stale until {node.stale_until:.3f}")
+
+    async def crash_node(self):
+        cluster, node = self._simulation.cluster, self._node()
+        if not node.process.died.done():
+            self._kill(node)
+            await asyncio.sleep(self._seconds())
+            if cluster is self._simulation.cluster:
+                await self._simulation.start_node(cluster, node.name)
+
+    def _kill(self, node):
+        self._note(f"{node.name} crashes")
+        node.process.kill()
+        for receive, worker in node.connections.items():
+            reset = Reply(0, "connection reset")
+            asyncio.get_running_loop().call_later(0.001, receive, reset, context=worker.context)
+
+    async def outage(self):
+        cluster = self._simulation.cluster
+        cluster.down_until = max(cluster.down_until, now() + 1.5 * self._seconds())
+        self._note(f"there is no majority until {cluster.down_until:.3f}")
+
+    async def restore(self):
+        simulation = self._simulation
+        self._note("a backup is taken")
+        backup, taken_s = [*simulation.cluster.log], now()
+        await asyncio.sleep(self._random.random())
+        for node in simulation.cluster.nodes.values():
+            self._kill(node)
+        await simulation.restore(backup, taken_s)
+        await asyncio.sleep(self._random.random())
+        while await simulation.operate("/v1/resume") != 200:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)

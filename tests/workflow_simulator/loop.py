@@ -1,0 +1,119 @@
+"""An event loop on virtual time that runs several processes, each of which can be paused and killed."""
+
+import asyncio
+import gc
+import heapq
+from contextvars import Context, ContextVar
+
+from quorumlog.testing.virtual_loop import VirtualLoop
+
+PROCESS = ContextVar("process", default=None)
+"""The process to which a task or a callback belongs. Those that it creates inherit it."""
+
+TURNS_MAX = 500_000
+"""Iterations of the loop in one run. A busy loop would otherwise never let virtual time pass."""
+
+
+class Process:
+    def __init__(self, name):
+        self.name = name
+        self.is_running = True
+        self.died = asyncio.get_running_loop().create_future()
+        self.held = []
+        """The callbacks that were due while it was not running."""
+        self.context = Context()
+        self.context.run(PROCESS.set, self)
+
+    def spawn(self, coroutine):
+        return asyncio.create_task(coroutine, context=self.context.copy())
+
+    def pause(self):
+        self.is_running = False
+
+    def resume(self):
+        if not self.died.done():
+            self.thaw()
+
+    def kill(self):
+        """Run none of its code again, not even `finally` blocks."""
+        self.is_running = False
+        if not self.died.done():
+            self.died.set_result(None)
+
+    def thaw(self):
+        self.is_running = True
+        asyncio.get_running_loop()._ready.extend(self.held)
+        self.held.clear()
+
+
+class _Task(asyncio.Task):
+    """Its hash is not its address, so that sets of tasks have the same order in each run."""
+
+    def __init__(self, coroutine, *, loop, context):
+        self._number = loop.tasks_created = loop.tasks_created + 1
+        super().__init__(coroutine, loop=loop, context=context)
+
+    def __hash__(self):
+        return self._number
+
+
+class ProcessLoop(VirtualLoop):
+    """It has no I/O, so it never asks the selector."""
+
+    def __init__(self):
+        super().__init__()
+        self.tasks_created = self._turns = 0
+
+    def create_task(self, coro, *, name=None, context=None):
+        return _Task(coro, loop=self, context=context)
+
+    def _write_to_self(self):
+        pass
+
+    def _run_once(self):
+        ready, timers = self._ready, self._scheduled
+        self._turns += 1
+        if self._turns % TURNS_MAX == 0:
+            raise RuntimeError("a task loops without waiting")
+        while not ready:
+            if not timers:
+                raise RuntimeError("all tasks are waiting, and no timer is set")
+            timer = heapq.heappop(timers)
+            timer._scheduled = False
+            if not timer._cancelled:
+                self.set_time(max(timer._when, self.time()))
+                ready.append(timer)
+                while timers and timers[0]._when <= timer._when:
+                    ready.append(heapq.heappop(timers))
+        for _ in range(len(ready)):
+            handle = ready.popleft()
+            if not handle._cancelled:
+                process = handle._context.get(PROCESS)
+                if process is None or process.is_running:
+                    handle._run()
+                else:
+                    process.held.append(handle)
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+def report_unretrieved_exceptions():
+    """Asyncio logs them when it destroys their tasks. Unfinished tasks of dead processes must survive that."""
+    unfinished = asyncio.all_tasks()
+    gc.collect(0)
+    unfinished.clear()
+
+
+async def end_all(processes):
+    """Cancel all other tasks, also those of dead processes, so that none is left for the garbage collector."""
+    for process in processes:
+        process.thaw()
+    while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=0.01)
+        for task in tasks:
+            if task.done() and not task.cancelled():
+                task.exception()

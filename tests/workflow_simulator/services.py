@@ -1,0 +1,116 @@
+"""What steps act on. Transactions and posts go through a real barrier, in a SQLite database in memory."""
+
+import asyncio
+import sqlite3
+from collections import Counter
+from itertools import count
+
+from quorumlog import Barrier, Refused, create_table
+from quorumlog.http import Reply
+
+_databases = count()
+
+
+class Call:
+    """One execution's request for a step."""
+
+    def __init__(self, shop, step, label, execution):
+        self.shop = shop
+        self.step = step
+        self.label = label
+        self.execution = execution
+
+
+class Shop:
+    def __init__(self, history, random):
+        self.history = history
+        self._random = random
+        self._attempts = Counter()
+        self._calls = []
+        self._uri = f"file:shop{next(_databases)}?mode=memory&cache=shared"
+        self._database = self.connect()  # it exists for as long as a connection does
+        create_table(self._database)
+
+    def connect(self):
+        return sqlite3.connect(self._uri, uri=True)
+
+    def close(self):
+        self._database.close()
+
+    def duration_s(self):
+        """Return how long a step takes before its effect, or after it."""
+        return self._random.choice((0.001, 0.01, 0.05, 0.4)) * self._random.random()
+
+    def apply(self, call, op, result=None):
+        """Do or undo a step. An attempt without a barrier may also fail after its effect."""
+        step = call.step
+        self._attempts[step.name, op] += 1
+        fails = self._attempts[step.name, op] <= step.failures
+        if fails and (step.how not in PLAIN or step.refuses or self._random.random() < 0.5):
+            raise ConnectionError("the shop is down")
+        if step.refuses and op == "do":
+            raise Refused(step.name)
+        self.history.note_effect(call, op, result)
+        if fails:
+            raise ConnectionError("the shop's response was lost")
+        return call.label
+
+    def register(self, call):
+        """Return the payload of a post."""
+        self._calls.append(call)
+        return len(self._calls) - 1
+
+    async def post(self, url, params, payload):
+        """Call the participant. The request arrives even if its sender is cancelled or dies."""
+        loop = asyncio.get_running_loop()
+        reply = loop.create_future()
+
+        def serve():
+            call, op = self._calls[int(payload)], url.rpartition("/")[2]
+            try:
+                label = Barrier.from_query(params).call(self._database, lambda _: self.apply(call, op))
+                reply.set_result(Reply(200, f'"{label}"'))
+            except Refused as error:
+                reply.set_result(Reply(409, str(error)))
+            except ConnectionError as error:
+                reply.set_result(Reply(500, str(error)))
+
+        loop.call_later(self.duration_s(), serve, context=self.history.context)
+        await asyncio.shield(reply)
+        await asyncio.sleep(self.duration_s())
+        return reply.result()
+
+
+async def do_async(call):
+    await asyncio.sleep(call.shop.duration_s())
+    label = call.shop.apply(call, "do")
+    await asyncio.sleep(call.shop.duration_s())
+    return label
+
+
+async def undo_async(call, *, result):
+    await asyncio.sleep(call.shop.duration_s())
+    call.shop.apply(call, "undo", result)
+
+
+def do_in_thread(call):
+    return call.shop.apply(call, "do")
+
+
+def undo_in_thread(call, *, result):
+    call.shop.apply(call, "undo", result)
+
+
+def do_in_database(cursor, call):
+    return call.shop.apply(call, "do")
+
+
+def undo_in_database(cursor, call, *, result):
+    call.shop.apply(call, "undo", result)
+
+
+async def changed(call):
+    call.shop.history.fail("changed code", f"it has executed another step in place of {call.step.name}")
+
+
+PLAIN = {"async": (do_async, undo_async), "thread": (do_in_thread, undo_in_thread)}

@@ -1,0 +1,303 @@
+"""One run, which its seed determines.
+
+Clients start a few workflows, send their events and cancel some, while faults strike. Once those are repaired,
+every workflow must end, or need attention for a reason that the operator can remove. Then the history is
+judged, and the journals are replayed.
+"""
+
+import asyncio
+import gc
+import logging
+import random
+import traceback
+from collections import Counter
+from contextlib import contextmanager
+from typing import NamedTuple
+from unittest.mock import patch
+
+from coordinator.storage import keys
+from coordinator.storage.kv import Change
+from quorumlog import NeedsAttention, OutcomeUnknown, Rejected, RolledBack, Unavailable
+from quorumlog.workflows import connection
+from quorumlog.workflows.worker import Worker
+from tests.workflow_simulator import checks, programs
+from tests.workflow_simulator.cluster import Cluster
+from tests.workflow_simulator.faults import Faults
+from tests.workflow_simulator.history import History, Violation
+from tests.workflow_simulator.loop import PROCESS, ProcessLoop, end_all, now, report_unretrieved_exceptions
+from tests.workflow_simulator.replays import check_replays
+from tests.workflow_simulator.services import Shop
+from tests.workflow_simulator.workers import CheckedExecution, WorkerProcess
+
+EVENTS_S = 1.5
+"""Events are sent within this time."""
+END_S = 90.0
+"""By then, everything must have ended."""
+
+
+class Result(NamedTuple):
+    violation: Violation | None
+    programs: list
+    trace: list
+    counts: Counter
+
+    def lines(self):
+        for program in self.programs:
+            yield from programs.lines(program)
+        for time_s, text in self.trace:
+            yield f"{time_s:7.3f} {text}"
+
+
+def simulate(seed):
+    simulation = Simulation(seed)
+    with simulation.isolated(), asyncio.Runner(loop_factory=ProcessLoop) as runner:
+        runner.run(simulation.run())
+    history = simulation.history
+    return Result(history.violation, [*history.programs.values()], history.trace, simulation.counts)
+
+
+class Simulation(logging.Handler):
+    def __init__(self, seed):
+        super().__init__(logging.ERROR)
+        self.seed = seed
+        self.random = random.Random(seed)
+        generator = programs.Generator(self.random)
+        self.roots = [generator.program().gid for _ in range(self.random.randint(1, 3))]
+        self.history = History(generator.programs)
+        self.at_once = self.random.choice((1, 1, 2))
+        self.node_names = ["n1", "n2"]
+        self.workers = []
+        self.worker_ids = {}
+        self.counts = Counter()
+        self._processes = []
+        self._tasks = []
+        self._restores = 0
+
+    @contextmanager
+    def isolated(self):
+        """Make the run depend on its seed alone, and take errors in the log as violations."""
+        state, root = random.getstate(), logging.getLogger()
+        random.seed(self.seed)
+        gc.disable()
+        logging.disable(logging.WARNING)
+        try:
+            with (
+                patch.object(root, "handlers", [self]),
+                patch.object(connection, "_new_worker_id", self._new_worker_id),
+                patch.object(Worker, "execution_class", CheckedExecution),
+            ):
+                yield
+        finally:
+            logging.disable(logging.NOTSET)
+            gc.enable()
+            random.setstate(state)
+
+    def _new_worker_id(self):
+        worker = PROCESS.get()
+        self.worker_ids[name := f"{worker.name}.{len(self.worker_ids)}"] = worker
+        return name
+
+    def emit(self, record):
+        """An error was logged, also by asyncio for an exception that nobody has retrieved."""
+        text = record.getMessage()
+        if not (getattr(PROCESS.get(), "changed", ()) and "nondeterminism" in text):
+            lines = traceback.format_exception(record.exc_info[1]) if record.exc_info else []
+            self.history.fail("error", "\n".join((text, "".join(lines))).strip())
+
+    # --- the phases -----------------------------------------------------------------------------------------
+
+    async def run(self):
+        history = self.history
+        self.shop = Shop(history, self.random)
+        try:
+            await self._start_cluster(Cluster("first", self.random))
+            for _ in range(self.random.choice((2, 2, 3))):
+                self.start_worker()
+            self._plan()
+            await self._wait_for_the_end()
+            self.counts["virtual seconds"] += now()
+            report_unretrieved_exceptions()
+            checks.check_end(history)
+            await self._end_tasks()
+            if history.violation is None:
+                history.is_closed = False
+                self.counts["replays"] += await check_replays(history, self.shop)
+        finally:
+            await self._end_tasks()
+            self.shop.close()
+        for record in history.records.values():
+            self.counts.update({record.status or "never begun": 1, "entries": len(record.journal)})
+
+    async def _end_tasks(self):
+        self.history.is_closed = True
+        await end_all(self._processes)
+
+    def _plan(self):
+        for gid in self.roots:
+            self._later(self.random.random() / 10, self._call, gid)
+        cancels = self.random.choice((0, 0.3, 0.6))
+        for gid, program in self.history.programs.items():
+            for name in program.events:
+                self._later(self.random.uniform(0, EVENTS_S), self._send, gid, name)
+            if self.random.random() < cancels:
+                self._amid(self._cancel, gid)
+        for fault in Faults(self).choose():
+            self._amid(fault)
+
+    def _amid(self, function, *arguments):
+        """Call a function just after a random event, so that it strikes while something is going on."""
+
+        def trigger():
+            self.counts[function.__name__.strip("_")] += 1
+            self._later(self.random.choice((0, 0.005, 0.1)) * self.random.random(), function, *arguments)
+
+        size = sum(repr(program).count("(") for program in self.history.programs.values())
+        self.history.triggers[8 + self.random.randrange(2 * size)].append(trigger)
+
+    def _later(self, delay_s, function, *arguments):
+        async def call():
+            await asyncio.sleep(delay_s)
+            await function(*arguments)
+
+        self._tasks.append(asyncio.create_task(call()))
+
+    async def _wait_for_the_end(self):
+        history = self.history
+        while history.violation is None:
+            await asyncio.sleep(0.25)
+            for task in self._tasks:
+                if task.done():
+                    task.result()
+            unfinished = {gid: record for gid, record in history.records.items() if record.run}
+            if not unfinished and all(task.done() for task in self._tasks):
+                break
+            if now() > END_S:
+                history.fail("hangs", f"{', '.join(unfinished) or 'a client'} has not ended")
+            for gid, record in unfinished.items():
+                if record.attention:
+                    await self._attend(gid, record.attention)
+        history.triggers.clear()
+        await asyncio.sleep(0.4)  # for effects that come too late
+
+    async def _attend(self, gid, attention):
+        """Do what the operator is asked to do, if there is a reason for that."""
+        if "waits for a slot" in attention:
+            self.counts["deadlocks"] += 1
+            await self.operate(f"/v1/transactions/{self.history.programs[gid].parent}/rollback")
+        elif not ("failures in a row" in attention or "nondeterminism" in attention):
+            self.history.fail("attention", f"{gid}: {attention}")
+
+    # --- the processes --------------------------------------------------------------------------------------
+
+    async def _start_cluster(self, cluster):
+        self.cluster = cluster
+        cluster.disk.followers.append((keys.PREFIX, self._receive, ()))
+        for name in self.node_names:
+            await self.start_node(cluster, name)
+
+    def _receive(self, changes):
+        for gid, before in self.history.receive(changes).items():
+            checks.check_write(self, gid, before)
+
+    async def start_node(self, cluster, name):
+        self.history.note(f"{name} starts")
+        self._processes.append((await cluster.start_node(name)).process)
+
+    def start_worker(self, changed=()):
+        worker = WorkerProcess(self, f"p{len(self.workers) + 1}", changed)
+        self.history.note(f"{worker.name} starts" + f", with other code for {changed}" * bool(changed))
+        self.workers.append(worker)
+        self._processes.append(worker)
+        worker.spawn(worker.open())
+        return worker
+
+    async def restore(self, backup, taken_s):
+        """Start a new cluster from a backup. What was acknowledged after that was taken does not count."""
+        history, cluster = self.history, Cluster("restored", self.random, backup)
+        known = [gid for gid, record in history.records.items() if record.status]
+        history.note("the backup is restored")
+        history.records.clear()
+        history.is_closed = True  # the trace has these entries already
+        history.receive([Change(*item) for item in cluster.disk.items.values()])
+        history.is_closed = False
+        history.rewound = {gid for gid in known if not history.records[gid].has_ended}
+        history.accepted = {key: at for key, at in history.accepted.items() if at < taken_s}
+        history.cancelled = {gid: at for gid, at in history.cancelled.items() if at < taken_s}
+        history.outcomes = {gid: each for gid, each in history.outcomes.items() if gid not in history.rewound}
+        self._restores += 1
+        for worker in self.workers:
+            worker.may_lose_claims = True
+        await self._start_cluster(cluster)
+        for gid in self.roots:
+            self._later(0, self._call, gid)
+        for gid, program in history.programs.items():
+            for name in program.events:
+                self._later(0, self._send, gid, name)
+
+    # --- the clients ----------------------------------------------------------------------------------------
+
+    async def operate(self, path):
+        """Send an operator's request, and return its status; 0 if the node has died."""
+        self.history.note(f"the operator posts {path}")
+        node = self.random.choice([*self.cluster.nodes.values()])
+        task = node.process.spawn(node.serve(path, ""))
+        await asyncio.wait([task, node.process.died], return_when=asyncio.FIRST_COMPLETED)
+        return task.result().status if task.done() else 0
+
+    async def _request(self, send):
+        """Call `send(worker)` in a worker until the current cluster has answered. Return its result or error."""
+
+        async def call(worker):
+            try:
+                return await send(worker)
+            except (RolledBack, Rejected, NeedsAttention, Unavailable, OutcomeUnknown) as error:
+                return error
+            except RuntimeError:
+                if worker.is_open:
+                    raise
+                return Unavailable("", "the worker has shut down")
+
+        while True:
+            if workers := [each for each in self.workers if each.is_open]:
+                worker, restores = self.random.choice(workers), self._restores
+                task = worker.spawn(call(worker))
+                await asyncio.wait([task, worker.died], return_when=asyncio.FIRST_COMPLETED)
+                if task.done() and restores == self._restores:
+                    if not isinstance(task.result(), NeedsAttention | Unavailable | OutcomeUnknown):
+                        return task.result()
+            await asyncio.sleep(0.2)
+
+    async def _call(self, gid):
+        outcome = await self._request(lambda worker: worker.workflow(gid).run(gid))
+        self.history.note(f"the caller of {gid} gets {outcome!r}")
+        self.history.outcomes[gid] = None if isinstance(outcome, RolledBack) else outcome
+
+    async def _exists(self, gid):
+        """Wait until a workflow has begun. Return False if it never will."""
+        records, parent = self.history.records, self.history.programs[gid].parent
+        while not records[gid].status:
+            if parent and (not await self._exists(parent) or records[parent].has_ended):
+                await asyncio.sleep(0.1)
+                if not records[gid].status:
+                    return False
+            await asyncio.sleep(0.1)
+        return True
+
+    async def _send(self, gid, name):
+        if await self._exists(gid):
+            self.history.sent.setdefault((gid, name), now())
+            self.history.note(f"{name} is sent to {gid}")
+            error = await self._request(lambda worker: worker.workflow(gid).send(gid, name, name))
+            self._acknowledge(self.history.accepted, (gid, name), gid, error)
+
+    async def _cancel(self, gid):
+        if await self._exists(gid):
+            self.history.note(f"{gid} is cancelled")
+            error = await self._request(lambda worker: worker.workflow(gid).cancel(gid))
+            self._acknowledge(self.history.cancelled, gid, gid, error)
+
+    def _acknowledge(self, times, key, gid, error):
+        if error is None:
+            times.setdefault(key, now())
+        elif self.history.records[gid].status == "submitted" and gid not in self.history.rewound:
+            self.history.fail("rejected", f"{gid} is running, and a request for it gets: {error}")

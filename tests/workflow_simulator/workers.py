@@ -1,0 +1,187 @@
+"""The workers: the real engine, with simulated threads and a network that loses, delays and duplicates."""
+
+import asyncio
+from concurrent.futures import Future
+from contextvars import copy_context
+
+from coordinator.testing.cluster import UNIX_MS
+from quorumlog import NeedsAttention, OutcomeUnknown, Unavailable
+from quorumlog.http import Reply
+from quorumlog.workflows import Workflows
+from quorumlog.workflows.connection import HttpTransport
+from quorumlog.workflows.execution import Execution
+from quorumlog.workflows.steps import StepThreads
+from quorumlog.workflows.world import RealWorld
+from tests.workflow_simulator.interpreter import LABEL, Interpreter
+from tests.workflow_simulator.loop import PROCESS, Process, now
+from tests.workflow_simulator.programs import LIMITED
+
+SERVICE = "shop"
+PATIENCE_S = 2.0
+
+
+class WorkerProcess(Process):
+    def __init__(self, simulation, name, changed=()):
+        """`changed` names the steps in which its code differs."""
+        super().__init__(name)
+        self.simulation = simulation
+        self.changed = changed
+        self.is_open = False
+        self.may_lose_claims = False
+        """Whether it has stood still, died or been cut off. Nothing else may take a workflow from it."""
+        self.lossy_until = self.cut_off_until = 0.0
+        self.flows = Workflows(SERVICE, "http://cluster", patience_s=PATIENCE_S, attempts_max=2)
+        interpreter = Interpreter(simulation.history, simulation.shop, self.run_child, changed)
+
+        async def free(run):
+            return await interpreter.run(run)
+
+        async def limited(run):
+            return await interpreter.run(run)
+
+        self._workflows = {
+            "free": self.flows.workflow(free),
+            LIMITED: self.flows.workflow(at_once=simulation.at_once)(limited),
+        }
+
+    def workflow(self, gid):
+        return self._workflows[self.simulation.history.programs[gid].function]
+
+    async def run_child(self, gid):
+        while True:
+            try:
+                return await self.workflow(gid).run(gid)
+            except (NeedsAttention, Unavailable, OutcomeUnknown):
+                await asyncio.sleep(0.5)
+
+    async def open(self):
+        simulation = self.simulation
+        while not self.is_open:
+            urls = [f"http://{name}" for name in simulation.node_names]
+            transport = HttpTransport(simulation.random.sample(urls, len(urls)), "", PATIENCE_S)
+            for nodes in (transport._requests, transport._heartbeats):
+                nodes._http = nodes._io = Network(self)
+            try:
+                await self.flows.open(transport, World(simulation.shop))
+                self.is_open = True
+            except (Unavailable, OutcomeUnknown):
+                await asyncio.sleep(0.5)
+
+    async def close(self):
+        self.is_open = False
+        await self.flows.close()
+        self.kill()
+
+    def kill(self):
+        self.is_open, self.may_lose_claims = False, True
+        super().kill()
+
+
+class Network:
+    """The HTTP client and the clock of one worker."""
+
+    now = staticmethod(now)
+    sleep = staticmethod(asyncio.sleep)
+
+    def __init__(self, worker):
+        self._worker = worker
+        self._random = worker.simulation.random
+
+    async def request(self, method, url, *, timeout_s, headers, body):
+        name, _, path = url.removeprefix("http://").partition("/")
+        loop, node = asyncio.get_running_loop(), self._worker.simulation.cluster.nodes.get(name)
+        if node is None or node.process.died.done():
+            await asyncio.sleep(0.001)
+            return Reply(0, "connection refused", was_sent=False, is_unreachable=True)
+        reply = loop.create_future()
+
+        def receive(response):
+            if not reply.done():
+                reply.set_result(response)
+
+        async def serve():
+            self._transmit(self._worker, receive, await node.serve(f"/{path}", body))
+
+        self._transmit(node.process, lambda: loop.create_task(serve()))
+        timeout = loop.call_later(timeout_s, receive, Reply(0, "timed out"))
+        node.connections[receive] = self._worker
+        try:
+            return await reply
+        finally:
+            timeout.cancel()
+            del node.connections[receive]
+
+    def _transmit(self, receiver, deliver, *arguments):
+        random, delays_s = self._random, [self._random.uniform(0.0005, 0.004)]
+        if now() < self._worker.cut_off_until:
+            return
+        if now() < self._worker.lossy_until:
+            late_s = random.uniform(0, 3)
+            delays_s = random.choice((delays_s, delays_s, [late_s], [late_s / 10], [*delays_s, late_s], None))
+            if delays_s is None:  # the connection breaks
+                return self._reset(deliver, arguments)
+        for delay_s in delays_s:
+            asyncio.get_running_loop().call_later(delay_s, deliver, *arguments, context=receiver.context)
+
+    def _reset(self, deliver, arguments):
+        if arguments:
+            loop = asyncio.get_running_loop()
+            loop.call_later(0.01, deliver, Reply(0, "connection reset"), context=self._worker.context)
+
+    async def close(self):
+        pass
+
+
+class World(RealWorld):
+    def __init__(self, shop):
+        self.threads = Threads(shop)
+        self.post = shop.post
+
+    def unix_ms(self):
+        return UNIX_MS + round(now() * 1000)
+
+    async def close(self):
+        pass
+
+
+class Threads(StepThreads):
+    """A thread is two timers, which nothing cancels: one calls the function, and one reports its outcome."""
+
+    def __init__(self, shop):
+        super().__init__()
+        self._shop = shop
+
+    def _begin(self, step, function):
+        loop, ended = asyncio.get_running_loop(), Future()
+        ended.set_running_or_notify_cancel()
+
+        def call():
+            try:
+                loop.call_later(self._shop.duration_s(), ended.set_result, function())
+            except Exception as error:
+                loop.call_later(self._shop.duration_s(), ended.set_exception, error)
+
+        loop.call_later(self._shop.duration_s(), call, context=copy_context())
+        return ended
+
+
+class CheckedExecution(Execution):
+    """Checks each attempt of a step before it begins."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.process = PROCESS.get()
+
+    def attempt(self, attempts, action):
+        history, operation = self.process.simulation.history, attempts.operation
+        label = operation.context.get(LABEL) if operation.entry.type != "order" else ""
+        what = f"{self.gid} {'undo' if attempts.is_undo else 'step'} {operation.id} {label or ''}"
+        history.note(f"{what} begins on {self.process.name}")
+        if self.journal.is_closed:
+            history.fail("lost", f"{what} begins, although its worker knows that it has lost the workflow")
+        if self.replay.rollback is not None and not attempts.is_undo:
+            history.fail("cancel", f"{what} begins, although its worker knows of the rollback")
+        first = history.labels.setdefault((self.gid, operation.id), label)
+        if first != label and self.gid not in history.rewound:
+            history.fail("replay", f"{what} was {first} before")
+        return action()
