@@ -10,6 +10,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
@@ -24,7 +26,9 @@ from quorumlog import (
     SyncWorkflows,
     Workflows,
 )
+from quorumlog.workflows.attempts import Attempts
 from quorumlog.workflows.steps import StepThreads
+from tests.library.workflows.diary import Diary
 from tests.library.workflows.serving import coordinator_in_thread
 from tests.style.rules import ROOT
 
@@ -135,7 +139,7 @@ def test_who_waits_for_another_workflow_ends_with_its_own(url: str, kind: str) -
 
 def test_the_end_waits_for_no_step_that_waits_for_the_end(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("END_S_MAX", "CANCEL_S_MAX"):
-        monkeypatch.setattr(f"quorumlog.workflows.service.{limit}", 0.1)
+        monkeypatch.setattr(f"quorumlog.workflows.worker.{limit}", 0.1)
     flows = SyncWorkflows("q", url)
     begins, has_ended = threading.Event(), threading.Event()
 
@@ -188,7 +192,7 @@ def test_a_step_that_only_starts_a_workflow_keeps_its_slot(url: str, monkeypatch
 
     def start() -> bool:
         inner.start("started")
-        return flows.opened()._threads._places.locked()
+        return flows.opened().worker.world.threads._places.locked()
 
     @flows.workflow
     def outer(run: SyncRun) -> bool:
@@ -392,3 +396,80 @@ order.run("signalled")
 def test_a_second_signal_also_ends_the_process(url: str) -> None:
     command = [sys.executable, "-c", SIGNALLED, url]
     assert subprocess.run(command, cwd=ROOT, env=os.environ, timeout=30).returncode == 3
+
+
+def test_a_cancel_waits_for_a_step_in_a_thread_and_compensates_its_result(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flows, others, diary = SyncWorkflows("x", url), SyncWorkflows("x", url), Diary()
+    begins, is_stopped, stop = threading.Event(), threading.Event(), Attempts.stop
+    monkeypatch.setattr(Attempts, "stop", lambda *args, **kwargs: (stop(*args, **kwargs), is_stopped.set()))
+
+    def book(line: str) -> str:
+        begins.set()
+        assert is_stopped.wait(30)
+        return diary.write(line)
+
+    def trip(run: SyncRun) -> None:
+        run.step(book, "seat", undo=diary.strike)
+        run.step(diary.write, "never")
+
+    here, there = flows.workflow(trip), others.workflow(trip)
+    with flows, others:
+        result = here.submit("trip")
+        assert begins.wait(30)
+        there.cancel("trip")
+        assert isinstance(result.exception(timeout=30), RolledBack)
+    assert diary.lines == ["seat", "not seat (seat!)"]
+
+
+@pytest.mark.parametrize("kind", ["step", "helper", "function", "branch"])
+def test_a_cancel_rolls_a_child_back_first(url: str, kind: str) -> None:
+    flows, diary, waits = SyncWorkflows(f"y {kind}", url), Diary(), threading.Event()
+
+    @flows.workflow
+    def pack(run: SyncRun) -> None:
+        run.step(diary.write, "pack", undo=diary.strike)
+        waits.set()
+        run.event("never")
+
+    @flows.workflow
+    def order(run: SyncRun) -> None:
+        gid = f"parcel-{kind}"
+        run.step(diary.write, "order", undo=diary.strike)
+        {
+            "step": lambda: run.step(pack.run, gid),
+            "helper": lambda: run.step(lambda: pack.submit(gid).result()),
+            "function": lambda: pack.run(gid),
+            "branch": lambda: run.gather(lambda run: pack.run(gid)),
+        }[kind]()
+
+    with flows:
+        result = order.submit(f"parent-{kind}")
+        assert waits.wait(30)
+        order.cancel(f"parent-{kind}")
+        assert isinstance(result.exception(timeout=30), RolledBack)
+    assert diary.lines == ["order", "pack", "not pack (pack!)", "not order (order!)"]
+
+
+def test_a_step_inside_a_step_is_refused(url: str) -> None:
+    flows = SyncWorkflows("z", url)
+
+    @flows.workflow
+    def order(run: SyncRun) -> None:
+        run.step(lambda: run.step(double, 1))
+
+    with flows, pytest.raises(NeedsAttention, match="a step must not execute steps"):
+        order.submit("nested").result(timeout=30)
+
+
+def test_the_first_request_does_not_lend_its_context_to_workflows(url: str) -> None:
+    flows, tenant = SyncWorkflows("tenants", url), ContextVar("tenant", default="")
+
+    @flows.workflow
+    def order(run: SyncRun) -> str:
+        return tenant.get() + run.step(tenant.get)
+
+    tenant.set("first")
+    with closing(flows):
+        assert order.run("of-a-tenant") == ""

@@ -8,11 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog import Refused, RolledBack, Run, SyncRun, SyncWorkflows, Workflows
-from tests.coordinator.world import virtually
-from tests.library.workflows.world import Process, World
+from quorumlog import Refused, Run, SyncRun, SyncWorkflows, Workflows
+from tests.library.workflows.world import PATIENCE_S, World, outcome_of, virtually
 
-EVENTS_MAX = 60
 PAY = "http://wallet.example/pay"
 
 
@@ -47,12 +45,12 @@ class Shop:
 
     def workflows(self) -> tuple[Workflows, Callable]:
         """Return what one start of the program has."""
-        flows = Workflows("shop")
+        flows = Workflows("shop", patience_s=PATIENCE_S)
 
         @flows.workflow
         async def order(run: Run, second: str) -> list[str]:
             first = await run.transaction(self.connect, self.effect, "take", undo=self.undo)
-            await run.sleep(3)
+            await run.sleep(0.3)
             await run.post(PAY, {"euros": 3}, undo=f"{PAY}_back")
             other = await run.transaction(self.connect, self.effect, second, undo=self.undo)
             await run.step(self.tell)
@@ -65,12 +63,12 @@ class PlainShop(Shop):
     """The same without asyncio."""
 
     def workflows(self) -> tuple[Workflows, Callable]:
-        plain = SyncWorkflows("shop")
+        plain = SyncWorkflows("shop", patience_s=PATIENCE_S)
 
         @plain.workflow
         def order(run: SyncRun, second: str) -> list[str]:
             first = run.transaction(self.connect, self.effect, "take", undo=self.undo)
-            run.sleep(3)
+            run.sleep(0.3)
             run.post(PAY, {"euros": 3}, undo=f"{PAY}_back")
             other = run.transaction(self.connect, self.effect, second, undo=self.undo)
             run.step(self.tell)
@@ -80,22 +78,12 @@ class PlainShop(Shop):
         return flows, order._workflow.of(flows)
 
 
-async def run_and_continue(world: World, shop: Shop, second: str) -> object:
-    """Run an order in one process after the other, until one of them has its result."""
-    while True:
-        flows, order = shop.workflows()
-        async with Process(world, flows) as process:
-            result = await process.or_dies(order.run("order-1", second))
-            if not process.is_dead:
-                return result
-
-
-@pytest.mark.parametrize("kind", [Shop, PlainShop])
+@pytest.mark.parametrize("kind", [Shop, pytest.param(PlainShop, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("second", "result", "effects"),
     [
         ("send", ["take!", "send!", ""], ["take", "send"]),
-        ("no money", "no money", ["take", "undo take"]),
+        ("no money", "rolled back: no money", ["take", "undo take"]),
     ],
 )
 def test_each_effect_is_there_once_wherever_the_process_ends(
@@ -104,21 +92,18 @@ def test_each_effect_is_there_once_wherever_the_process_ends(
     ends_at = 0
     while True:
         world, shop = World(), kind(tmp_path / f"{ends_at}.db")
-        world.kill_at = ends_at
+        world.fault_at = ends_at
 
         @virtually
         async def test(world: World = world, shop: Shop = shop) -> None:
-            try:
-                found = await run_and_continue(world, shop, second)
-            except RolledBack as error:
-                found = error.reason
+            found = await outcome_of(world, shop.workflows, second)
             assert (found, shop.effects()) == (result, effects), world.events
 
         test()
-        calls = [(branch, op) for url, branch, op, _ in world.posts]
+        calls = [(params["branch_id"], params["op"]) for _, params, _ in world.posts]
         assert set(calls) == {("03", "action")} | ({("03", "compensate")} if second == "no money" else set())
         assert shop.told == 0 if second == "no money" else 1 <= shop.told <= 2
-        if world.kill_at is not None:  # it had no further event
+        if world.fault_at is not None:  # it had no further event
             break
         ends_at += 1
     assert ends_at > 20

@@ -6,11 +6,20 @@ import asyncio
 
 import pytest
 
-from quorumlog import RolledBack, Run, Workflows
-from quorumlog.workflows.journal import News
-from tests.coordinator.world import virtually
-from tests.library.workflows.test_execution import Diary, running
-from tests.library.workflows.world import Process, World
+from quorumlog import (
+    RolledBack,
+    Run,
+    Stopped,
+    Workflows,
+)
+from tests.library.workflows.diary import Diary, order_of
+from tests.library.workflows.world import (
+    Process,
+    World,
+    running,
+    until,
+    virtually,
+)
 
 
 async def ends_within(seconds: float, world: World, flows: Workflows, order) -> None:
@@ -50,7 +59,7 @@ async def test_it_does_not_wait_for_a_sleep_beside_a_step() -> None:
         await run.gather(lambda run: run.sleep(10**6), lambda run: run.step(asyncio.sleep, 0.5))
 
     await ends_within(1, world, flows, order)
-    assert "02.01/action sleep succeed" in world.steps("1")
+    assert "02.01 sleep done" in world.steps("1")
 
 
 @virtually
@@ -69,26 +78,19 @@ async def test_it_waits_for_a_step_beside_one_that_waits_for_workflows() -> None
         await run.gather(lambda run: run.step(pack_two), lambda run: run.step(asyncio.sleep, 0.5))
 
     await ends_within(1, world, flows, order)
-    assert world.steps("1") == ["02.01/action sleep succeed"]
+    assert world.steps("1") == ["02.01 sleep done"]
 
 
 @virtually
-async def test_a_heartbeat_response_does_not_interrupt_a_workflow_that_stores_its_end(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_heartbeat_response_does_not_interrupt_a_workflow_that_stores_its_end(world: World) -> None:
     """The coordinator has stored that the workflow stops, and tells so before it has answered."""
-    report = Process.report
-
-    async def report_slowly(*arguments: object) -> None:
-        await report(*arguments)
-        await asyncio.sleep(3)
 
     async def order(run: Run) -> None:
         await run.sleep(2)
         raise ZeroDivisionError
 
-    monkeypatch.setattr(Process, "report", report_slowly)
-    async with running(World(), order) as flow:
+    world.hooks["halt is stored"] = lambda _: asyncio.sleep(3)
+    async with running(world, order) as flow:
         with pytest.raises(ZeroDivisionError):
             await flow.run("1")
 
@@ -108,15 +110,14 @@ async def test_a_workflow_that_an_operator_has_ended_waits_for_no_other_one() ->
     async with Process(world, flows):
         ordered = asyncio.create_task(order.run("1"))
         await asyncio.sleep(5)
-        world.flows["1"].status, world.flows["1"].text = "failed", "it ends here"
+        await world.coordinator.stop("1", "ada")
         async with asyncio.timeout(5):
-            with pytest.raises(RolledBack, match="it ends here"):
+            with pytest.raises(Stopped, match="stopped by an operator"):
                 await ordered
 
 
 @virtually
-async def test_a_workflow_that_ends_while_an_operator_takes_it_away() -> None:
-    """It can be taken away again when it has been replayed."""
+async def test_a_workflow_that_an_operator_has_retried_can_still_be_cancelled() -> None:
     flows, world = Workflows("shop"), World()
     goes_on = asyncio.Event()
 
@@ -125,12 +126,11 @@ async def test_a_workflow_that_ends_while_an_operator_takes_it_away() -> None:
         await goes_on.wait()
         await run.sleep(10**6)
 
-    async with Process(world, flows) as process:
+    async with Process(world, flows):
         await order.start("1")
         await asyncio.sleep(5)
-        world.flows["1"].release()
+        await world.coordinator.retry("1", "ada")
         goes_on.set()
-        flows._hear(News(["1"], [], []), process)
         await asyncio.sleep(5)
         await order.cancel("1", "no need")
         async with asyncio.timeout(5):
@@ -146,13 +146,14 @@ async def test_who_also_ends_a_process_waits_until_that_has_ended() -> None:
     async def order(run: Run) -> None:
         await run.step(asyncio.sleep, 1)
 
+    await world.start()
     process = Process(world, flows)
     for start in "ab":
         await flows.open(process, process)
         await order.start(start)
         await asyncio.sleep(0.1)
         await asyncio.gather(flows.close(), flows.close())
-        assert world.steps(start) == ["01/action sleep succeed"]
+        assert world.steps(start) == ["01 sleep done"]
 
 
 @virtually
@@ -178,3 +179,43 @@ async def test_what_a_workflow_cancels_does_not_cancel_the_workflow() -> None:
         with pytest.raises(RuntimeError, match="what it awaited was cancelled"):
             await flow.run("1")
     assert diary.lines == ["a", "b"]
+
+
+@virtually
+async def test_a_process_that_ends_still_stores_what_its_steps_have_returned(
+    world: World, diary: Diary
+) -> None:
+    world.hooks["done"] = lambda _: asyncio.sleep(1)
+    async with running(world, order_of(diary, "a", "b")) as order:
+        await order.start("1")
+        await until(lambda: diary.lines)
+    async with running(world, order_of(diary, "a", "b")) as order:
+        assert await order.run("1") == "done"
+    assert diary.lines == ["a", "b"]
+
+
+@virtually
+async def test_a_process_that_ends_waits_for_no_coordinator_that_is_down(world: World) -> None:
+    world.hooks["leave"] = lambda _: asyncio.sleep(10**6)
+    async with asyncio.timeout(5):
+        async with Process(world, Workflows("shop")):
+            pass
+
+
+@virtually
+async def test_a_process_that_ends_begins_no_workflow_that_another_one_leaves(world: World) -> None:
+    async def order(run: Run, seconds: int) -> None:
+        await run.step(asyncio.sleep, seconds)
+        await run.event("never")
+
+    async def leave_soon() -> None:
+        async with running(world, order) as other:
+            await other.start("left", 1)
+            await asyncio.sleep(0.05)
+
+    async with running(world, order) as flow:
+        await flow.start("slow", 2)
+        leaving = asyncio.create_task(leave_soon())
+        await asyncio.sleep(0.1)  # both steps are under way
+    assert leaving.done()
+    assert world.state("left").starts == 1

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from quorumlog import Run, Workflows
-from tests.coordinator.world import virtually
-from tests.library.workflows.world import Process, World
+from tests.library.workflows.world import Process, World, virtually
 
 
 @virtually
@@ -19,7 +18,7 @@ async def test_a_workflow_leaves_the_queue_when_another_one_waits_for_it() -> No
 
     @flows.workflow
     async def order(run: Run) -> str:
-        await run.step(pack.start, "first in line")
+        await run.step(pack.start, "first-in-line")
         await run.step(pack.start, "parcel")
         await run.sleep(1)
         return await run.step(pack.run, "parcel")
@@ -50,7 +49,7 @@ async def test_a_workflow_comes_from_a_dead_process_to_one_that_waits_for_it() -
         await pack.start("parcel")
         ordered = asyncio.create_task(order.run("1"))
         await asyncio.sleep(1)
-        await process.die()
+        process.kill()
         assert await ordered == "packed"
 
 
@@ -70,7 +69,7 @@ async def test_the_end_of_a_process_does_not_wait_for_who_only_waits() -> None:
         await order.start("1")
         await asyncio.sleep(1)
         began = asyncio.get_running_loop().time()
-    assert asyncio.get_running_loop().time() == began
+    assert asyncio.get_running_loop().time() - began < 0.01
 
 
 @virtually

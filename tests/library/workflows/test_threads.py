@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 
 from quorumlog import Run, Workflows
-from quorumlog.workflows import service, steps
-from quorumlog.workflows.execution import Gone
-from quorumlog.workflows.service import _LoopWorld
+from quorumlog.workflows import steps, worker
+from quorumlog.workflows.signals import Gone
 from quorumlog.workflows.threads import Waiting, in_thread
+from quorumlog.workflows.world import RealWorld
 from tests.library.workflows.world import Process, World
 
 
@@ -31,7 +31,7 @@ async def test_a_function_that_computes_learns_at_its_next_steps_that_it_was_can
                 raised.append(type(error))
         loop.call_soon_threadsafe(has_ended.set)
 
-    task = asyncio.create_task(in_thread(function, _LoopWorld(None, steps.StepThreads()).listen))
+    task = asyncio.create_task(in_thread(function, RealWorld(None).listen))
     await computes.wait()
     task.cancel()
     await asyncio.wait([task])
@@ -84,14 +84,17 @@ async def test_who_waits_for_a_slot_when_the_process_ends_does_not_begin(
 
 
 async def test_a_second_ctrl_c_waits_for_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "CANCEL_S_MAX", 0.01)
+    monkeypatch.setattr(worker, "CANCEL_S_MAX", 0.01)
     flows, begins, goes_on = Workflows("shop"), threading.Event(), threading.Event()
 
     @flows.workflow
     async def order(run: Run) -> None:
         await run.step(lambda: begins.set() or goes_on.wait())
 
-    await flows.open(Process(World(), flows), _LoopWorld(None, steps.StepThreads()))
+    world, real = World(), RealWorld(None)
+    monkeypatch.setattr(real, "close", Process(world, flows).close)
+    await world.start()
+    await flows.open(Process(world, flows), real)
     await order.start("1")
     await asyncio.to_thread(begins.wait)
     closing = asyncio.create_task(flows.close())

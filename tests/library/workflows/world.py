@@ -1,139 +1,242 @@
-"""Processes of a service that run workflows, on virtual time and with a journal in memory.
+"""Workers and a real coordinator in one process, on virtual time.
 
-Each step, and each request to the journal, has one event at its beginning, and one when it has taken effect
-but nobody knows this yet. A test can end a process at any event.
+Each step, and each batch of a worker's commands, has one event at its beginning, and one when it has taken
+effect but the worker does not know this yet. A test can inject a fault at any event.
+
+    call begins, call is done    a step or a compensation
+    NAME, NAME is stored         a batch. NAME is a command (start, claim), the kind of an entry (begun, done),
+                                 a status (succeed, failed), or halt. One batch may have several names
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+import functools
+import inspect
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass, field, replace
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from quorumlog import Workflows
-from quorumlog.errors import Rejected
+import pytest
+
+from coordinator.api.answers import answer_error
+from coordinator.api.app import Settings, api_routes
+from coordinator.api.messages import Request
+from coordinator.errors import CoordinatorError
+from coordinator.storage import encoding, keys, workflows
+from coordinator.testing.cluster import UNIX_MS
+from quorumlog import OutcomeUnknown, RolledBack, Unavailable, Workflows
 from quorumlog.http import Reply
-from quorumlog.workflows.journal import (
-    NO_LIMITS,
-    Busy,
-    Claim,
-    Ended,
-    Found,
-    Limits,
-    News,
-    Replaced,
-    Step,
-    Times,
-)
+from quorumlog.workflows.blocking import _as_coroutine
+from tests.coordinator import world as coordinator_world
+from tests.library.workflows.diary import Diary
 
-PATIENCE_S = 5.0
+PATIENCE_S = 2.0
+TEST_S_MAX = 600
+"""Heartbeats never end, so a test that hangs would run forever."""
+BODY_BYTES_MAX = 1 << 20
 
 
-@dataclass
-class Flow:
-    """What the coordinator knows of a workflow."""
+def virtually(test):
+    """Run an asynchronous test on virtual time. It fails if it hangs, or if a callback raises."""
 
-    function: str
-    arguments: str
-    status: str = "submitted"
-    text: str = ""
-    trouble: str = ""
-    process: Process | None = None
-    claim: int = 0
-    start: int = 0
-    steps: list[Step] = field(default_factory=list)
-    tried: set[Process] = field(default_factory=set)
-    is_stopped: bool = False
-    events: dict[str, str] = field(default_factory=dict)
+    @functools.wraps(test)
+    async def bounded(*args, **kwargs) -> None:
+        problems = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: problems.append(context))
+        async with asyncio.timeout(TEST_S_MAX):
+            await test(*args, **kwargs)
+        assert not [each for each in problems if "handle" in each]
 
-    def release(self) -> None:
-        """Take it away from its process, as operators do."""
-        self.process, self.trouble, self.is_stopped = None, "", False
-        self.tried.clear()
-        self.claim += 1
+    return coordinator_world.virtually(bounded)
+
+
+def with_a_fault_anywhere(test):
+    """Run `test(world, diary, ...)` without a fault, and in the slow tests with each fault at each event."""
+
+    def run(fault: str, **arguments) -> None:
+        at = 0
+        while True:
+            world = World()
+            world.fault, world.fault_at = fault, at if fault else None
+            try:
+                virtually(test)(world, Diary(), **arguments)
+            except BaseException as error:
+                error.add_note(f"with the fault {fault!r} at event {at} of {world.events}")
+                raise
+            if not fault or world.fault_at is not None:  # it had no further event
+                return
+            at += 1
+
+    names = ["fault", *[*inspect.signature(test).parameters][2:]]
+    run.__signature__ = inspect.Signature([inspect.Parameter(name, 1) for name in names])
+    faults = [pytest.param(fault, marks=pytest.mark.slow) for fault in ("crash", "shutdown", "loss")]
+    return pytest.mark.parametrize("fault", [pytest.param("", id="no fault"), *faults])(run)
 
 
 class World:
-    """The coordinator, and the events of all processes."""
+    """The coordinator, which starts with the first worker, and the events of all workers."""
 
     def __init__(self) -> None:
-        self.flows: dict[str, Flow] = {}
+        self.cluster = coordinator_world.World()
         self.events: list[str] = []
-        self.kill_at: int | str | None = None
+        self.fault = "crash"
+        """Or a graceful "shutdown" of the worker, or the "loss" of a request or of its response."""
+        self.fault_at: int | str | None = None
         """The number of an event, or its name for its first occurrence."""
+        self.hooks: dict[str, Callable[[Process], Awaitable[object]]] = {}
+        """Awaited at each event of this name, and before each `poll` and `leave`. They may delay or fail it."""
         self.answers: dict[str, list[Reply]] = {}
         """Those of other services, by URL. The last one is repeated."""
-        self.posts: list[tuple[str, str, str, str]] = []
+        self.posts: list[tuple[str, Mapping[str, str], str]] = []
+        self.batches: list[list[dict]] = []
+
+    async def start(self) -> None:
+        if not self.cluster.nodes:
+            await self.cluster.__aenter__()
+            self.node = self.cluster.living
+            self.coordinator = self.node.coordinator
+            routes = api_routes(self.coordinator, Settings(check_url=lambda url: None))
+            self._handlers = {route.path: route.handler for route in routes}
+
+    async def request(self, route: str, body: str) -> Reply:
+        path = f"/v1/workflows/{route}"
+        if len(body.encode()) > BODY_BYTES_MAX:
+            return Reply(413, '{"error": "the request is too large"}')
+        try:
+            response = await self._handlers[path](Request("POST", path, body=body.encode()))
+        except CoordinatorError as error:
+            response = answer_error(error, path)
+        return Reply(response.status, response.body.decode())
+
+    def backup(self) -> dict:
+        return dict(self.cluster.disk.items)
+
+    async def restore(self, backup: dict) -> None:
+        self.node.is_cut_off = True
+        await self.node.stop()
+        self.cluster = coordinator_world.World(cluster="restored")
+        self.cluster.disk.items = dict(backup)
+        self.cluster.disk.revision = max(item.revision for item in backup.values())
+        await self.start()
+        await self.coordinator.resume("ada")
+
+    async def send(self, gid: str, event: str, value: object = None) -> None:
+        await self.coordinator.workflows.send(gid, event, json.dumps(value))
+
+    async def cancel(self, gid: str) -> None:
+        await self.coordinator.roll_back(gid, "ada", cause="cancelled")
+
+    async def attention(self, gid: str) -> str:
+        return self.coordinator.attention(await self.coordinator.get(gid))
+
+    async def status(self, gid: str) -> str | None:
+        found = await self.coordinator.get(gid)
+        return found and found.status.value
+
+    def state(self, gid: str) -> workflows.Run:
+        return self.coordinator.workflows.index.find(gid)[1]
+
+    def journal(self, gid: str, *kinds: str) -> list[dict]:
+        """Return the entries of these kinds."""
+        prefix = f"{keys.group(gid)}journal/"
+        chunks = self.cluster.disk.range(prefix, prefix + "~")
+        return [entry for item in chunks for entry in encoding.decode(item.value) if entry["kind"] in kinds]
 
     def steps(self, gid: str) -> list[str]:
-        """Return what the journal has, in its order."""
-        return [f"{step.branch}/{step.op} {step.name} {step.status}" for step in self.flows[gid].steps]
+        """Return the outcomes in a journal."""
+        found = self.journal(gid, "done", "refused", "undone")
+        return [f"{entry['id']} {entry['name']} {entry['kind']}" for entry in found]
 
 
 class Process:
-    """One start of a program. Implements `Journal` and the `World` of the engine."""
+    """One start of a worker. It is its `Transport` and its `World`."""
 
     def __init__(self, world: World, flows: Workflows) -> None:
         self._world = world
         self.flows = flows
         self.is_dead = False
-        self._death = asyncio.Event()
-        self.seen_s = 0.0
+        self.is_cut_off = False
+        self.clock_behind_ms = 0
+        self._ending: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Process:
+        await self._world.start()
         await self.flows.open(self, self)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self.is_dead:
-            await self.die()
-        else:
-            await self.flows.close()
+        await (self._ending or self.flows.close())
 
-    async def die(self) -> None:
+    def kill(self) -> None:
         """End the process at once: whatever it does has no effect any more."""
-        self.is_dead = True
-        tasks = [task for task in (self.flows._renewal, *self.flows._tasks.values()) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-    async def or_dies(self, work: Awaitable[Any]) -> Any:
-        """Return the result of `work`; None if the process ends first."""
-        task = asyncio.ensure_future(work)
-        death = asyncio.create_task(self._death.wait())
-        await asyncio.wait([task, death], return_when=asyncio.FIRST_COMPLETED)
-        death.cancel()
         if not self.is_dead:
-            return await task
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-        return None
+            self.is_dead = True
+            self._ending = asyncio.create_task(self.flows.worker._leave())
 
-    async def _happens(self, event: str) -> None:
+    async def or_ends(self, work: Awaitable[Any]) -> Any:
+        """Return the result of a call of a workflow; None if the process ends first."""
+        try:
+            return await work
+        except RuntimeError:
+            if not self.has_ended:
+                raise
+
+    @property
+    def has_ended(self) -> bool:
+        return self._ending is not None
+
+    async def _happens(self, *names: str, is_request: bool = False) -> None:
         world = self._world
         if not self.is_dead:
-            world.events.append(event)
-            if world.kill_at in (len(world.events) - 1, event):
-                world.kill_at = None
-                self.is_dead = True
-                self._death.set()
+            world.events.append(", ".join(names))
+            if world.fault_at in (len(world.events) - 1, *names):
+                world.fault_at = None
+                if world.fault == "crash":
+                    self.kill()
+                elif world.fault == "shutdown":
+                    self._ending = asyncio.create_task(self.flows.close())
+                elif is_request:
+                    raise OutcomeUnknown("", "no answer")
+        await self._hook(*names)
+
+    async def _hook(self, *names: str) -> None:
+        for name in names:
+            if name in self._world.hooks and not self.is_dead:
+                await self._world.hooks[name](self)
         if self.is_dead:
             await asyncio.Event().wait()
 
-    @property
-    def _is_alive(self) -> bool:
-        return asyncio.get_running_loop().time() - self.seen_s <= PATIENCE_S
+    async def post(self, *arguments: Any) -> Reply:
+        """Both protocols have a method of this name."""
+        return await (self._request if isinstance(arguments[1], str) else self._call_service)(*arguments)
 
-    # The world of the engine
+    async def close(self) -> None: ...
+
+    # The transport
+
+    async def _request(self, route: str, body: str, gid: str = "") -> Reply:
+        if self.is_cut_off or (self.is_dead and route == "leave"):
+            raise Unavailable(gid, "no node answers")
+        if route == "batch":
+            self._world.batches.append(commands := json.loads(body)["commands"])
+            names = [*dict.fromkeys(name for command in commands for name in _names(command))]
+            await self._happens(*names, is_request=True)
+            reply = await asyncio.shield(self._world.request(route, body))
+            await self._happens(*(f"{name} is stored" for name in names), is_request=True)
+        else:
+            await self._hook(route)
+            reply = await self._world.request(route, body)
+        if self.is_cut_off or reply.status in (423, 503):
+            raise OutcomeUnknown(gid, reply.text)
+        return reply
+
+    # The world
 
     def unix_ms(self) -> int:
-        return 1_700_000_000_000 + round(asyncio.get_running_loop().time() * 1000)
-
-    async def sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        return UNIX_MS + round(asyncio.get_running_loop().time() * 1000) - self.clock_behind_ms
 
     async def call(self, function: Callable[[], Any]) -> Any:
         await self._happens("call begins")
@@ -145,108 +248,66 @@ class Process:
     async def listen(self, thread: Future[Any]) -> Any:
         return thread.result()  # virtual time stands still until it is in a step
 
-    async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
+    async def _call_service(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
         await self._happens("call begins")
-        self._world.posts.append((url, params["branch_id"], params["op"], payload))
+        self._world.posts.append((url, params, payload))
         answers = self._world.answers.get(url, [Reply(200, "")])
         reply = answers.pop(0) if len(answers) > 1 else answers[0]
         await self._happens("call is done")
         return reply
 
-    # The journal
+    def stop_steps(self) -> None: ...
 
-    async def begin(self, gid: str, function: str, arguments: str, limits: Limits = NO_LIMITS) -> Found:
-        await self._happens("begin")
-        flow = self._world.flows.setdefault(gid, Flow(function, arguments))
-        if (flow.function, flow.arguments) != (function, arguments):
-            raise Rejected(gid, "another function, or other arguments")
-        return await self.claim(gid)
 
-    async def claim(self, gid: str) -> Found:
-        await self._happens("claim")
-        flow = self._world.flows[gid]
-        if flow.status in ("succeed", "failed"):
-            return Ended(flow.status == "succeed", flow.text)
-        if flow.is_stopped or self in flow.tried:
-            return Busy(flow.trouble)
-        if flow.process is not self:
-            if flow.process is not None and flow.process._is_alive:
-                return Busy()
-            flow.process, flow.claim, flow.start = self, flow.claim + 1, flow.start + 1
-        found = Claim(
-            gid,
-            flow.claim,
-            flow.start,
-            flow.function,
-            flow.arguments,
-            [*flow.steps],
-            flow.text,
-            flow.status == "aborting",
-        )
-        await self._happens("claimed")
-        return found
+def _names(command: dict) -> list[str]:
+    names = [entry["kind"] for entry in command.get("entries", ())]
+    names += filter(None, (command.get("status"), command.get("halt") and "halt"))
+    return names or [command["do"]]
 
-    def _flow(self, claim: Claim) -> Flow:
-        flow = self._world.flows[claim.gid]
-        if flow.claim != claim.number or flow.process is not self:
-            raise Replaced
-        return flow
 
-    async def store(self, claim: Claim, step: Step, times: Times) -> int:
-        await self._happens("store")
-        flow = self._flow(claim)
-        assert (step.branch, step.op) not in {(known.branch, known.op) for known in flow.steps}
-        flow.steps.append(replace(step, revision=len(flow.steps) + 1))
-        if step.kind == "event":
-            flow.events.pop(step.name, None)  # it is delivered only once
-        await self._happens("stored")
-        return len(flow.steps)
+def worker_with(function: Callable, service: str = "shop", **limits: int):
+    """Return a worker and its only workflow. One defined with `def` runs as in `SyncWorkflows`."""
+    flows = Workflows(service, patience_s=PATIENCE_S)
+    function = function if inspect.iscoroutinefunction(function) else _as_coroutine(function)
+    return flows, flows.workflow(**limits)(function)
 
-    async def end(self, claim: Claim, status: str, text: str) -> None:
-        await self._happens(status)
-        flow = self._flow(claim)
-        flow.status, flow.text, flow.trouble = status, text, ""
-        if status != "aborting":
-            flow.process = None
-        await self._happens(f"{status} is stored")
 
-    async def report(self, claim: Claim, trouble: str, stop: str = "") -> None:
-        flow = self._flow(claim)
-        flow.trouble = trouble
-        if stop:
-            flow.process, flow.is_stopped = None, stop == "everywhere"
-            flow.tried.add(self)
+@asynccontextmanager
+async def running(world: World, function: Callable, **options) -> AsyncIterator[Any]:
+    """Run a worker with one workflow, and yield that. Its attribute `process` is the worker's."""
+    flows, workflow = worker_with(function, **options)
+    async with Process(world, flows) as workflow.process:
+        yield workflow
 
-    async def renew(self, waits: Iterable[str], own: Sequence[str] = (), *, wait: bool = True) -> News:
-        if self.is_dead:
-            await asyncio.Event().wait()
-        self.seen_s = asyncio.get_running_loop().time()
-        flows = {
-            gid: flow for gid, flow in self._world.flows.items() if flow.status in ("submitted", "aborting")
-        }
-        closed = {gid for gid, flow in flows.items() if flow.is_stopped or self in flow.tried}
-        free = [
-            gid
-            for gid, flow in flows.items()
-            if gid not in closed and not (flow.process and flow.process._is_alive)
-        ]
-        ended = [gid for gid in (*waits, *own) if gid not in flows or gid in closed]
-        ended += [gid for gid in own if gid in flows and flows[gid].process not in (None, self)]
-        events = [(gid, name) for gid, flow in flows.items() if flow.process is self for name in flow.events]
-        if wait and not (free or events or ended):
-            await asyncio.sleep(1)
-        return News(free, events, ended)
 
-    async def send(self, gid: str, event: str, data: str) -> None:
-        self._world.flows[gid].events[event] = data
+async def run_for(seconds: float, world: World, function: Callable, *arguments: object) -> None:
+    """Start the workflow "1" in a worker that ends after a while."""
+    async with running(world, function) as flow:
+        await flow.process.or_ends(flow.start("1", *arguments))
+        await asyncio.sleep(seconds)
 
-    async def cancel(self, gid: str, reason: str) -> None:
-        flow = self._world.flows[gid]
-        flow.status, flow.text = "aborting", f"cancelled: {reason}"
-        flow.release()
 
-    async def event(self, claim: Claim, event: str) -> str | None:
-        return self._flow(claim).events.get(event)
+async def outcome(world: World, function: Callable, *arguments: object) -> object:
+    """Run the workflow "1" in one worker after the other. Return its result, or why it was rolled back."""
+    return await outcome_of(world, lambda: worker_with(function), *arguments)
 
-    async def leave(self) -> None:
-        self.seen_s = -PATIENCE_S - 1
+
+async def outcome_of(world: World, start: Callable[[], tuple[Workflows, Any]], *arguments: object) -> object:
+    """Like `outcome`. `start` returns a new worker and the workflow to run."""
+    while True:
+        flows, workflow = start()
+        async with Process(world, flows) as process:
+            while not process.has_ended:
+                try:
+                    with suppress(OutcomeUnknown):
+                        result = await process.or_ends(workflow.run("1", *arguments))
+                        if not process.has_ended:
+                            return result
+                except RolledBack as error:
+                    return f"rolled back: {error.reason}"
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Let virtual time pass until a condition holds."""
+    while not condition():  # noqa: ASYNC110
+        await asyncio.sleep(0.05)

@@ -1,0 +1,207 @@
+"""Ordinary Python around steps: asyncio's combinators, context variables and steps inside steps."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+
+import pytest
+
+from quorumlog import (
+    NeedsAttention,
+    Refused,
+    Run,
+)
+from tests.library.workflows.diary import Diary, refuse
+from tests.library.workflows.world import (
+    World,
+    outcome,
+    running,
+    virtually,
+    with_a_fault_anywhere,
+)
+
+
+def customer(diary: Diary, run: Run):
+    """Return a function of two steps. Later customers are faster, so they overtake the earlier ones."""
+
+    async def page(name: str, number: int) -> str:
+        await asyncio.sleep({"a": 0.9, "b": 0.5, "c": 0.2}[name])
+        return diary.write(f"{name}{number}")
+
+    async def pages(name: str) -> list[str]:
+        return [name, await run.step(page, name, 1), await run.step(page, name, 2)]
+
+    return pages
+
+
+async def with_gather(pages) -> list:
+    return await asyncio.gather(*map(pages, "abc"))
+
+
+async def with_nested_gather(pages) -> list:
+    async def two() -> list:
+        return await asyncio.gather(pages("a"), asyncio.wait_for(pages("b"), 100))
+
+    first, last = await asyncio.gather(two(), pages("c"))
+    return [*first, last]
+
+
+async def with_task_group(pages) -> list:
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(pages(name)) for name in "abc"]
+    return [task.result() for task in tasks]
+
+
+async def with_wait(pages) -> list:
+    pending, found = [asyncio.create_task(pages(name)) for name in "abc"], []
+    while pending:
+        done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        found += [task.result() for task in done]
+    return found
+
+
+async def with_semaphore(pages) -> list:
+    slots = asyncio.Semaphore(2)
+
+    async def limited(name: str) -> list:
+        async with slots:
+            return await pages(name)
+
+    return await asyncio.gather(*map(limited, "abc"))
+
+
+async def with_a_task_beside_the_function(pages) -> list:
+    first = asyncio.create_task(pages("a"))
+    return [await pages("b"), await pages("c"), await first]
+
+
+async def with_tasks_that_start_tasks(pages) -> list:
+    async def two(first: str, second: str) -> list:
+        return [await asyncio.wait_for(pages(first), 100), await asyncio.wait_for(pages(second), 100)]
+
+    (a, _), (c, b) = await asyncio.gather(two("a", "a"), two("c", "b"))
+    return [a, b, c]
+
+
+async def with_as_completed(pages) -> list:
+    return [await each for each in asyncio.as_completed([pages(name) for name in "abc"])]
+
+
+@pytest.mark.parametrize(
+    "combine",
+    [
+        with_gather,
+        with_nested_gather,
+        with_task_group,
+        with_wait,
+        with_semaphore,
+        with_a_task_beside_the_function,
+        with_tasks_that_start_tasks,
+        with_as_completed,
+    ],
+)
+@with_a_fault_anywhere
+async def test_each_task_gets_the_results_of_its_own_steps(world: World, diary: Diary, combine) -> None:
+    async def order(run: Run) -> list:
+        found = await combine(customer(diary, run))
+        await run.sleep(0.1)
+        return sorted(found)
+
+    assert await outcome(world, order) == [[name, f"{name}1!", f"{name}2!"] for name in "abc"]
+
+
+@with_a_fault_anywhere
+async def test_a_race_of_tasks_has_the_same_winner_in_a_replay(world: World, diary: Diary) -> None:
+    async def order(run: Run) -> str:
+        tasks = {
+            asyncio.create_task(run.sleep(30)): "timer",
+            asyncio.create_task(run.step(diary.write_slowly, "a")): "step",
+        }
+        (done,), (pending,) = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        pending.cancel()
+        await run.step(diary.write, tasks[done])
+        await run.sleep(1)
+        return tasks[done]
+
+    assert await outcome(world, order) == "step"
+    assert diary.once == ["a", "step"]
+
+
+@pytest.mark.parametrize("limit", ["wait_for", "timeout"])
+@with_a_fault_anywhere
+async def test_a_step_that_has_timed_out_is_compensated(world: World, diary: Diary, limit: str) -> None:
+    async def order(run: Run) -> None:
+        paying = run.step(diary.write_slowly, "pay", undo=diary.strike)
+        try:
+            if limit == "wait_for":
+                await asyncio.wait_for(paying, 0.5)
+            else:
+                async with asyncio.timeout(0.5):
+                    await paying
+        except TimeoutError:
+            await run.step(diary.write, "tell")
+        raise Refused("too slow")
+
+    assert await outcome(world, order) == "rolled back: too slow"
+    assert diary.standing == {"tell"}
+
+
+@pytest.mark.parametrize("combine", [with_gather, with_task_group])
+@with_a_fault_anywhere
+async def test_a_refusal_in_a_task_rolls_all_tasks_back(world: World, diary: Diary, combine) -> None:
+    async def order(run: Run) -> None:
+        async def book(line: str) -> None:
+            await run.step(diary.write if line == "b" else diary.write_slowly, line, undo=diary.strike)
+            await (run.step(refuse) if line == "b" else run.step(diary.write, line * 2, undo=diary.strike))
+
+        await combine(book)
+
+    assert await outcome(world, order) == "rolled back: no"
+    assert not diary.standing
+
+
+@with_a_fault_anywhere
+async def test_a_workflow_goes_on_after_a_refusal_in_a_task_group(world: World, diary: Diary) -> None:
+    async def order(run: Run) -> str:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(run.step(asyncio.sleep, 20))
+                group.create_task(run.event("never", timeout_s=20))
+                group.create_task(run.step(refuse))
+        except* Refused:
+            await run.step(diary.write, "fallback")
+        await run.sleep(1)
+        return "done"
+
+    assert await outcome(world, order) == "done"
+    assert diary.once == ["fallback"]
+
+
+@virtually
+async def test_a_step_inside_a_step_is_refused_in_the_first_run(world: World, diary: Diary) -> None:
+    async def pay(run: Run) -> None:
+        await run.step(diary.write, "a")
+
+    async def order(run: Run) -> None:
+        await run.step(pay, run)
+
+    with pytest.raises(NeedsAttention, match="a step must not execute steps"):
+        await outcome(world, order)
+    assert not diary.lines
+
+
+@virtually
+async def test_a_workflow_has_the_context_of_its_worker_and_not_of_its_caller(world: World) -> None:
+    tenant = contextvars.ContextVar("tenant")
+
+    async def order(run: Run) -> list[str]:
+        found = [tenant.get(), await run.step(tenant.get)]
+        tenant.set(run.id)
+        return [*found, await run.step(tenant.get)]
+
+    tenant.set("worker")
+    async with running(world, order) as flow:
+        tenant.set("caller")
+        for gid in "12":
+            assert await flow.run(gid) == ["worker", "worker", gid]

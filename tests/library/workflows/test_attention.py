@@ -1,0 +1,156 @@
+"""A workflow that cannot go on needs attention, with the reason, for as long as that lasts."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from coordinator.workflows import machine
+from quorumlog import (
+    NeedsAttention,
+    RolledBack,
+    Run,
+    Workflows,
+)
+from tests.library.workflows.diary import Diary, order_of
+from tests.library.workflows.world import (
+    Process,
+    World,
+    outcome,
+    run_for,
+    running,
+    until,
+    virtually,
+)
+
+
+@pytest.mark.parametrize("innocents", [0, 3])
+@virtually
+async def test_a_workflow_that_kills_its_workers_is_set_aside_and_no_other(
+    world: World, innocents: int
+) -> None:
+    is_fixed = False
+
+    async def work(gid: str) -> None:
+        await asyncio.sleep(0.1 if gid == "killer" else 1)
+        if gid == "killer" and not is_fixed:
+            flow.process.kill()
+
+    async def order(run: Run) -> None:
+        await run.step(work, run.id)
+
+    gids = ["killer", *(f"innocent-{number}" for number in range(innocents))]
+    for deaths in range(10):
+        async with running(world, order) as flow:
+            if not deaths:
+                await asyncio.gather(*map(flow.start, gids))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(until(lambda: flow.process.is_dead), 10)
+            if not flow.process.is_dead:
+                break
+    assert "workers in a row have died" in await world.attention("killer")
+    assert [await world.status(gid) for gid in gids[1:]] == ["succeed"] * innocents
+    is_fixed = True
+    await world.coordinator.retry("killer", "ada")
+    async with running(world, order) as flow:
+        await flow.run("killer")
+
+
+@virtually
+async def test_a_workflow_that_only_waits_survives_any_number_of_crashes(world: World) -> None:
+    async def order(run: Run) -> object:
+        return await run.event("paid")
+
+    for starts in range(1, machine.EXPIRIES_MAX + 3):
+        async with running(world, order) as flow:
+            await flow.start("1")
+            await until(lambda: world.state("1").starts == starts)  # noqa: B023
+            await asyncio.sleep(0.5)
+            flow.process.kill()
+    await world.send("1", "paid", 3)
+    assert await outcome(world, order) == 3
+
+
+@pytest.mark.parametrize("cause", ["failing step", "bug"])
+@virtually
+async def test_attention_ends_when_corrected_code_goes_on(world: World, diary: Diary, cause: str) -> None:
+    async def order(run: Run) -> None:
+        if cause == "bug" and diary.errors:
+            raise ZeroDivisionError
+        if cause != "bug":
+            await run.step(diary.write, "a")
+        await run.event("paid")
+
+    diary.errors["a"] = [OSError("down")] * 100
+    await run_for(1 if cause == "bug" else 17, world, order)
+    assert await world.attention("1")
+    diary.errors.clear()
+    await run_for(1, world, order)
+    assert await world.attention("1") == ""
+
+
+@virtually
+async def test_a_retry_by_an_operator_skips_the_backoff(world: World, diary: Diary) -> None:
+    diary.errors["a"] = [OSError("down")] * 6
+    async with running(world, order_of(diary, "a")) as order:
+        await order.start("1")
+        await until(lambda: len(diary.lines) == 6)
+        await world.coordinator.retry("1", "ada")
+        assert await asyncio.wait_for(order.run("1"), 2) == "done"
+
+
+@virtually
+async def test_a_request_that_the_coordinator_refuses_is_not_repeated(
+    world: World, diary: Diary, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(machine, "JOURNAL_BYTES_MAX", 500)
+    with pytest.raises(NeedsAttention, match="the coordinator has refused a request: its journal would have"):
+        await outcome(world, order_of(diary, "a", "b", "c"))
+    assert "Split the workflow" in await world.attention("1")
+    assert len(world.batches) < 10
+
+
+@virtually
+async def test_a_replay_that_waits_for_its_function_needs_attention_meanwhile(world: World) -> None:
+    goes_on = asyncio.Event()
+
+    async def order(run: Run) -> None:
+        await goes_on.wait()
+        await run.event("paid")
+
+    goes_on.set()
+    await run_for(0.1, world, order)
+    goes_on.clear()
+    async with running(world, order):
+        await asyncio.sleep(12)
+        assert "its replay waits for the function to come to step 01" in await world.attention("1")
+        goes_on.set()
+        await asyncio.sleep(2)
+        assert await world.attention("1") == ""
+
+
+@pytest.mark.parametrize("queues", [1, 2])
+@virtually
+async def test_parents_that_hold_all_slots_of_their_children_need_attention(
+    world: World, queues: int
+) -> None:
+    flows = Workflows("shop")
+
+    @flows.workflow(at_once=2 // queues)
+    async def walk(run: Run, depth: int) -> None:
+        await run.step((walk if queues == 1 else visit).run, f"{depth + 1}", depth + 1)
+
+    @flows.workflow(at_once=1)
+    async def visit(run: Run, depth: int) -> None:
+        await run.step(walk.run, f"{depth + 1}", depth + 1)
+
+    async with Process(world, flows):
+        await walk.start("1", 1)
+        await asyncio.sleep(5)
+        assert "it waits for a slot of walk" in await world.attention("3")
+        await walk.cancel("1")
+        with pytest.raises(RolledBack):
+            await walk.run("1", 1)
+    assert [await world.status(gid) for gid in "123"] == ["failed"] * 3

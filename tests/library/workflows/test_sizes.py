@@ -1,0 +1,114 @@
+"""Many workflows, and large ones, within the limits of requests and responses."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from quorumlog import (
+    NeedsAttention,
+    RolledBack,
+    Run,
+)
+from tests.library.workflows.diary import Diary, order_of
+from tests.library.workflows.world import (
+    PATIENCE_S,
+    World,
+    outcome,
+    run_for,
+    running,
+    until,
+    virtually,
+)
+
+
+@virtually
+async def test_one_request_carries_the_writes_of_many_workflows(world: World, diary: Diary) -> None:
+    async with running(world, order_of(diary, "a", "b")) as order:
+        await asyncio.gather(*(order.run(f"{number}") for number in range(50)))
+    assert len(world.batches) < 25
+
+
+@pytest.mark.slow
+@virtually
+async def test_a_worker_may_await_27_000_workflows(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.event("go")
+
+    gids = [f"{number:040}" for number in range(27_000)]
+    async with running(world, order, at_once=1) as flow:
+        await flow.start(gids[0])
+        results = [asyncio.create_task(flow.run(gid)) for gid in gids]
+        await until(lambda: len(flow.process.flows.worker._waiters) == len(gids))
+        await asyncio.sleep(PATIENCE_S + 0.5)
+        assert world.coordinator.workflows.whereabouts(gids[0]).process
+        await world.cancel(gids[-1])
+        with pytest.raises(RolledBack):
+            await asyncio.wait_for(results[-1], 10)
+        for result in results:
+            result.cancel()
+
+
+@pytest.mark.parametrize(
+    "character", ["x", pytest.param('"', marks=pytest.mark.slow), pytest.param("😀", marks=pytest.mark.slow)]
+)
+@virtually
+async def test_a_large_journal_is_written_and_read_in_pages(
+    world: World, diary: Diary, character: str
+) -> None:
+    text = character * {"x": 399_000, '"': 199_000, "😀": 33_000}[character]
+
+    def load(number: int) -> str:
+        diary.write(f"{number}")
+        return text
+
+    async def order(run: Run) -> str:
+        found = await asyncio.gather(*(run.step(load, number) for number in range(14)))
+        await run.event("go")
+        return max(found)
+
+    await run_for(1, world, order)
+    await world.send("1", "go")
+    assert await outcome(world, order) == text
+    assert len(diary.lines) == 14
+
+
+@virtually
+async def test_a_result_that_is_too_large_needs_attention(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.step(lambda: "x" * 400_000)
+
+    with pytest.raises(NeedsAttention, match="Store it elsewhere"):
+        await outcome(world, order)
+
+
+@pytest.mark.slow
+@virtually
+async def test_many_large_workflows_move_to_another_worker(world: World) -> None:
+    async def order(run: Run, text: str) -> str:
+        await run.step(str, text)
+        await run.event("go")
+        return text
+
+    gids, text = [f"{number}" for number in range(30)], "x" * 300_000
+    async with running(world, order) as flow:
+        await asyncio.gather(*(flow.start(gid, text) for gid in gids))
+        await asyncio.sleep(1)
+    for gid in gids:
+        await world.send(gid, "go")
+    async with running(world, order) as flow:
+        for _ in range(2):
+            assert set(await asyncio.gather(*(flow.run(gid, text) for gid in gids))) == {text}
+
+
+@pytest.mark.slow
+@virtually
+async def test_a_workflow_receives_many_events_in_any_order(world: World) -> None:
+    async def order(run: Run) -> int:
+        return sum(await asyncio.gather(*(run.event(f"{number}", timeout_s=100) for number in range(1_200))))
+
+    await run_for(1, world, order)
+    for number in reversed(range(1_200)):
+        await world.send("1", f"{number}", 1)
+    assert await outcome(world, order) == 1_200
