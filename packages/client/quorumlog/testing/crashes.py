@@ -6,16 +6,18 @@ import asyncio
 import inspect
 import json
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from ..errors import NeedsAttention
 from ..transactions import Saga
-from ..workflows import Run, SyncWorkflow, Workflow
-from ..workflows.arguments import decode_arguments, encode_arguments
-from .simulation import CannotFinish, Event, Fault, Kind, Service, Simulation
-from .virtual_loop import run_virtually
+from ..values import to_json
+from ..workflows import Run, SyncWorkflow, Workflow, Workflows
+from .faults import Event, Fault, Kind
+from .io_loop import WaitsForever, shared_loop
+from .simulation import GID, Simulation
+from .world import Service
 
 LINES_BEFORE_MAX: Final = 20
 """Lines of a trace to show before its first fault."""
@@ -41,13 +43,18 @@ def everywhere(
     fresh: Callable[[], object] = lambda: None,
     services: Mapping[str, Service] | None = None,
     events: Mapping[str, Any] | None = None,
+    cancels: bool = False,
 ) -> int:
     """Run a workflow or saga many times, with a crash or other fault at every point, and check each outcome.
 
     The worker crashes before and after each step and each write to the journal, also during a rollback. Steps
-    refuse, fail and run twice, and calls to services arrive late. Everything runs in memory and in virtual
-    time, so sleeps cost nothing, but nothing may await the network. Use blocking database drivers such as
-    sqlite3, and call this from a test defined with `def`.
+    refuse, fail and run twice, and calls to services arrive late. The journal is in memory and time is
+    virtual, so sleeps, backoff and timers take no real time. Call this from a test defined with `def`.
+
+    Steps, services, `fresh` and `check` may await real I/O, for example with asyncpg or aiosqlite. The clock
+    runs at its real speed meanwhile, and a wait of 30 seconds fails the test. All runs, also those of later
+    calls, share one event loop: create a pool in `fresh` or on first use, and not in another loop. Functions
+    defined with `def` run one at a time in the calling thread, without a time limit.
 
     Args:
         what: A function decorated with `@flows.workflow`, or a `Saga` without `then` and `passes_results`.
@@ -57,8 +64,10 @@ def everywhere(
         fresh: Called before each run to reset your data. It may be `async`. By default, nothing is reset.
         services: The participants that `run.post` and sagas call, by URL. Each is a function of the query and
             the body, such as `partial(answer_call, connect, work)`. None by default.
-        events: The value of each event that the workflow awaits with `run.event`, by name. Other events never
-            arrive. None by default.
+        events: The value of each event that the workflow awaits with `run.event`, by name: JSON values or
+            pydantic models. Other events never arrive, unless a step sends them. None by default.
+        cancels: Whether to also cancel the workflow at every point. It is then rolled back even after a step
+            that has no compensation. False by default.
 
     Returns:
         The number of runs.
@@ -67,41 +76,37 @@ def everywhere(
         AssertionError: A run with faults failed. The message has the shortest trace that leads there. If the
             first run, which has no faults, fails, its own exception is raised with the trace as a note.
         TypeError: `what` is neither a workflow nor a saga.
-        ValueError: An argument is not JSON, or the saga uses `then` or `passes_results`.
-        RuntimeError: This was called inside a running event loop.
+        ValueError: An argument or an event is not JSON, or the saga uses `then` or `passes_results`.
+        RuntimeError: This was called inside a running event loop, or the first run waits forever.
     """
     if not isinstance(what, (Workflow, SyncWorkflow, Saga)):
         raise TypeError("pass a workflow, such as a function with @flows.workflow, or a saga")
     if asyncio._get_running_loop() is not None:
-        raise RuntimeError("this runs its own event loops: call it in a test with `def`, not `async def`")
+        raise RuntimeError("this runs its own event loop: call it in a test with `def`, not `async def`")
     runner = _Runner(what, arguments, check, fresh, services or {}, events or {})
     first = runner.run(())
     if first.error is not None:
         if first.events:
             first.error.add_note(first.trace)
         raise first.error
-    single = [runner.run([fault]) for fault in _faults(first.events)]
-    _raise_shortest(single)
+    faults = [*_faults(first.events, cancels=cancels)]
+    single = runner.run_each([fault] for fault in faults)
     # The worker can also crash during a rollback.
-    double = [
-        runner.run(faults)
-        for faults in _crashes_during_rollback(zip(_faults(first.events), single, strict=True))
-    ]
-    _raise_shortest(double)
+    double = runner.run_each(_crashes_during_rollback(zip(faults, single, strict=True)))
     return 1 + len(single) + len(double)
 
 
-def _faults(events: Sequence[Event]) -> Iterator[Fault]:
+def _faults(events: Sequence[Event], *, cancels: bool) -> Iterator[Fault]:
     """Yield every single fault that is possible in a run with these events."""
-    for at, event in enumerate(events):
-        kinds: list[Kind] = ["crash"]
+    for event in events:
+        kinds: list[Kind] = ["crash", "cancel"] if cancels else ["crash"]
         if event.is_step:
             kinds += ["refusal", "failure"]
         if event.is_sent:
             kinds.append("late call")
         if event.is_finished:
             kinds.append("lost response")
-        yield from (Fault(at, kind) for kind in kinds)
+        yield from (Fault(event, kind) for kind in kinds)
 
 
 def _crashes_during_rollback(runs: Iterable[tuple[Fault, _RunResult]]) -> Iterator[Sequence[Fault]]:
@@ -112,12 +117,12 @@ def _crashes_during_rollback(runs: Iterable[tuple[Fault, _RunResult]]) -> Iterat
     """
     tried: set[tuple[Kind, Event, Event]] = set()
     for fault, run in runs:
-        if fault.kind in ("refusal", "failure"):
-            for at in range(fault.at + 1, len(run.events)):
+        if fault.kind in ("refusal", "failure", "cancel") and fault.at in run.events:
+            for at in range(run.events.index(fault.at) + 1, len(run.events)):
                 between = (fault.kind, run.events[at - 1], run.events[at])
                 if between not in tried:
                     tried.add(between)
-                    yield [fault, Fault(at, "crash")]
+                    yield [fault, Fault(run.events[at], "crash")]
 
 
 @dataclass(frozen=True)
@@ -152,50 +157,62 @@ class _Runner:
         events: Mapping[str, Any],
     ) -> None:
         self._is_saga = isinstance(what, Saga)
-        self._function = _steps_of(what) if isinstance(what, Saga) else what.function
-        # Even the first run gets its arguments after a round trip through JSON.
-        self._arguments = encode_arguments(self._function, arguments, {})
+        if isinstance(what, Saga):
+            what = Workflows("saga").workflow(_steps_of(what))
+        self._workflow = what._workflow if isinstance(what, SyncWorkflow) else what
+        self._call = self._workflow._call(GID, arguments, {})
         self._check = check
         self._fresh = fresh
         self._services = services
-        self._events = events
+        self._events = {name: to_json(value, "an event", Any) for name, value in events.items()}
+        self._loop = shared_loop()
 
-    def _read_arguments(self) -> list[Any]:
-        positional, _ = decode_arguments(self._function, self._arguments)
-        return positional
+    def run_each(self, all_faults: Iterable[Sequence[Fault]]) -> list[_RunResult]:
+        """Run once for each sequence of faults. Raises the error of the failed run with the shortest trace."""
+        runs = []
+        for faults in all_faults:
+            runs.append(self.run(faults))
+            if isinstance(runs[-1].error, WaitsForever):  # each further one may take as long
+                break
+        _raise_shortest(runs)
+        return runs
+
+    def _resolve(self, name: str, result: object) -> object:
+        """Return the result of a test's callback, after awaiting it if necessary."""
+
+        async def resolve(result: Awaitable[object]) -> object:
+            with self._loop.calling(name):
+                return await result
+
+        return self._loop.run(resolve(result)) if inspect.isawaitable(result) else result
 
     def run(self, faults: Sequence[Fault]) -> _RunResult:
-        _resolve(self._fresh())
-        simulation = Simulation(faults, self._services, self._events, is_saga=self._is_saga)
+        self._resolve("`fresh`", self._fresh())
+        self._loop.reset_time()
+        simulation = Simulation(self._loop, faults, self._services, self._events, is_saga=self._is_saga)
         error: Exception | None = None
         logger = logging.getLogger("quorumlog.workflows")
         was_disabled, logger.disabled = logger.disabled, True  # the trace has the same information
         try:
-            names = getattr(inspect.unwrap(self._function), "__globals__", {})
-            with simulation.clocks.replacing(names), simulation.running_children():
-                ended = run_virtually(simulation.run_to_end(self._function, self._read_arguments()))
+            names = getattr(inspect.unwrap(self._workflow.function), "__globals__", {})
+            with simulation.clocks.replacing(names):
+                ended = simulation.run(self._workflow._flows, self._call)
             outcome = Outcome(json.loads(ended.text)) if ended.succeeded else Outcome(None, ended.text)
-            if _resolve(self._check(outcome)) is False:
+            if self._resolve("`check`", self._check(outcome)) is False:
                 raise AssertionError(f"`check` returned False for {outcome}")
-        except CannotFinish as stuck:
-            error = AssertionError(str(stuck))
-            error.__cause__ = stuck.__cause__
         except Exception as raised:
             error = raised
-            if simulation.awaited:
-                events = " and ".join(dict.fromkeys(simulation.awaited))
-                error.add_note(f"It waits for the event {events}, which is not in `events`.")
-            elif "deadlock: all tasks are waiting" in str(error):
-                error.add_note("It waits for something that a test does not have, such as a network.")
+            for note in simulation.explain_wait() if isinstance(error, WaitsForever) else ():
+                error.add_note(note)
         finally:
             logger.disabled = was_disabled
-        trace = ["The shortest failing trace:", *_from_the_first_fault(simulation.trace)]
+        trace = ["The shortest failing trace:", *_from_the_first_fault(simulation.injector.trace)]
         if simulation.clocks.read:
             names = ", ".join(simulation.clocks.read)
             trace.append(f"It reads {names} outside a step. That gives a different value on replay.")
         if isinstance(error, NeedsAttention) and "nondeterminism:" in str(error):
             trace.append("It diverged on replay. Only the results of steps are the same after a crash.")
-        return _RunResult(simulation.events, "\n".join(trace), error)
+        return _RunResult(simulation.injector.events, "\n".join(trace), error)
 
 
 def _from_the_first_fault(trace: Sequence[str]) -> Sequence[str]:
@@ -203,11 +220,6 @@ def _from_the_first_fault(trace: Sequence[str]) -> Sequence[str]:
     fault = next((number for number, line in enumerate(trace) if " <- " in line), len(trace))
     left_out = fault - LINES_BEFORE_MAX
     return trace if left_out <= 0 else [f"    ... {left_out} lines without a fault", *trace[left_out:]]
-
-
-def _resolve(result: object) -> object:
-    """Return the result of a test's callback, after running it if it is a coroutine."""
-    return run_virtually(result) if inspect.iscoroutine(result) else result
 
 
 def _steps_of(saga: Saga) -> Callable[[Run], Any]:

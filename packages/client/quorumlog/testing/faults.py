@@ -1,0 +1,123 @@
+"""The points of a run at which faults are injected, and the trace that records them.
+
+A step has two events, its beginning and its end. So has each write to the journal: it is sent, and it is
+stored. The worker can crash at any event, and another one resumes later.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+from ..errors import Refused
+from ..workflows.connection import Answer
+
+Kind: TypeAlias = Literal["crash", "cancel", "refusal", "failure", "late call", "lost response"]
+Action: TypeAlias = Callable[[], Awaitable[Any]]
+
+_ENTRIES: Final = {
+    "begun": "the beginning of {name}",
+    "done": "the outcome of {name}",
+    "refused": "the refusal of {name}",
+    "undone": "the outcome of {name} (compensation)",
+    "timer": "a timer",
+    "wait": "the wait for the event {name}",
+    "closed": "the end of concurrent branches",
+    "child": "the wait for workflow {name}",
+    "rollback": "the decision to roll back",
+}
+
+
+class Event(NamedTuple):
+    """A point in a run at which a fault can be injected."""
+
+    text: str
+    step_id: str
+    """The id of the workflow, and of the step if there is one."""
+    is_step: bool = False
+    """Whether a step begins here, and so can refuse, or fail before it has any effect."""
+    is_sent: bool = False
+    """Whether this is a call to another service, which the network can delay."""
+    is_finished: bool = False
+    """Whether a step has just finished, and its response can be lost."""
+    repeats: int = 0
+    """How often it has happened before in this run."""
+
+
+class Fault(NamedTuple):
+    """A fault to inject at an event. With real I/O, the order of concurrent events varies from run to run."""
+
+    at: Event
+    kind: Kind
+
+
+class Injector:
+    """Injects the faults of one run, and records its events. `crash` and `cancel` carry those faults out."""
+
+    def __init__(
+        self, faults: Iterable[Fault], *, crash: Callable[[], None], cancel: Callable[[], None]
+    ) -> None:
+        self.events: list[Event] = []
+        self.trace: list[str] = []
+        self.late: dict[str, Action] = {}
+        """Delayed calls, which arrive after the workflow has ended."""
+        self.failure: Exception | None = None
+        """The last exception that a step has raised."""
+        self._faults = dict(faults)
+        self._crash = crash
+        self._cancel = cancel
+        self._seen: Counter[Event] = Counter()
+        self._refuses: set[str] = set()
+        """Steps that refuse when they are called again."""
+
+    def reach(self, event: Event) -> Kind | None:
+        """Record an event, and return the fault that is due there, if any."""
+        self.events.append(event._replace(repeats=self._seen[event]))
+        self._seen[event] += 1
+        self.trace.append(f"    {event.text}")
+        kind = self._faults.get(self.events[-1])
+        if kind == "crash":
+            self.trace[-1] += " <- the worker crashes here"
+            self._crash()
+        elif kind == "cancel":
+            self.trace[-1] += " <- the workflow is cancelled here"
+            self._cancel()
+        return kind
+
+    def before_step(self, name: str, kind: Kind | None, action: Action) -> None:
+        """Raise the exception that stands for a fault at the beginning of a step, if there is one."""
+        if kind == "refusal" or name in self._refuses:
+            self.trace[-1] += " <- it refuses"
+            raise Refused("refusal injected by the test")
+        if kind == "failure":
+            self.trace[-1] += " <- it fails before it does anything, and then refuses"
+            self._refuses.add(name)
+            raise ConnectionError("failure injected by the test")
+        if kind == "late call":
+            self.trace[-1] += " <- the call is delayed, so it is retried, and then refuses"
+            self._refuses.add(name)
+            self.late[name] = action
+            raise ConnectionError("delay injected by the test")
+
+    def after_step(self, kind: Kind | None) -> None:
+        """Raise the exception that stands for a fault at the end of a step, if there is one."""
+        if kind == "lost response":
+            self.trace[-1] += " <- the response is lost, so it is retried"
+            raise ConnectionError("lost response injected by the test")
+
+    def note_failure(self, name: str, error: Exception) -> None:
+        """Record an exception of a step's own code."""
+        self.trace.append(f"    {name}: {type(error).__name__}: {error}")
+        if self.trace[-4:-2] == self.trace[-2:]:  # collapse identical retries
+            del self.trace[-2:]
+        self.failure = error
+
+
+def writes_of(command: Answer) -> Iterator[tuple[str, str]]:
+    """Yield what a worker's command stores, each as a description and the id of its step."""
+    entry: Mapping[str, Any]
+    for entry in command.get("entries", ()):
+        yield _ENTRIES[entry["kind"]].format(name=entry.get("name")), f"{command['gid']}/{entry['id']}"
+    if command.get("status") in ("succeed", "failed"):
+        yield "the end", command["gid"]

@@ -1,0 +1,265 @@
+"""An event loop that skips idle time, but not while the code under test waits for a socket or a thread.
+
+When all tasks are waiting, the clock either jumps to the next timer or runs at its real speed. Which one
+depends on the futures that the running *calls* (steps, `fresh` and `check`) wait for, and on who created them:
+
+    created by                                 the clock
+    -----------------------------------------  ----------------------------------------------------------
+    asyncio.sleep, asyncio.wait, the engine    jumps
+    a lock, an event or a queue of asyncio     runs if a socket is open, since some drivers wait like that
+    any other code, such as a driver           runs if a socket is open or there is another thread
+
+So sleeps take no real time, and the timeout of a query does not expire early.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import heapq
+import os
+import selectors
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context, ContextVar
+from functools import cache, partial
+from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple
+from weakref import WeakSet
+
+Result = TypeVar("Result")
+Arguments = TypeVarTuple("Arguments")
+Ready: TypeAlias = list[tuple[selectors.SelectorKey, int]]
+
+TURNS_MAX: Final = 100_000
+"""Iterations of the loop without progress: enough for a step that polls every second for a day."""
+IO_WAIT_S_MAX: Final = 30.0
+"""Real time spent waiting for I/O without progress."""
+CANCEL_S_MAX: Final = 5.0
+"""How long cancelled tasks have to roll back and close their connections."""
+
+_ENGINE: Final = ("quorumlog.workflows.", "quorumlog.testing.")
+_NEVER_IO: Final = ("asyncio.tasks", "asyncio.taskgroups", *_ENGINE)
+_PRIMITIVES: Final = ("asyncio.locks", "asyncio.queues")
+
+
+class WaitsForever(RuntimeError):
+    """The code under test makes no progress."""
+
+
+class _Call:
+    """A call of the code under test. The tasks and timers that it creates belong to it too."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.futures: dict[Any, str] = {}
+        """Its pending futures that may stand for I/O, each with the module that has created it."""
+
+
+_CALL: Final[ContextVar[_Call | None]] = ContextVar("call", default=None)
+
+
+class _Selector(selectors.DefaultSelector):
+    """Leaves it to the loop how to wait."""
+
+    def __init__(self, wait: Callable[[Callable[[float], Ready], float | None], Ready]) -> None:
+        super().__init__()
+        self._wait = wait
+
+    def select(self, timeout: float | None = None) -> Ready:
+        return self._wait(super().select, timeout)
+
+
+class IoLoop(asyncio.SelectorEventLoop):
+    """An event loop with virtual time and real I/O. Drive it with `run`."""
+
+    _scheduled: list[Any]
+    """The base class's heap of timers. asyncio has no public way to inspect or move them."""
+
+    def __init__(self) -> None:
+        self._now_s = 0.0
+        self._calls: dict[_Call, None] = {}
+        self._tasks_of_calls: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._blocking: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
+        self._files = _Selector(self._wait)
+        super().__init__(self._files)
+        # A float is this precise for a century. With a finer resolution, a due timer might never fire.
+        self._clock_resolution = 1e-6
+        self.note_progress()
+
+    # --- running --------------------------------------------------------------------------------------------
+
+    def run(self, main: Awaitable[Result]) -> Result:
+        """Return the result of `main`. A function in `run_in_executor` may call this too. Raises WaitsForever."""
+        task = asyncio.ensure_future(main, loop=self)
+        task.add_done_callback(lambda _: self.stop())
+        self.note_progress()
+        try:
+            while self._blocking or not task.done():
+                if self._blocking:
+                    self._call_blocking(*self._blocking.popleft())
+                else:
+                    self.run_forever()
+        finally:
+            task.cancel()
+        return task.result()
+
+    def run_in_executor(
+        self, executor: Any, func: Callable[[*Arguments], Result], *args: *Arguments
+    ) -> asyncio.Future[Result]:
+        """Call `func` in this thread while the loop is stopped: no time passes, and runs are deterministic."""
+        result = super().create_future()
+        self._blocking.append((partial(func, *args), result))
+        self.stop()
+        return result
+
+    def _call_blocking(self, function: Callable[[], Any], result: asyncio.Future[Any]) -> None:
+        try:
+            value = function()
+        except BaseException as error:
+            if isinstance(error, WaitsForever) or not isinstance(error, Exception):
+                result.cancel()
+                raise
+            if not result.done():
+                result.set_exception(RuntimeError(repr(error)) if isinstance(error, StopIteration) else error)
+        else:
+            if not result.done():
+                result.set_result(value)
+
+    @contextmanager
+    def calling(self, name: str) -> Iterator[None]:
+        """Let the block await real I/O. `name` says what it does, for messages."""
+        call = _Call(name)
+        self._calls[call] = None
+        token = _CALL.set(call)
+        try:
+            yield
+        finally:
+            del self._calls[call]
+            with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in any context
+                _CALL.reset(token)
+
+    def create_future(self) -> asyncio.Future[Any]:
+        future, call = super().create_future(), _CALL.get()
+        if call is not None and call in self._calls:
+            creator = sys._getframe(1).f_globals.get("__name__", "")
+            if not creator.startswith(_NEVER_IO):
+                call.futures[future] = creator
+        return future
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        task = super().create_task(coro, **options)
+        context: Context | None = options.get("context")
+        if (_CALL.get() if context is None else context.get(_CALL)) is not None:
+            self._tasks_of_calls.add(task)
+        return task
+
+    async def cancel_tasks(self) -> None:
+        """Cancel all other tasks, and wait for them. Those of connection pools stay.
+
+        A task counts as a pool's if a call has left it behind, and it is not in `asyncio.sleep`.
+        """
+        for timer in self._scheduled:
+            if _is_sleep(timer) and self._is_left_behind(timer):
+                timer._args[0].cancel()
+        if tasks := asyncio.all_tasks(self) - {*self._tasks_of_calls, asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=CANCEL_S_MAX)
+
+    def shut_down(self) -> None:
+        """Cancel all tasks, and close the loop."""
+        self._tasks_of_calls.clear()
+        with suppress(WaitsForever):
+            self.run(self.cancel_tasks())
+        self.close()
+
+    # --- time -----------------------------------------------------------------------------------------------
+
+    def time(self) -> float:
+        return self._now_s
+
+    def reset_time(self) -> None:
+        """Set the clock back to 0. Pending timers keep their remaining time."""
+        self._postpone(self._scheduled, -self._now_s)
+        self._now_s = 0.0
+
+    def note_progress(self) -> None:
+        """Begin to count towards TURNS_MAX and IO_WAIT_S_MAX again."""
+        self._turns, self._waited_s = 0, 0.0
+
+    def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
+        """Let time pass until a file is ready or a timer is due, which is in `timeout` seconds."""
+        self._turns += 1
+        if self._turns > TURNS_MAX:
+            raise WaitsForever("it waits in a loop for something that never comes")
+        ready = select(0)
+        if ready or timeout == 0:
+            return ready
+        waiting = next(filter(self._may_wait_for_io, self._calls), None)
+        if waiting is None:
+            self._jump()
+            return []
+        left_s = IO_WAIT_S_MAX - self._waited_s
+        if left_s <= 0:
+            raise WaitsForever(
+                f"{waiting.name} has waited for {IO_WAIT_S_MAX:g} seconds of real time. Look for a lock that is"
+                " never released, a server that does not respond, or an event that is never set"
+            )
+        began_s = time.monotonic()
+        ready = select(min(left_s, timeout or left_s))
+        waited_s = time.monotonic() - began_s
+        self._waited_s += waited_s
+        self._now_s += waited_s
+        return ready
+
+    def _may_wait_for_io(self, call: _Call) -> bool:
+        call.futures = {future: creator for future, creator in call.futures.items() if not future.done()}
+        awaited = [creator for future, creator in call.futures.items() if future._callbacks]
+        if len(self._files.get_map()) > 1:  # the loop has one socket of its own
+            return bool(awaited)
+        return threading.active_count() > 1 and any(creator not in _PRIMITIVES for creator in awaited)
+
+    def _jump(self) -> None:
+        """Advance to the next timer. The housekeeping of pools would take millions of turns, so it stays behind."""
+        timers = [timer for timer in self._scheduled if not timer.cancelled()]
+        if not timers:
+            names = "".join(f"; {call.name} has not returned" for call in self._calls)
+            raise WaitsForever(f"deadlock: all tasks are waiting, and no timer is set{names}")
+        others = [timer.when() for timer in timers if not self._is_housekeeping(timer)]
+        jump_s = max(0.0, min(others or [timer.when() for timer in timers]) - self._now_s)
+        if others:
+            self._postpone([*filter(self._is_housekeeping, timers)], jump_s)
+        self._now_s += jump_s
+
+    def _postpone(self, timers: list[Any], seconds: float) -> None:
+        for timer in timers:
+            timer._when += seconds
+        heapq.heapify(self._scheduled)
+
+    def _is_housekeeping(self, timer: Any) -> bool:
+        is_engine = (getattr(timer._callback, "__module__", None) or "").startswith(_ENGINE)
+        return self._is_left_behind(timer) and not (is_engine or _is_sleep(timer))
+
+    def _is_left_behind(self, timer: Any) -> bool:
+        call = timer._context.get(_CALL)
+        return call is not None and call not in self._calls
+
+
+def _is_sleep(timer: Any) -> bool:
+    return getattr(timer._callback, "__name__", "") == "_set_result_unless_cancelled"
+
+
+def shared_loop() -> IoLoop:
+    """Return this thread's loop. It stays open, since pools and engines are bound to the loop that first uses them."""
+    return _loop_of(os.getpid(), threading.get_ident())
+
+
+@cache
+def _loop_of(process: int, thread: int) -> IoLoop:
+    loop = IoLoop()
+    atexit.register(lambda: os.getpid() == process and loop.shut_down())
+    return loop
