@@ -187,7 +187,10 @@ class Replay:
         scope.is_left, scope.waiting = True, {operation.id: operation}
         if operation.is_running:
             self._effects.stop(operation, interrupt=True)
-        self.close(scope)
+        if operation.scope.is_closed:  # no step follows from this, and a replay may end the wait otherwise
+            self._cancel(operation)
+        else:
+            self.close(scope)
 
     # --- what the execution does ----------------------------------------------------------------------------
 
