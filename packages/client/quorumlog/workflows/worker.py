@@ -38,6 +38,9 @@ POLL_DELAY_S: Final = 0.05
 """The delay between two heartbeats, which return as soon as there are hints."""
 WATCHED_MAX: Final = 600
 """Workflows in each of the two lists of a heartbeat. With more, they take turns."""
+STABLE_S_MAX: Final = 5.0
+"""A worker takes suspects only once it has been up for this long, or for its heartbeat timeout. If workers die
+sooner even without them, something else kills them."""
 PROBATION_S_MAX: Final = 60.0
 """How long other suspects wait for one whose step is still running."""
 END_S_MAX: Final = 3.0
@@ -88,6 +91,7 @@ class Worker:
         self._waiters: dict[str, dict[asyncio.Future[Ended | None], None]] = {}
         self._suspects: list[str] = []
         self._on_probation = ""
+        self._stable_at = asyncio.get_running_loop().time() + min(settings.patience_s, STABLE_S_MAX)
         self._is_leaving = self._is_closed = False
         self._outdated: list[str] = []
 
@@ -192,8 +196,9 @@ class Worker:
                 execution.journal.refresh()
         for gid in news["free"]:
             self._claim(gid)
-        self._suspects = news["suspects"][::-1]
-        self._try_a_suspect()
+        if asyncio.get_running_loop().time() >= self._stable_at:
+            self._suspects = news["suspects"][::-1]
+            self._try_a_suspect()
 
     # --- claims ---------------------------------------------------------------------------------------------
 
