@@ -106,6 +106,7 @@ def describe_step(step: Step) -> Json:
         "data": outcome.data,
         "unsure": outcome.is_unsure,
         "undo": outcome.undo,
+        "began": outcome.began_unix_ms,
         "ended": outcome.ended_unix_ms,
         "revision": revision,
     }

@@ -3,7 +3,6 @@ command."""
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -15,12 +14,10 @@ from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied, raw
 from tests.cluster.cluster import LocalCluster, wait_until
 from tests.cluster.judge import verify_equal_members
 from tests.cluster.later_release import METHOD
+from tests.releases import FIRST, ROOT, python_arguments, unpack
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
-ROOT = Path(__file__).parents[2]
-FIRST = "c576c7b"
-"""The commit of the first release."""
 SERVE = {"today": ["-m", "quorumlog"], "later": [str(ROOT / "tests" / "cluster" / "later_release.py")]}
 
 
@@ -28,15 +25,8 @@ SERVE = {"today": ["-m", "quorumlog"], "later": [str(ROOT / "tests" / "cluster" 
 def first_release(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """Return the arguments with which Python runs the first release."""
     source = tmp_path_factory.mktemp("first")
-    packages = ("raft", "kvstore", "quorumlog")
-    archive = subprocess.run(
-        ["git", "-C", ROOT, "archive", FIRST, *packages], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip("the history of the project is not here")
-    subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
-    run = "runpy.run_module('quorumlog', run_name='__main__')"
-    return ["-c", f"import runpy, sys; sys.path[0] = {str(source)!r}; {run}"]
+    unpack(FIRST, source, "raft", "kvstore", "quorumlog")
+    return python_arguments(source, "quorumlog")
 
 
 class MixedCluster(LocalCluster):

@@ -32,15 +32,33 @@ class Legacy(NamedTuple):
     """Whether a worker of that release has had it. Then its steps keep that release's ids."""
 
 
+class Frontier:
+    """Tells, for each branch, which steps an old worker may have begun. It recorded no beginnings."""
+
+    def __init__(self, legacy: Legacy) -> None:
+        self._has_run = legacy.has_run
+        self._first_new: dict[str, str] = {}
+        """For each branch: the first step that no old worker got past."""
+
+    def note(self, step_id: str) -> None:
+        """Note a step that had not ended at the conversion."""
+        if self._has_run:
+            self._first_new.setdefault(step_id.rpartition(".")[0], step_id)
+
+    def may_have_run(self, step_id: str) -> bool:
+        return self._has_run and not any(_follows(step_id, each) for each in self._first_new.values())
+
+
 def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *, is_aborting: bool) -> Legacy:
     """Convert the outcomes and the mailbox in `items`. `converted` is the first entry of the journal."""
     entries: list[Entry] = []
     timers: dict[str, Entry] = {}
     events: dict[str, str] = {}
 
-    def end_sleeps(unix_ms: int, step_id: str = "") -> None:
+    def end_sleeps(unix_ms: int, step_id: str = "", began_ms: int = 0) -> None:
         for timer in [each for each in timers.values() if each.type == "sleep"]:
-            if timer.deadline <= unix_ms or _follows(step_id, timer.id):
+            is_concurrent = abs(began_ms - timer.began) <= _EARLY_MS  # as in `asyncio.gather(sleep, step)`
+            if timer.deadline <= unix_ms or (_follows(step_id, timer.id) and not is_concurrent):
                 entries.append(Entry("fired", timers.pop(timer.id).id))
 
     for item in items:
@@ -49,7 +67,7 @@ def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *,
         elif item["op"] == "compensate":
             entries.append(Entry("undone", item["branch"]))
         else:
-            end_sleeps(item.get("ended", 0) + _EARLY_MS, item["branch"])
+            end_sleeps(item["ended"] + _EARLY_MS, item["branch"], item["began"])
             entry = _outcome(item)
             if entry.kind == "timer":
                 timers[entry.id] = entry
@@ -68,7 +86,8 @@ def _outcome(item: Mapping[str, Any]) -> Entry:
     if item["status"] == "failed":
         return entry._replace(kind="refused", unsure=int(item["unsure"]))
     if entry.type in ("sleep", "timer"):
-        return entry._replace(kind="timer", data="", deadline=max(1, json.loads(entry.data)))
+        deadline = max(1, json.loads(entry.data))
+        return entry._replace(kind="timer", data="", deadline=deadline, began=item["began"])
     return entry
 
 

@@ -21,7 +21,7 @@ from typing import Protocol
 
 from .entries import ASKED_KINDS, Entry
 from .identity import describe, is_same_step
-from .legacy import Legacy
+from .legacy import Frontier, Legacy
 from .scopes import Operation, Scope
 from .signals import Halted
 
@@ -77,8 +77,7 @@ class Replay:
         self._to_close: list[Scope] = []
         self._to_record: list[Scope] = []
         self._closures_in_flight = 0
-        self._is_as_converted = legacy.has_run
-        """Whether the function may be where an old worker was, which recorded no beginnings."""
+        self._frontier = Frontier(legacy)
         self._index(self._unread)
 
     def _index(self, entries: Sequence[Entry]) -> None:
@@ -149,7 +148,9 @@ class Replay:
         elif recorded.id != operation.id or not is_same_step(recorded, operation.entry):
             before, now = describe(recorded, operation.entry)
             raise Halted(f"nondeterminism: step {recorded.id} was {before}, and now it is {now}. {_RESUME}")
-        operation.may_have_run = self._is_as_converted if recorded is None else recorded.kind == "begun"
+        operation.may_have_run = (
+            self._frontier.may_have_run(operation.id) if recorded is None else recorded.kind == "begun"
+        )
         self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
         if operation.scope.is_closed:
             self._cancel(operation)
@@ -263,8 +264,8 @@ class Replay:
     def _hand_over(self, entry: Entry) -> None:
         position, self.position = self.position, self.position + 1
         is_new = position >= self._recorded_length
-        if position >= self._offset and entry.kind in ("done", "refused", "fired", "event"):
-            self._is_as_converted = False
+        if position >= self._offset and entry.kind in ("done", "refused", "fired", "wait"):
+            self._frontier.note(entry.id)
         match entry.kind:
             case "begun":
                 self.operations[entry.id].is_begun = True
@@ -326,7 +327,7 @@ class Replay:
             self._effects.stop(operation, interrupt=False)
         elif operation.id not in self._has_result:
             self._resolve(operation, None)
-        elif operation.entry.type == "sleep":  # a converted one, whose end may be placed after what waits here
+        elif operation.entry.type == "sleep":  # converted, and its end may follow what waits for this scope
             self._resolve(operation, operation.entry)
 
     def _resolve(self, operation: Operation, entry: Entry | None) -> None:
