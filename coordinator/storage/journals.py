@@ -71,21 +71,26 @@ async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[
 async def steps(kv: KV, gid: str) -> list[Step]:
     """Return the steps in a journal that have ended, in that order, as operators see them."""
     prefix = f"{keys.group(gid)}journal/"
-    found, waits, events = [], {}, set()
+    found, waits, events, fired = [], {}, set(), set()
     claim: Entry = {}
     for item in await kv.range(prefix, prefix_end(prefix)):
         for entry in encoding.decode(item.value):
             kind, ended = entry["kind"], []
-            if kind == "claim":
+            if "worker" in entry:  # a claim, or the first entry of the worker that has started it
                 claim = entry
-            elif kind in ("done", "refused", "undone") or (kind == "timer" and "deadline" not in entry):
+            if kind in ("done", "refused", "undone") or (kind == "timer" and "deadline" not in entry):
                 ended = [entry]
             elif kind == "event":
                 events.add(entry["name"])
             elif kind == "wait":
                 waits[entry["id"]] = entry
-            if kind in ("event", "wait"):
-                ended = [waits.pop(each) for each, wait in [*waits.items()] if wait["name"] in events]
+            elif kind == "fired":
+                fired.add(entry["id"])
+            if kind in ("event", "wait", "fired"):
+                over = [
+                    each for each in waits.values() if each["name"] in events or each.get("timer") in fired
+                ]
+                ended = [waits.pop(each["id"]) for each in over]
             found += [_step(each, claim, item.revision) for each in ended]
     return found
 

@@ -182,6 +182,9 @@ def _record(run: Run, request: Append, unix_ms: int) -> Decision:
     is_rollback = run.is_aborting or request.status is Status.ABORTING
     if request.entries and size > JOURNAL_BYTES_MAX * (1 + is_rollback):
         raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB. Split the workflow")
+    entries = [*request.entries]
+    if entries and run.starts == 1 and not run.size:  # a worker that has started it has no entry `claim`
+        entries[0] = entries[0] | {"worker": run.process}
     run = run._replace(
         length=run.length + len(request.entries),
         size=size,
@@ -189,7 +192,7 @@ def _record(run: Run, request: Append, unix_ms: int) -> Decision:
         timers=timers,
         expiries=0 if request.is_healthy else run.expiries,
     )
-    return Decision(run, request.entries, attention=request.attention)
+    return Decision(run, entries, attention=request.attention)
 
 
 def _fire_timers(decision: Decision, unix_ms: int) -> Decision:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sqlite3
 from base64 import b64encode
 from collections.abc import AsyncIterator, Callable
@@ -17,9 +18,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
 from kvstore import Store
 from quorumlog import Refused, Rejected, RolledBack, Run, Schedule, Stopped, Workflows
-from quorumlog.initiator import nodes_at
-from quorumlog.io import LoopIo
-from quorumlog.workflows.journal import Claim, HttpJournal
 from tests.coordinator.api.conftest import SETTINGS
 from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on
@@ -232,8 +230,9 @@ async def test_an_event(url: str) -> None:
             pass
         with pytest.raises(Stopped):
             await wait.run("3")
-        with pytest.raises(Rejected, match="waits for no event: it is succeed"):
-            await wait.send("1", "paid", {"euros": 3})
+        await wait.send("1", "paid", {"euros": 3})  # a retry of one that it has received
+        with pytest.raises(Rejected, match="waits for no event: it has ended"):
+            await wait.send("1", "shipped")
 
 
 async def test_an_order(url: str, tmp_path: Path) -> None:
@@ -249,14 +248,27 @@ async def test_an_order(url: str, tmp_path: Path) -> None:
         assert await asyncio.gather(order.run("order-1", 3), order.run("order-1", 3)) == [["3 apples", 6]] * 2
 
 
-async def test_a_worker_learns_that_another_one_has_its_workflow(url: str) -> None:
-    nodes = nodes_at(LoopIo(), url, None, 10)
-    first, second = (HttpJournal(nodes, nodes, "shop", process, 5) for process in ("p1", "p2"))
-    for process in (first, second):
-        await process.renew((), wait=False)
-    await first.begin("1", "order", "[[], {}]")
-    await first.cancel("1", "no need")
-    assert isinstance(await second.claim("1"), Claim)
-    assert (await first.renew((), ["1"])).ended == ["1"]
-    assert (await first.renew(["1"], wait=False)).ended == []  # for whose end it waits
-    await nodes.close()
+async def test_operators_see_the_steps_of_a_journal(url: str, tmp_path: Path) -> None:
+    flows = Workflows("shop", url)
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.transaction(lambda: sqlite3.connect(tmp_path / "shop.db"), take, 1, undo=put_back)
+        with pytest.raises(TimeoutError):
+            await run.event("paid", timeout_s=0)
+        await run.step(pay, 11)
+
+    async with flows:
+        with pytest.raises(RolledBack):
+            await order.run("1")
+    async with aiohttp.request("GET", f"{url}/v1/transactions/1") as answer:
+        shown = await answer.json()
+    assert [(call["branch"], call["op"], call["url"], call["attempts"]) for call in shown["calls"]] == [
+        ("01", "compensate", "put_back", 1),
+        ("01", "action", "take", 1),
+        ("02", "action", "pause", 1),
+        ("03", "action", "paid", 1),
+        ("04", "action", "pay", 1),
+    ]
+    assert [each["result"] for each in shown["timeline"]] == ["done", "done", "done", "refused", "done"]
+    assert {each["node"].partition("-")[0] for each in shown["timeline"]} == {str(os.getpid())}
