@@ -24,6 +24,8 @@ still in progress."""
 UNREACHABLE_S_MAX: Final = 5.0
 """How long to retry while no node accepts connections. A restart takes less time, and nodes do respond during
 an election."""
+UNKNOWN_PATH_RETRIES_MAX: Final = 5
+"""How often to ask all nodes again if none knows a path. Behind a load balancer, another one may."""
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 
@@ -120,7 +122,8 @@ class Nodes:
         )
 
     async def _request(self, method: str, path: str, gid: str, **content: Any) -> Reply:
-        deadline = self._io.now() + self._timeout_s
+        began = self._io.now()
+        deadline, is_unknown_path = began + self._timeout_s, True
         was_sent = is_answered = False
         problem = "none"
         rounds = 0
@@ -145,6 +148,7 @@ class Nodes:
                     self._urls = (*(other for other in self._urls if other != url), url)
                 was_sent |= reply.was_sent and reply.status not in (404, 429)  # these were refused
                 is_unreachable &= reply.is_unreachable
+                is_unknown_path &= reply.status == 404
                 if reply.status or not is_answered:  # a server's message is more useful than a network error
                     problem = f"{url}: {message_of(reply)}"
                     if reply.status == 404:
@@ -156,6 +160,8 @@ class Nodes:
             if is_unreachable and self._unreachable_at - self._unreachable_since >= UNREACHABLE_S_MAX:
                 kind = OutcomeUnknown if was_sent else Unavailable
                 raise kind(gid, f"no node of the coordinator can be reached. Is it running? {problem}")
+            if is_unknown_path and rounds >= UNKNOWN_PATH_RETRIES_MAX:
+                raise Unavailable(gid, f"no node of the coordinator supports {path}. {problem}")
             delay_s = backoff_s(rounds, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
             await self._io.sleep(max(0.0, min(delay_s, deadline - self._io.now())))
             rounds += 1
