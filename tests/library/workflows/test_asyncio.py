@@ -84,10 +84,6 @@ async def with_tasks_that_start_tasks(pages) -> list:
     return [a, b, c]
 
 
-async def with_as_completed(pages) -> list:
-    return [await each for each in asyncio.as_completed([pages(name) for name in "abc"])]
-
-
 @pytest.mark.parametrize(
     "combine",
     [
@@ -98,7 +94,6 @@ async def with_as_completed(pages) -> list:
         with_semaphore,
         with_a_task_beside_the_function,
         with_tasks_that_start_tasks,
-        with_as_completed,
     ],
 )
 @with_a_fault_anywhere
@@ -176,6 +171,16 @@ async def test_a_workflow_goes_on_after_a_refusal_in_a_task_group(world: World, 
 
     assert await outcome(world, order) == "done"
     assert diary.once == ["fallback"]
+
+
+@virtually
+async def test_as_completed_is_refused_in_the_first_run(world: World, diary: Diary) -> None:
+    async def order(run: Run) -> list[str]:
+        return [await each for each in asyncio.as_completed([run.step(diary.write, line) for line in "ab"])]
+
+    with pytest.raises(NeedsAttention, match=r"random order.*Use run\.as_finished"):
+        await outcome(world, order)
+    assert not diary.lines
 
 
 @virtually

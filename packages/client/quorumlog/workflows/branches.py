@@ -16,6 +16,11 @@ from .signals import Cancelled, Halted
 
 Result = TypeVar("Result")
 
+_AS_COMPLETED: Final = (
+    "asyncio.as_completed starts its tasks in a random order, so a replay would swap the results of their"
+    " steps. Use run.as_finished, asyncio.gather, or asyncio.wait with tasks"
+)
+
 
 class Branch:
     """A sequence of steps in one task. Their ids count from 01, after the id of the branch itself."""
@@ -44,6 +49,8 @@ class Branch:
         step_id, task = branch.peek(), asyncio.current_task()
         branch._count += 1
         if task is not branch._task and not self.execution.replay.legacy.has_run:
+            if _is_in_as_completed(task):
+                self.execution.fail(Halted(_AS_COMPLETED))
             own = Branch(self.execution, self.scope, f"{step_id}-")
             own._task = task
             _OF_TASK.set((self, own))
@@ -75,6 +82,12 @@ class Branch:
 
 _OF_TASK: Final[ContextVar[tuple[Branch | None, Branch | None]]] = ContextVar("branch", default=(None, None))
 """For a task of the user: the branch whose `Run` it uses, and its own sequence of ids."""
+
+
+def _is_in_as_completed(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether `asyncio.as_completed` waits for a task. Only the task's callbacks reveal that."""
+    names = (getattr(callback, "__qualname__", "") for callback, _ in getattr(task, "_callbacks", None) or ())
+    return any(name.startswith(("as_completed.", "_AsCompletedIterator.")) for name in names)
 
 
 class Fork(Generic[Result]):

@@ -26,7 +26,7 @@ from .connection import Answer, Connection
 from .entries import Entry
 from .health import Health
 from .journal import Ended, Journal
-from .refusals import reason_to_roll_back, text_of
+from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
 from .scopes import Operation, Work
 from .signals import Cancelled, Gone, Halted, ResultLost
@@ -170,7 +170,7 @@ class Execution:
         """Give the workflow up, after its running steps have ended. Raises what its callers get."""
         self._halted = error
         is_bug = not isinstance(error, Halted)
-        text = f"{type(error).__name__}: {text_of(error)}" if is_bug else text_of(error)
+        text = describe_bug(error) if is_bug else text_of(error)
         logger.error(
             "workflow %s stops, and needs attention: %s", self.gid, text, exc_info=error if is_bug else None
         )

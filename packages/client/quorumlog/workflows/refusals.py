@@ -21,6 +21,13 @@ def text_of(error: BaseException) -> str:
     return text[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()
 
 
+def describe_bug(error: BaseException) -> str:
+    """Return the class and message of an error. For a group, those of its first member that is a bug."""
+    if isinstance(error, BaseExceptionGroup):
+        return describe_bug(min(error.exceptions, key=lambda each: reason_to_roll_back(each) is not None))
+    return f"{type(error).__name__}: {text_of(error)}"
+
+
 def reason_to_roll_back(error: BaseException) -> str | None:
     """Return the reason if an error from a workflow's function means a rollback, and None for a bug.
 
