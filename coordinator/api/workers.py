@@ -276,7 +276,7 @@ def _read_entry(value: object) -> Entry:
         if name in _ENTRY_TEXTS:
             entry[name] = fields.text(name)
         elif name in _ENTRY_NUMBERS:
-            entry[name] = fields.number(name, 2**62)
+            entry[name] = fields.number(name, TIME_MAX)
     if entry.get("kind") not in _ENTRY_KINDS or "id" not in entry:
         raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_ENTRY_KINDS))}")
     if entry["kind"] == "wait" and "name" not in entry:

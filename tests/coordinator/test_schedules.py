@@ -12,7 +12,7 @@ from coordinator.cron import text_of
 from coordinator.errors import BadRequest, Conflict, NotFound, Unavailable
 from coordinator.storage.workflows import Schedule
 from coordinator.transaction import Status
-from coordinator.workflows import Claim
+from tests.coordinator.test_workflows import append, begin, claim, renew
 from tests.coordinator.world import World, virtually
 
 PATIENCE_MS = 5_000
@@ -38,7 +38,9 @@ async def live(
         nodes = [node for node in world.nodes if not node.is_dead]
         asked = [
             asyncio.create_task(
-                nodes[number % len(nodes)].coordinator.workflows.renew("shop", process, PATIENCE_MS, ())
+                nodes[number % len(nodes)].coordinator.workflows.heartbeats.renew(
+                    "shop", process, PATIENCE_MS
+                )
             )
             for number, process in enumerate(processes)
         ]
@@ -59,10 +61,10 @@ async def test_each_due_time_starts_one_workflow_however_many_workers_run() -> N
         await asyncio.gather(*(schedules.put("r", TENTH) for _ in range(3)))
         await live(world, 1300)
         assert begun(world) == names(world, began, 1, 2)
-        [claim] = [await world.client.workflows.claim(begun(world)[0], "shop", "p1")]
-        assert isinstance(claim, Claim)
-        assert (claim.start, text_of(claim.due)) == (1, claim.transaction.gid.removeprefix("r-"))
-        assert claim.transaction.tags == ("report", "r")
+        await renew(world, "p1")
+        run, transaction, _ = await claim(world, "p1", begun(world)[0])
+        assert (run.starts, text_of(run.due)) == (1, transaction.gid.removeprefix("r-"))
+        assert transaction.tags == ("report", "r")
 
 
 @pytest.mark.parametrize(("missed", "numbers"), [("last", [4]), ("all", [1, 2, 3, 4]), ("none", [])])
@@ -121,18 +123,15 @@ async def test_an_operator_pauses_resumes_and_removes() -> None:
 
 @virtually
 async def test_a_workflow_that_was_started_by_hand_is_not_started_again() -> None:
-    from coordinator.storage import workflows
-
     async with World(1) as world:
         began = now_s(world)
         await world.client.workflows.schedules.put("r", TENTH)
         [gid] = names(world, began, 1)
-        own = workflows.new(gid, "shop", "report", "[[], {}]")
-        claim = await world.client.workflows.begin(own, "shop", "p1")
-        await world.client.workflows.end(gid, "shop", claim.revision, Status.SUCCEED, "7")
+        claimed = await begin(world, gid=gid, function="report", arguments="[[], {}]")
+        await append(world, claimed, status=Status.SUCCEED, text="7")
         await live(world, 1300)
         assert begun(world) == names(world, began, 1, 2)
-        assert (await world.client.workflows.claim(gid, "shop", "p1")).result == "7"
+        assert (await claim(world, "p1", gid)).result == "7"
 
 
 @virtually
@@ -181,7 +180,7 @@ async def test_many_due_schedules_do_not_delay_a_heartbeat() -> None:
         rounds = 0
         while len(begun(world)) < 600:
             asked_s = loop.time()
-            await world.client.workflows.renew("shop", "p1", PATIENCE_MS, ())
+            await world.client.workflows.heartbeats.renew("shop", "p1", PATIENCE_MS)
             assert loop.time() - asked_s < 1
             rounds += 1
         assert rounds > 1

@@ -3,93 +3,109 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
 from coordinator.models.workflow import NEVER
-from coordinator.storage import keys, workflows
-from coordinator.storage.digests import digest
-from coordinator.storage.workflows import Outcome, Run
-from coordinator.transaction import Branch, CallKey, CallStatus, Options, Result, Status, Transaction
-from coordinator.workflows import Busy, Claim, Ended, Whereabouts
-from tests.coordinator.world import RETENTION_S, World, virtually
+from coordinator.storage import journals, keys, workflows
+from coordinator.storage.workflows import Run
+from coordinator.transaction import Branch, Options, Result, Status, Transaction
+from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Start, Taken, Whereabouts, Worker
+from coordinator.workflows.responses import News
+from tests.coordinator.world import RETENTION_S, World, saga, virtually
 
 PATIENCE_MS = 5_000
-DONE = Outcome("step", "take", CallStatus.SUCCEED, "3", 1, 2, process="p1")
-FIRST = CallKey("01", "action")
+DONE = {"kind": "done", "id": "01", "type": "step", "name": "take", "data": "3"}
+UNLIMITED = Run("", 0)
 
 
-def order(gid: str = "g", arguments: str = "[]") -> Transaction:
-    found = Transaction(gid, "workflow", Status.SUBMITTED, 0, 0, custom_data=arguments, tags=("order",))
-    found.digest = digest(found)
-    return found
+def order(gid: str = "g", arguments: str = "[]", function: str = "order", limits: Run = UNLIMITED) -> Start:
+    return Start(workflows.new(gid, "shop", function, arguments), limits)
+
+
+async def poll(world: World, process: str, own=(), awaited=(), wait_s: float = 0) -> News:
+    heartbeats = world.client.workflows.heartbeats
+    await heartbeats.renew("shop", process, PATIENCE_MS)
+    return await heartbeats.wait_for(
+        "shop", lambda known: heartbeats.news(known, process, own, awaited), wait_s
+    )
 
 
 async def renew(world: World, *processes: str) -> list[list[str]]:
     """Send a heartbeat for each of these workers, and return what each may take over."""
-    return [(await world.client.workflows.renew("shop", each, PATIENCE_MS, ())).free for each in processes]
+    return [(await poll(world, each)).free for each in processes]
 
 
-async def begin(world: World, process: str = "p1", **request) -> Claim | Ended | Busy:
-    return await world.client.workflows.begin(order(**request), "shop", process)
+async def begin(world: World, process: str = "p1", **request) -> Claimed | Ended | Busy | Taken:
+    await renew(world, process)
+    return await world.client.workflows.start(Worker("shop", process), order(**request))
+
+
+async def claim(world: World, process: str, gid: str = "g") -> Claimed | Ended | Busy:
+    return await world.client.workflows.claim(Worker("shop", process), gid)
+
+
+async def append(
+    world: World, claimed: Claimed, number: int = 1, seen: int = 0, **fields
+) -> Appended | Ended:
+    request = Append(claimed.run.process, claimed.run.starts, seen, number, **fields)
+    return await world.client.workflows.append("shop", claimed.transaction.gid, request)
+
+
+async def journal(world: World) -> list[str]:
+    entries, _ = await journals.read(world.living, "g", 0, 100, 10**6)
+    return [entry["kind"] for entry in entries]
 
 
 @virtually
 async def test_a_worker_owns_the_workflow_that_it_began() -> None:
     async with World(3) as world:
-        await renew(world, "p1", "p2")
-        claim = await begin(world)
-        assert (claim.start, claim.steps) == (1, ())
-        assert (await begin(world)).revision == claim.revision, "the request was retried"
+        claimed = await begin(world)
+        assert (claimed.run.starts, claimed.run.length) == (1, 0)
+        assert (await begin(world)).revision == claimed.revision, "the request was retried"
         assert await begin(world, "p2") == Busy()
+        assert await begin(world, "p2", arguments="[1]") == Taken("[]")
         with pytest.raises(IdTaken):
-            await begin(world, "p2", arguments="[1]")
+            await begin(world, "p2", function="refund")
         assert await renew(world, "p1", "p2") == [[], []]
 
 
 @virtually
 async def test_a_workflow_is_free_when_its_worker_times_out_or_leaves() -> None:
     async with World(3) as world:
-        await renew(world, "p1", "p2")
-        first = await begin(world)
-        await world.client.workflows.store("g", "shop", first.revision, FIRST, DONE)
+        await append(world, await begin(world), entries=[DONE])
         await asyncio.sleep(4)
         assert await renew(world, "p2") == [[]]
         await asyncio.sleep(3)
         assert await renew(world, "p2") == [["g"]]
-        second = await world.client.workflows.claim("g", "shop", "p2")
-        assert (second.start, [step.outcome for step in second.steps]) == (2, [DONE])
-        await world.client.workflows.leave("shop", "p2")
+        second = await claim(world, "p2")
+        assert (second.run.starts, await journal(world)) == (2, ["done", "claim"])
+        await world.client.workflows.heartbeats.release("shop", "p2")
         assert await renew(world, "p3") == [["g"]]
 
 
 @virtually
 async def test_a_worker_that_was_replaced_can_store_nothing() -> None:
     async with World(3) as world:
-        first = await begin(world)  # it never sent a heartbeat
+        first = await begin(world)
+        await asyncio.sleep(7)
         second = await begin(world, "p2")
-        shop = world.client.workflows
-        for write in (
-            shop.store("g", "shop", first.revision, FIRST, DONE),
-            shop.end("g", "shop", first.revision, Status.SUCCEED, "1"),
-            shop.report("g", "shop", first.revision, "broken", "here"),
-        ):
+        for fields in {"entries": [DONE]}, {"status": Status.SUCCEED, "text": "1"}, {"halt": "here"}:
             with pytest.raises(Replaced):
-                await write
-        assert await shop.store("g", "shop", second.revision, FIRST, DONE)
+                await append(world, first, **fields)
+        await append(world, second, entries=[DONE])
+        assert await journal(world) == ["claim", "done"]
 
 
 @virtually
 async def test_a_retried_request_stores_nothing_twice() -> None:
     async with World(3) as world:
-        claim, shop = await begin(world), world.client.workflows
-        first = await shop.store("g", "shop", claim.revision, FIRST, DONE)
-        assert await shop.store("g", "shop", claim.revision, FIRST, DONE) == first
-        await shop.end("g", "shop", claim.revision, Status.SUCCEED, "7")
-        with pytest.raises(Replaced):
-            await shop.end("g", "shop", claim.revision, Status.SUCCEED, "7")
+        claimed = await begin(world)
+        await asyncio.gather(*(append(world, claimed, entries=[DONE]) for _ in range(2)))
+        assert await journal(world) == ["done"]
+        for _ in range(2):
+            assert (await append(world, claimed, 2, status=Status.SUCCEED, text="7")).result == "7"
         ended = await begin(world)
         assert (ended.transaction.status, ended.result) == (Status.SUCCEED, "7")
 
@@ -97,14 +113,11 @@ async def test_a_retried_request_stores_nothing_twice() -> None:
 @virtually
 async def test_a_worker_that_cannot_resume_a_workflow_leaves_it_to_others() -> None:
     async with World(3) as world:
-        await renew(world, "p1", "p2")
-        claim = await begin(world)
-        await world.client.workflows.report("g", "shop", claim.revision, "changed", "here")
+        await append(world, await begin(world), attention="changed", halt="here")
         assert (await world.client.get("g")).attention() == "changed"
         assert await begin(world) == Busy("changed")
         assert await renew(world, "p1", "p2") == [[], ["g"]]
-        claim = await begin(world, "p2")
-        await world.client.workflows.report("g", "shop", claim.revision, "no JSON", "everywhere")
+        await append(world, await begin(world, "p2"), attention="no JSON", halt="everywhere")
         assert await renew(world, "p1", "p2", "p3") == [[], [], []]
         assert world.client.workflows.whereabouts("g") == Whereabouts("shop", "", "operator")
         await world.client.retry("g", "ada")
@@ -118,16 +131,13 @@ async def test_workflows_beyond_a_limit_wait_for_their_turn() -> None:
     async with World(3) as world:
         nodes = [node.coordinator.workflows for node in world.nodes]
         await renew(world, "p1", "p2")
-
-        async def begin_all(gids: str) -> list[str]:
-            found = [
-                nodes[number % 3].begin(order(gid), "shop", f"p{number % 2 + 1}", limits)
-                for number, gid in enumerate(gids)
-            ]
-            claims = await asyncio.gather(*found)
-            return [gid for gid, claim in zip(gids, claims, strict=True) if isinstance(claim, Claim)]
-
-        first = await begin_all("abcdef")
+        found = await asyncio.gather(
+            *(
+                nodes[number % 3].start(Worker("shop", f"p{number % 2 + 1}"), order(gid, limits=limits))
+                for number, gid in enumerate("abcdef")
+            )
+        )
+        first = [each.transaction.gid for each in found if isinstance(each, Claimed)]
         assert len(first) == 2
         assert await renew(world, "p1", "p2") == [[], []]
         assert {nodes[0].whereabouts(gid).waits_for for gid in "abcdef" if gid not in first} == {"turn"}
@@ -137,11 +147,10 @@ async def test_workflows_beyond_a_limit_wait_for_their_turn() -> None:
         [free] = await renew(world, "p2")
         assert len(free) == 1 and free[0] in first
         for gid in first:
-            claim = await nodes[0].claim(gid, "shop", "p2")
-            await nodes[0].end(gid, "shop", claim.revision, Status.SUCCEED, "1")
+            await append(world, await claim(world, "p2", gid), status=Status.SUCCEED, text="1")
         [free] = await renew(world, "p2")
         assert len(free) == 1, "the third in this minute"
-        assert isinstance(await nodes[1].claim(free[0], "shop", "p2"), Claim)
+        assert isinstance(await nodes[1].claim(Worker("shop", "p2"), free[0]), Claimed)
         assert await renew(world, "p2") == [[]]
         for _ in range(14):
             await asyncio.sleep(4)
@@ -149,25 +158,66 @@ async def test_workflows_beyond_a_limit_wait_for_their_turn() -> None:
         assert len(free) == 1, "there is one slot beside the third"
 
 
-@pytest.mark.parametrize(("action", "status"), [("roll_back", Status.ABORTING), ("stop", Status.FAILED)])
 @virtually
-async def test_an_operator_takes_it_away(action: str, status: Status) -> None:
+async def test_a_rollback_leaves_the_workflow_with_its_owner() -> None:
+    async with World(3) as world:
+        claimed = await begin(world)
+        await world.client.roll_back("g", "ada")
+        assert await renew(world, "p2") == [[]]
+        assert (await poll(world, "p1")).changed == ["g"]
+        assert isinstance(
+            await append(world, claimed, entries=[DONE], status=Status.SUCCEED, text="1"), Appended
+        )
+        assert await journal(world) == ["cancel", "done"]
+        assert (await begin(world)).transaction.status is Status.ABORTING
+
+
+@virtually
+async def test_a_stop_ends_the_claim() -> None:
+    async with World(3) as world:
+        claimed = await begin(world)
+        await world.client.stop("g", "ada")
+        assert (await append(world, claimed, entries=[DONE])).transaction.is_stopped
+        assert (await journal(world), await renew(world, "p1")) == ([], [[]])
+        assert (await begin(world)).transaction.status is Status.FAILED
+
+
+@pytest.mark.parametrize("delay_ms", [0, 1, 2, 3])
+@virtually
+async def test_a_cancel_that_races_with_the_first_claim_skips_no_compensation(delay_ms: int) -> None:
+    async def claim_later() -> Claimed | Ended | Busy:
+        await asyncio.sleep(delay_ms / 1000)
+        return await claim(world, "p1")
+
     async with World(3) as world:
         await renew(world, "p1")
-        claim = await begin(world)
-        await getattr(world.client, action)("g", "ada")
-        with pytest.raises(Replaced):
-            await world.client.workflows.store("g", "shop", claim.revision, FIRST, DONE)
-        assert await renew(world, "p1") == [["g"] if status is Status.ABORTING else []]
-        assert (await begin(world)).transaction.status is status
+        await world.client.workflows.store.create(order().transaction, "shop", Run("", 0, has_journal=True))
+        claiming = asyncio.create_task(claim_later())
+        await asyncio.sleep(0.0015)
+        await world.nodes[1].coordinator.roll_back("g", "ada")
+        is_claimed = isinstance(await claiming, Claimed)
+        assert is_claimed == (delay_ms < 2)
+        assert (await world.client.get("g")).status is (Status.ABORTING if is_claimed else Status.FAILED)
+
+
+@virtually
+async def test_a_node_whose_index_is_behind_decides_from_the_store() -> None:
+    async with World(3) as world:
+        claimed, behind = await begin(world), world.nodes[1].coordinator
+        await renew(world, "p2")
+        behind.workflows.index.service("shop").receive_run("g", None)
+        assert await behind.workflows.claim(Worker("shop", "p2"), "g") == Busy()
+        await behind.roll_back("g", "ada")
+        await append(world, claimed, status=Status.SUCCEED, text="1")
+        assert ((await world.client.get("g")).status, await journal(world)) == (Status.ABORTING, ["cancel"])
 
 
 @virtually
 async def test_the_result_stays_as_long_as_the_id() -> None:
     async with World(1) as world:
-        claim = await begin(world)
-        await world.client.workflows.store("g", "shop", claim.revision, FIRST, DONE)
-        await world.client.workflows.end("g", "shop", claim.revision, Status.SUCCEED, "7")
+        claimed = await begin(world)
+        await world.client.workflows.send("g", "paid", "3")
+        await append(world, claimed, entries=[DONE], status=Status.SUCCEED, text="7")
         await asyncio.sleep(RETENTION_S + 60)
         assert [key for key in world.disk.items if "/g/g/" in key] == [keys.state_key("g")]
         assert (await begin(world)).result == "7"
@@ -220,7 +270,6 @@ async def test_workers_that_are_gone_are_forgotten() -> None:
         await begin(world)
         await renew(world, "p1", "p2")
         await asyncio.sleep(10)
-        await renew(world, "p3")
         await begin(world, "p3")  # p1 had it
         await renew(world, "p3")
         kept = [key for key in world.disk.items if "/process/" in key]
@@ -234,23 +283,19 @@ async def test_a_long_poll_returns_as_soon_as_something_changes() -> None:
         await begin(world)
         shop, loop = world.client.workflows, asyncio.get_running_loop()
         began = loop.time()
-        first, second = (shop.renew("shop", process, PATIENCE_MS, (), 1.0) for process in ("p1", "p2"))
-        first, second = asyncio.create_task(first), asyncio.create_task(second)
+        first, second = (asyncio.create_task(poll(world, each, wait_s=1)) for each in ("p1", "p2"))
         await asyncio.sleep(0.1)
         await shop.send("g", "paid", "3")
-        assert (await first).events == [("g", "paid")]
+        assert (await first).changed == ["g"]
         assert loop.time() - began < 0.3
         assert not any(await second)
-        assert await shop.event("g", "shop", "paid") == "3"
         with pytest.raises(Conflict, match="already has an event paid with different data"):
             await shop.send("g", "paid", "4")
-        claim = await begin(world)
-        await shop.store("g", "shop", claim.revision, FIRST, replace(DONE, kind="event", name="paid"))
+        assert (await poll(world, "p1")).changed == ["g"], "until the worker confirms that it has the entry"
+        await append(world, await begin(world), 0, seen=1)
         await shop.send("g", "paid", "3")
-        assert await shop.event("g", "shop", "paid") is None
-        await shop.end("g", "shop", claim.revision, Status.SUCCEED, "7")
-        await renew(world, "p1")
-        assert not [key for key in world.disk.items if "/event/" in key]
+        assert not any(await poll(world, "p1"))
+        assert await journal(world) == ["event"]
 
 
 @virtually
@@ -266,14 +311,12 @@ async def test_a_new_node_knows_who_runs_what() -> None:
 
 @virtually
 async def test_other_transactions_are_no_workflows() -> None:
-    from tests.coordinator.world import saga
-
     async with World(1) as world:
         await world.client.submit(saga())
         with pytest.raises(IdTaken):
             await begin(world)
         with pytest.raises((NotFound, IdTaken)):
-            await world.client.workflows.claim("none", "shop", "p1")
+            await claim(world, "p1", "none")
 
 
 @virtually
@@ -281,11 +324,8 @@ async def test_a_worker_learns_that_another_one_has_its_workflow() -> None:
     async with World(3) as world:
         await renew(world, "p1", "p2")
         await begin(world)
-        news = world.client.workflows.renew("shop", "p1", PATIENCE_MS, ["g"], own=["g"])
-        assert (await news).ended == []
-        await world.client.roll_back("g", "alice")
-        assert await renew(world, "p1") == [["g"]]
-        await world.client.workflows.claim("g", "shop", "p2")
-        for own, ended in (["g"], ["g"]), ([], []):  # else it only waits for the result
-            news = world.client.workflows.renew("shop", "p1", PATIENCE_MS, ["g"], own=own)
-            assert (await news).ended == ended
+        assert not any(await poll(world, "p1", own=["g"], awaited=["g"]))
+        await asyncio.sleep(7)
+        await begin(world, "p2")
+        assert (await poll(world, "p1", own=["g"])).changed == ["g"]
+        assert not any(await poll(world, "p1", awaited=["g"])), "it only waits for the result"
