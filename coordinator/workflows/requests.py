@@ -84,9 +84,10 @@ class Workflows:
             run = run._replace(process=worker.id, starts=1)
         new = replace(transaction, digest=request.digest) if has_journal and request.digest else transaction
         while await self.tools.kv.get(keys.state_key(gid)) is None:
-            revision = await self.store.create(
-                new, worker.service, run, await self._while_running(run.parent)
-            )
+            condition = await self._while_running(run.parent)
+            if condition is None:  # the parent waits until its journal tells it of the rollback
+                return Busy()
+            revision = await self.store.create(new, worker.service, run, condition)
             if revision is not None and run.process:
                 return Claimed(run, new, revision)
             await self.store.catch_up()
@@ -99,13 +100,13 @@ class Workflows:
             return Taken(call.arguments)
         raise IdTaken(f"there is another transaction with the id {gid}: another function, or other arguments")
 
-    async def _while_running(self, parent: str) -> Write:
-        """Return the condition for creating a child. A rollback cancels only the children that exist."""
+    async def _while_running(self, parent: str) -> Write | None:
+        """Return the condition for creating a child; None once a rollback has begun, which would miss it."""
         state = await self.tools.kv.get(keys.state_key(parent)) if parent else None
         if state is None:
             return Write({keys.state_key(parent): 0}) if parent else NOTHING
         if encoding.outcome(state.value).status in (Status.ABORTING, Status.FAILED):
-            raise Conflict(f"its parent, workflow {parent}, is being rolled back or has ended")
+            return None
         return Write({state.key: state.revision})
 
     async def claim(

@@ -302,12 +302,22 @@ class Worker:
     async def result(self, call: Call) -> Ended:
         """Start a workflow unless it exists, and return its outcome. Raises TransactionError."""
         caller, parent = CALLER.get(), ""
+        if isinstance(caller, Branch):
+            caller.note_child(call.gid)
         with self._places.lent(call.gid):
             if caller is not None and not caller.is_undo and caller.execution.home == self._settings.home:
                 parent = caller.execution.gid
                 await caller.execution.record_child(call.gid)
+            retries = 0
             while True:
-                answer = await self.start(call, parent)
+                try:
+                    answer = await self.start(call, parent)
+                except (Unavailable, OutcomeUnknown):
+                    if not isinstance(caller, Branch):  # a function must not see it: its replay would not
+                        raise
+                    await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
+                    retries += 1
+                    continue
                 if answer["is"] == "ended":
                     return Ended.of(answer)
                 if answer.get("trouble"):
