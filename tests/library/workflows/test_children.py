@@ -259,3 +259,36 @@ async def test_a_workflow_that_was_only_started_outlives_a_cancel(world: World, 
         await asyncio.sleep(1)
         await order.cancel("1")
         assert await audit.run("audit") == "audited"
+
+
+@pytest.mark.parametrize("children", ["ab", "aa"])
+@virtually
+async def test_tasks_that_await_children_keep_the_results_of_their_steps(
+    world: World, diary: Diary, children: str
+) -> None:
+    """A replay learns the results of the children in another order than they ended."""
+
+    def start() -> tuple[Workflows, Callable]:
+        flows = Workflows("shop")
+
+        @flows.workflow
+        async def pack(run: Run) -> None:
+            await run.sleep({"a": 2, "b": 1}[run.id])
+
+        @flows.workflow
+        async def order(run: Run) -> list[str]:
+            async def ship(line: str, gid: str) -> str:
+                await pack.run(gid)
+                return await run.step(diary.write, line)
+
+            shipped = await asyncio.gather(*map(ship, "xy", children))
+            await run.sleep(2)
+            return shipped
+
+        return flows, order
+
+    flows, order = start()
+    async with Process(world, flows):
+        await order.start("1")
+        await asyncio.sleep(3)
+    assert await outcome_of(world, start) == ["x!", "y!"]

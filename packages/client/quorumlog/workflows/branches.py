@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from hashlib import sha256
 from typing import Any, Final, Generic, TypeVar
 
 from .children import CALLER
@@ -32,6 +34,7 @@ class Branch:
         self.scope = scope
         self._prefix = prefix
         self._count = 0
+        self._children: Counter[str] = Counter()
         self._task: asyncio.Task[Any] | None = None
 
     def peek(self, ahead: int = 1) -> str:
@@ -44,17 +47,36 @@ class Branch:
         A task of the user, as `asyncio.gather` creates them, takes one id from the branch that has created
         it. Its further steps count on their own, so their ids do not depend on how the tasks interleave.
         """
+        branch, is_new_task = self._current()
+        step_id = branch.peek()
+        branch._count += 1
+        if is_new_task:
+            if _is_in_as_completed(asyncio.current_task()):
+                self.execution.fail(Halted(_AS_COMPLETED))
+            self._begin_task(step_id)
+        return step_id
+
+    def note_child(self, gid: str) -> None:
+        """Derive the ids of a task that begins by awaiting a child workflow from the child's id.
+
+        The journal does not say in which order children end, so ids that are taken afterwards would vary.
+        """
+        branch, is_new_task = self._current()
+        if is_new_task:
+            name = sha256(gid.encode(errors="replace")).hexdigest()[:8]
+            branch._children[name] += 1
+            self._begin_task(f"{branch._prefix}{name}{branch._children[name]:02}")
+
+    def _current(self) -> tuple[Branch, bool]:
+        """Return the sequence of ids that the current task uses, and whether it is still another task's."""
         owner, inherited = _OF_TASK.get()
         branch = inherited if owner is self and inherited is not None else self
-        step_id, task = branch.peek(), asyncio.current_task()
-        branch._count += 1
-        if task is not branch._task and not self.execution.replay.legacy.has_run:
-            if _is_in_as_completed(task):
-                self.execution.fail(Halted(_AS_COMPLETED))
-            own = Branch(self.execution, self.scope, f"{step_id}-")
-            own._task = task
-            _OF_TASK.set((self, own))
-        return step_id
+        return branch, asyncio.current_task() is not branch._task and not self.execution.replay.legacy.has_run
+
+    def _begin_task(self, name: str) -> None:
+        own = Branch(self.execution, self.scope, f"{name}-")
+        own._task = asyncio.current_task()
+        _OF_TASK.set((self, own))
 
     async def run(self, function: Callable[[], Awaitable[Result]]) -> Result:
         """Run the branch's function in the current task, and check that it leaves out no recorded step."""
