@@ -13,7 +13,7 @@ class Faults:
         self._note = simulation.history.note
 
     def choose(self):
-        """Return the faults of a run. Each seed has only a few kinds, and at most one that sets code or data back."""
+        """Return the faults of a run. They are of a few kinds, and at most one sets code or data back."""
         random = self._random
         kinds = [self.crash, self.pause, self.cut_off, self.lose_messages, self.deploy, self.retry]
         kinds = random.sample([*kinds, self.stale_node, self.crash_node, self.outage], random.randint(1, 3))
@@ -67,7 +67,7 @@ class Faults:
         await asyncio.shield(worker.died)
 
     async def change_code(self):
-        """Replace a worker by one whose code differs in a recorded step of each workflow, and then go back."""
+        """Replace a worker by one whose code differs in a recorded step of each workflow, for a while."""
         if worker := self._worker():
             changed = []
             for record in self._simulation.history.records.values():

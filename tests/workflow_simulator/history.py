@@ -92,7 +92,7 @@ class History:
         self.note(f"{execution.gid} {op} {call.label} by {execution.process.name}" + " (late)" * is_late)
 
     def receive(self, changes):
-        """Apply a write to the records. Return the id and the former `Run` of each workflow that it changes."""
+        """Apply a write. Return the id and the former `Run` of each workflow that it changes."""
         changed = {}
         for key, value, _ in changes:
             parts = key.removeprefix(keys.PREFIX).split("/")

@@ -100,14 +100,14 @@ def now():
 
 
 def report_unretrieved_exceptions():
-    """Asyncio logs them when it destroys their tasks. Unfinished tasks of dead processes must survive that."""
+    """Asyncio logs them when their tasks are destroyed. Those of dead processes must be kept."""
     unfinished = asyncio.all_tasks()
     gc.collect(0)
     unfinished.clear()
 
 
 async def end_all(processes):
-    """Cancel all other tasks, also those of dead processes, so that none is left for the garbage collector."""
+    """Cancel all other tasks, also those of dead processes, and wait until they have ended."""
     for process in processes:
         process.thaw()
     while tasks := asyncio.all_tasks() - {asyncio.current_task()}:

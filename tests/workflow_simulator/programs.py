@@ -12,9 +12,9 @@ class Step:
     name: str
     how: str
     """async, thread, transaction or post."""
-    has_undo: bool
-    refuses: bool
-    failures: int
+    has_undo: bool = False
+    refuses: bool = False
+    failures: int = 0
     """How many attempts of the step fail, and as many of its undo."""
 
 
@@ -89,11 +89,17 @@ class Generator:
         self._random = random
         self._numbers = count(1)
         kinds = (self._together, self._asyncio, self._race, self._wait_for, self._either, self._try)
-        self._compound = random.sample([*kinds, self._child], random.randint(2, 5))
+        self._compound = random.sample([*kinds, self._child, self._child], random.randint(2, 5))
         self._refusals = random.choice((0.0, 0.1, 0.25))
         self._limited = random.choice((0.0, 0.0, 0.7))
 
-    def program(self, parent=None):
+    def generate(self):
+        """Return the programs by their ids, with those of children."""
+        for _ in range(self._random.randint(1, 3)):
+            self._program()
+        return self.programs
+
+    def _program(self, parent=None):
         random = self._random
         limited = self._limited / (3 if parent else 1)
         function = LIMITED if random.random() < limited else "free"
@@ -160,7 +166,14 @@ class Generator:
     def _child(self, program, depth):
         if len(self.programs) >= 6:
             return self._step()
-        return Child(self.program(program).gid, is_step=self._random.random() < 0.6)
+        return Child(self._program(program).gid, is_step=self._random.random() < 0.6)
+
+
+def only(body):
+    """Return the programs of a run that starts a single workflow. Each of its children has one step."""
+    children = [each.gid for each in body if isinstance(each, Child)]
+    programs = [Program(gid, "free", "w0", [Step(f"s{gid}", "async")], []) for gid in children]
+    return {each.gid: each for each in (Program("w0", "free", "", body, []), *programs)}
 
 
 def lines(node, indent=""):

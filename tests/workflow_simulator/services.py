@@ -1,6 +1,7 @@
 """What steps act on. Transactions and posts go through a real barrier, in a SQLite database in memory."""
 
 import asyncio
+import inspect
 import sqlite3
 from collections import Counter
 from itertools import count
@@ -114,3 +115,6 @@ async def changed(call):
 
 
 PLAIN = {"async": (do_async, undo_async), "thread": (do_in_thread, undo_in_thread)}
+
+for _function in (*PLAIN["async"], *PLAIN["thread"], do_in_database, undo_in_database):
+    _function.__signature__ = inspect.signature(_function)  # saves a tenth of a run's time

@@ -1,8 +1,8 @@
 """One run, which its seed determines.
 
-Clients start a few workflows, send their events and cancel some, while faults strike. Once those are repaired,
-every workflow must end, or need attention for a reason that the operator can remove. Then the history is
-judged, and the journals are replayed.
+Clients start a few workflows, send their events and cancel some, while faults strike. Once those are
+repaired, every workflow must end, or need attention for a reason that the operator can remove. Then the
+history is judged, and the journals are replayed.
 """
 
 import asyncio
@@ -48,8 +48,9 @@ class Result(NamedTuple):
             yield f"{time_s:7.3f} {text}"
 
 
-def simulate(seed):
-    simulation = Simulation(seed)
+def simulate(seed, body=None):
+    """With `body`, the only workflow executes those statements."""
+    simulation = Simulation(seed, body)
     with simulation.isolated(), asyncio.Runner(loop_factory=ProcessLoop) as runner:
         runner.run(simulation.run())
     history = simulation.history
@@ -57,13 +58,12 @@ def simulate(seed):
 
 
 class Simulation(logging.Handler):
-    def __init__(self, seed):
+    def __init__(self, seed, body):
         super().__init__(logging.ERROR)
         self.seed = seed
         self.random = random.Random(seed)
-        generator = programs.Generator(self.random)
-        self.roots = [generator.program().gid for _ in range(self.random.randint(1, 3))]
-        self.history = History(generator.programs)
+        self.history = History(programs.only(body) if body else programs.Generator(self.random).generate())
+        self.roots = [gid for gid, program in self.history.programs.items() if not program.parent]
         self.at_once = self.random.choice((1, 1, 2))
         self.node_names = ["n1", "n2"]
         self.workers = []
@@ -190,12 +190,14 @@ class Simulation(logging.Handler):
     # --- the processes --------------------------------------------------------------------------------------
 
     async def _start_cluster(self, cluster):
-        self.cluster = cluster
         cluster.disk.followers.append((keys.PREFIX, self._receive, ()))
         for name in self.node_names:
             await self.start_node(cluster, name)
+        self.cluster = cluster
 
     def _receive(self, changes):
+        if self.history.is_closed:  # dead nodes run again while their tasks are cancelled
+            return
         for gid, before in self.history.receive(changes).items():
             checks.check_write(self, gid, before)
 
@@ -245,7 +247,7 @@ class Simulation(logging.Handler):
         return task.result().status if task.done() else 0
 
     async def _request(self, send):
-        """Call `send(worker)` in a worker until the current cluster has answered. Return its result or error."""
+        """Call `send(worker)` in a worker until the current cluster answers. Return its result or error."""
 
         async def call(worker):
             try:

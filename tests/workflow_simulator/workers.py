@@ -51,7 +51,7 @@ class WorkerProcess(Process):
         while True:
             try:
                 return await self.workflow(gid).run(gid)
-            except (NeedsAttention, Unavailable, OutcomeUnknown):
+            except NeedsAttention:  # the child waits for its old code
                 await asyncio.sleep(0.5)
 
     async def open(self):

@@ -1,0 +1,94 @@
+"""The simulator is deterministic and finds each planted bug. Programs with which it found bugs now pass."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.workflow_simulator.__main__ import main
+from tests.workflow_simulator.plants import PLANTS
+from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try
+from tests.workflow_simulator.simulation import simulate
+
+SEEDS_MAX = 1_000
+"""A test stops at the first finding. Most take fewer than 50 seeds."""
+
+SYMPTOMS = {
+    "unordered-replay": {"replay"},
+    "unrecorded-closures": {"replay", "effects"},
+    "no-begun-entry": {"effects"},
+    "cancel-takes-over": {"lease"},
+    "cancel-abandons-threads": {"effects"},
+    "cancel-spares-children": {"children"},
+    "unconditional-writes": {"replay", "effects", "event", "outcome", "journal"},
+    "slots-from-index": {"limit"},
+    "catchable-stop": {"stop"},
+    "steps-after-loss": {"lost"},
+    "event-lost-after-timeout": {"event", "hangs"},
+    "late-event-in-time": {"event"},
+    "outage-expires-leases": {"lease"},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PLANTS)
+def test_a_planted_bug_is_found(name):
+    with PLANTS[name]():
+        violations = ((seed, simulate(seed).violation) for seed in range(SEEDS_MAX))
+        seed = next((seed for seed, found in violations if found and found.kind in SYMPTOMS[name]), None)
+    assert seed is not None
+    assert simulate(seed).violation is None
+
+
+@pytest.mark.slow
+def test_a_seed_gives_the_same_run_in_every_process():
+    def trace(hash_seed):
+        command = [sys.executable, "-m", "tests.workflow_simulator", "--seeds", "0:20", "--trace"]
+        environment = os.environ | {"PYTHONHASHSEED": hash_seed}
+        done = subprocess.run(
+            command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, check=True
+        )
+        return done.stdout.splitlines()[:-1]  # the last line has the duration
+
+    assert trace("1") == trace("2")
+
+
+def test_a_run_does_not_depend_on_earlier_ones():
+    first, other, again = (simulate(seed).trace for seed in (1, 2, 1))
+    assert first == again != other
+
+
+def test_a_failing_seed_is_printed_with_its_program_and_its_trace(capsys):
+    assert main(["--seeds", "0:3", "--plant", "cancel-takes-over"]) == 1
+    out = capsys.readouterr().out
+    for expected in ("Program gid=w0", "VIOLATION lease", "--plant cancel-takes-over", "FAILED"):
+        assert expected in out
+
+
+def _gather(*branches):
+    return Together("run.gather", [*branches])
+
+
+REFUSAL, LONG = Step("s1", "async", refuses=True), Sleep(1.0)
+AFTERWARDS = Step("s2", "async", has_undo=True)
+PROGRAMS = {
+    "nested scopes close at one position": [AFTERWARDS, _gather([_gather([REFUSAL], [LONG])], [LONG])],
+    "a step follows a closure at its position": [Try([_gather([REFUSAL], [LONG])], [AFTERWARDS], [])],
+    "a task group is in a closed scope": [
+        AFTERWARDS,
+        _gather([REFUSAL], [Together("TaskGroup", [[LONG], [Step("s3", "thread", True)]])]),
+    ],
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_every_prefix_is_replayed_if(name):
+    assert [simulate(seed, PROGRAMS[name]).violation for seed in range(3)] == [None] * 3
+
+
+@pytest.mark.slow
+def test_a_function_that_awaits_children_sees_neither_outages_nor_its_own_cancel_as_errors():
+    body = [Child(f"w{number}", is_step=False) for number in range(1, 6)]
+    assert not any(simulate(seed, body).violation for seed in range(150))
