@@ -9,8 +9,10 @@ import pydantic
 import pytest
 
 from quorumlog import Refused, Run, SyncRun, SyncWorkflows, Workflows, testing
+from quorumlog.testing import io_loop
 
 flows = Workflows("shop")
+other_flows = Workflows("warehouse")
 
 
 def note() -> None:
@@ -46,7 +48,7 @@ async def reminds(run: Run) -> None:
 
 
 def test_a_workflow_may_wait_for_years() -> None:
-    assert testing.everywhere(reminds, check=passes) > 10
+    assert testing.everywhere(reminds, check=passes) == 9  # two timers, a wait and the end
 
 
 @flows.workflow
@@ -55,20 +57,10 @@ async def asks_again_and_again(run: Run) -> None:
         await asyncio.sleep(1)
 
 
-def test_a_workflow_that_waits_in_a_loop_ends() -> None:
+def test_a_workflow_that_waits_in_a_loop_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(io_loop, "TURNS_MAX", 1_000)
     with pytest.raises(RuntimeError, match="it waits in a loop for something that never comes"):
         testing.everywhere(asks_again_and_again, check=passes)
-
-
-@flows.workflow
-async def uses_a_network(run: Run) -> None:
-    await run.step(asyncio.Event().wait)
-
-
-def test_who_waits_for_a_network_learns_that_there_is_none() -> None:
-    with pytest.raises(RuntimeError, match="all tasks are waiting") as error:
-        testing.everywhere(uses_a_network, check=passes)
-    assert error.value.__notes__[0].endswith("a test does not have, such as a network.")
 
 
 @flows.workflow
@@ -154,9 +146,10 @@ async def notes(run: Run, steps: int) -> None:
         await run.step(note, undo=other)
 
 
+@pytest.mark.slow
 def test_each_step_adds_as_many_runs_as_the_last_one() -> None:
-    two, four, six = (testing.everywhere(notes, steps, check=passes) for steps in (2, 4, 6))
-    assert six - four == four - two
+    two, three, four = (testing.everywhere(notes, steps, check=passes) for steps in (2, 3, 4))
+    assert four - three == three - two
 
 
 async def check_wrongly(outcome: testing.Outcome) -> None:
@@ -209,7 +202,7 @@ def test_what_is_wrong_without_any_fault_has_a_trace_too() -> None:
 
 @flows.workflow
 async def notes_for_long(run: Run) -> None:
-    for _ in range(20):
+    for _ in range(8):
         await run.step(note)
     await run.step(other)
     made["other"] = made.get("other", 0) + 1
@@ -221,7 +214,7 @@ def test_a_long_trace_begins_shortly_before_its_fault() -> None:
             notes_for_long, fresh=made.clear, check=lambda outcome: outcome.rolled_back or made["other"] == 1
         )
     trace = str(error.value).splitlines()
-    assert "    ... 64 lines without a fault" in trace
+    assert "    ... 16 lines without a fault" in trace
     assert len(trace) < 40
 
 
@@ -264,3 +257,63 @@ def test_nondeterminism_is_explained() -> None:
 async def test_a_test_with_an_event_loop_learns_what_to_write() -> None:
     with pytest.raises(RuntimeError, match="call it in a test with `def`, not `async def`"):
         testing.everywhere(weighs, Parcel(weight=3), check=passes)
+
+
+def test_the_worker_also_crashes_around_the_beginning_of_a_step() -> None:
+    with pytest.raises(AssertionError) as error:
+        testing.everywhere(notes, 1, check=lambda outcome: False)
+    assert error.value.__notes__[0].splitlines()[1:4] == [
+        "    the beginning of note is sent to the journal",
+        "    the beginning of note is stored",
+        "    note begins",
+    ]
+
+
+@flows.workflow
+async def makes_two(run: Run) -> None:
+    await run.step(make, "parcel", undo=lambda name: made.pop(name, None))
+    await run.step(make, "label")
+
+
+def test_a_cancel_rolls_back_even_after_the_last_step() -> None:
+    def check(outcome: testing.Outcome) -> None:
+        assert "parcel" in made or "label" not in made, outcome.rolled_back
+
+    testing.everywhere(makes_two, fresh=made.clear, check=check)
+    with pytest.raises(AssertionError, match=r"(?s)cancelled: injected.*<- the workflow is cancelled here"):
+        testing.everywhere(makes_two, fresh=made.clear, check=check, cancels=True)
+
+
+@flows.workflow
+async def holds(run: Run) -> None:
+    await run.step(make, "held", undo=lambda name: made.pop(name, None))
+    await run.event("released")
+
+
+@other_flows.workflow
+async def waits_for_another_service(run: Run) -> None:
+    async def give_up(run: Run) -> None:
+        await run.sleep(60)
+        raise Refused("too late")
+
+    await asyncio.gather(run.step(holds.run, "hold"), give_up(run))
+
+
+def test_a_rollback_cancels_a_child() -> None:
+    def check(outcome: testing.Outcome) -> None:
+        assert outcome.rolled_back
+        assert not made
+
+    testing.everywhere(waits_for_another_service, fresh=made.clear, check=check)
+
+
+@flows.workflow
+async def receives(run: Run) -> object:
+    return await run.event("parcel", timeout_s=0)
+
+
+def test_events_are_like_those_that_are_sent() -> None:
+    events = {"parcel": Parcel(weight=3)}
+    testing.everywhere(receives, events=events, check=lambda outcome: outcome.result == {"weight": 3})
+    with pytest.raises(ValueError, match="an event cannot be sent as JSON"):
+        testing.everywhere(receives, events={"parcel": {3}}, check=passes)

@@ -64,7 +64,7 @@ class Coordinator:
         return record.ended or self._append(record, worker, command)
 
     async def poll(self, service: str, worker: str, request: Answer) -> Answer:
-        """Return the hints for a worker. Without any, wait for a change, so that idle workers cost nothing."""
+        """Return the hints for a worker. Without any, wait for a change, however long that takes."""
         if request["wait_ms"] and not any(self._hints(service, worker, request).values()):
             await self._changed.wait()
         return {**self._hints(service, worker, request), "suspects": [], "cluster": "test", "outdated": []}

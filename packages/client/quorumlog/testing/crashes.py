@@ -168,7 +168,7 @@ class _Runner:
         self._loop = shared_loop()
 
     def run_each(self, all_faults: Iterable[Sequence[Fault]]) -> list[_RunResult]:
-        """Run once for each sequence of faults. Raises the error of the failed run with the shortest trace."""
+        """Run once for each sequence of faults. Raises the error that has the shortest trace."""
         runs = []
         for faults in all_faults:
             runs.append(self.run(faults))

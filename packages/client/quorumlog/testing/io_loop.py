@@ -1,7 +1,7 @@
 """An event loop that skips idle time, but not while the code under test waits for a socket or a thread.
 
 When all tasks are waiting, the clock either jumps to the next timer or runs at its real speed. Which one
-depends on the futures that the running *calls* (steps, `fresh` and `check`) wait for, and on who created them:
+depends on the futures that the running *calls* (steps, `fresh` and `check`) wait for:
 
     created by                                 the clock
     -----------------------------------------  ----------------------------------------------------------
@@ -93,7 +93,7 @@ class IoLoop(asyncio.SelectorEventLoop):
     # --- running --------------------------------------------------------------------------------------------
 
     def run(self, main: Awaitable[Result]) -> Result:
-        """Return the result of `main`. A function in `run_in_executor` may call this too. Raises WaitsForever."""
+        """Return the result of `main`, or raise WaitsForever. Blocking functions may call this too."""
         task = asyncio.ensure_future(main, loop=self)
         task.add_done_callback(lambda _: self.stop())
         self.note_progress()
@@ -110,7 +110,7 @@ class IoLoop(asyncio.SelectorEventLoop):
     def run_in_executor(
         self, executor: Any, func: Callable[[*Arguments], Result], *args: *Arguments
     ) -> asyncio.Future[Result]:
-        """Call `func` in this thread while the loop is stopped: no time passes, and runs are deterministic."""
+        """Call `func` in this thread while the loop is stopped, so that runs are deterministic."""
         result = super().create_future()
         self._blocking.append((partial(func, *args), result))
         self.stop()
@@ -206,8 +206,8 @@ class IoLoop(asyncio.SelectorEventLoop):
         left_s = IO_WAIT_S_MAX - self._waited_s
         if left_s <= 0:
             raise WaitsForever(
-                f"{waiting.name} has waited for {IO_WAIT_S_MAX:g} seconds of real time. Look for a lock that is"
-                " never released, a server that does not respond, or an event that is never set"
+                f"{waiting.name} has waited for {IO_WAIT_S_MAX:g} seconds of real time. Look for a lock"
+                " that is never released, a server that does not respond, or an event that is never set"
             )
         began_s = time.monotonic()
         ready = select(min(left_s, timeout or left_s))
@@ -224,7 +224,11 @@ class IoLoop(asyncio.SelectorEventLoop):
         return threading.active_count() > 1 and any(creator not in _PRIMITIVES for creator in awaited)
 
     def _jump(self) -> None:
-        """Advance to the next timer. The housekeeping of pools would take millions of turns, so it stays behind."""
+        """Advance to the next timer.
+
+        Timeouts that a call has left behind, such as those of a pool's housekeeping, are postponed instead.
+        Otherwise they would fire thousands of times during a long sleep.
+        """
         timers = [timer for timer in self._scheduled if not timer.cancelled()]
         if not timers:
             names = "".join(f"; {call.name} has not returned" for call in self._calls)
@@ -254,12 +258,12 @@ def _is_sleep(timer: Any) -> bool:
 
 
 def shared_loop() -> IoLoop:
-    """Return this thread's loop. It stays open, since pools and engines are bound to the loop that first uses them."""
+    """Return this thread's loop. It stays open, since a pool is bound to the loop that first uses it."""
     return _loop_of(os.getpid(), threading.get_ident())
 
 
 @cache
 def _loop_of(process: int, thread: int) -> IoLoop:
     loop = IoLoop()
-    atexit.register(lambda: os.getpid() == process and loop.shut_down())
+    atexit.register(lambda: loop.shut_down() if os.getpid() == process else None)  # not in a forked child
     return loop

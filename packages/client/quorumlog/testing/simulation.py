@@ -159,7 +159,7 @@ class _Process:
             await worker.open()
 
     async def run(self, flows: Workflows, call: Call) -> Ended | None:
-        """Run a workflow, and all that it starts. Return its outcome; None if this process is killed first."""
+        """Run a workflow and all that it starts. Return its outcome; None if this process is killed."""
 
         async def run_all() -> Ended:
             ended = await self.worker_of(flows).result(call)

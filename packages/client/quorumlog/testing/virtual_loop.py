@@ -6,7 +6,6 @@ import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
 from functools import partial
-from math import inf
 from typing import Any, TypeVar, TypeVarTuple
 
 T = TypeVar("T")
@@ -19,15 +18,10 @@ class _Selector(selectors.SelectSelector):
     def __init__(self, now_s: float) -> None:
         super().__init__()
         self.now_s = now_s
-        self.turns_left = inf
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
             raise RuntimeError("deadlock: all tasks are waiting, and no timer is set")
-        self.turns_left -= 1
-        if self.turns_left < 0:
-            self.turns_left = inf
-            raise RuntimeError("it waits in a loop for something that never comes")
         self.now_s += max(0.0, timeout)
         return super().select(0)
 
@@ -46,10 +40,6 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def set_time(self, now_s: float) -> None:
         self._virtual.now_s = now_s
-
-    def limit_turns(self, number: int) -> None:
-        """Raise RuntimeError after `number` more iterations of the loop."""
-        self._virtual.turns_left = number
 
     def run_in_executor(
         self, executor: Any, func: Callable[[*Arguments], T], *args: *Arguments

@@ -1,4 +1,4 @@
-"""The `World` of a simulated worker. Blocking code takes turns with the event loop, so runs are deterministic."""
+"""The `World` of a simulated worker. Blocking code takes turns with the event loop, for determinism."""
 
 from __future__ import annotations
 

@@ -1,0 +1,166 @@
+"""The in-memory coordinator of `quorumlog.testing` answers like the real one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+from coordinator.testing.cluster import UNIX_MS
+from quorumlog import Rejected
+from quorumlog.testing.coordinator import Coordinator
+from tests.library.workflows.world import World, virtually
+
+HINTS = ("free", "changed", "ended", "suspects")
+
+
+class Both:
+    """Sends each request to both coordinators, and compares their answers."""
+
+    def __init__(self) -> None:
+        self.real = World()
+        self.stand_in = Coordinator(lambda: UNIX_MS + round(asyncio.get_running_loop().time() * 1000), {})
+        self._numbers: dict[tuple[str, int], int] = {}
+
+    async def __aenter__(self) -> Both:
+        await self.real.start()
+        await self.poll("ann")
+        await self.poll("bob")
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.real.cluster.__aexit__()
+
+    async def _request(self, route: str, worker: str, **body: Any):
+        return await self.real.request(route, json.dumps({"service": "shop", "process": worker, **body}))
+
+    async def command(self, worker: str, do: str, gid: str, **fields: Any) -> Any:
+        command = {"do": do, "gid": gid, **fields}
+        [real] = json.loads((await self._request("batch", worker, commands=[command])).text)["answers"]
+        found = {**self.stand_in.command("shop", worker, command)}
+        # The real one takes a few milliseconds to write.
+        assert abs(found.pop("timer_ms", -1000) - real.pop("timer_ms", -1000)) < 500
+        for entry in real.get("entries", ()):
+            if entry["kind"] != "claim":
+                entry.pop("worker", None)  # a note for operators
+        assert found == real
+        return real
+
+    async def start(self, worker: str, gid: str, count: int = 1, function: str = "order", parent: str = ""):
+        call = {"function": function, "arguments": json.dumps([[count], {}]), "fingerprint": str(count)}
+        return await self.command(worker, "start", gid, parent=parent, **call)
+
+    async def append(
+        self, worker: str, gid: str, *entries: dict, claim: int = 1, seen: int = 0, **fields: Any
+    ):
+        if entries or fields:
+            number = self._numbers[gid, claim] = self._numbers.get((gid, claim), 0) + 1
+            fields |= {"number": number, "entries": entries}
+        return await self.command(worker, "append", gid, claim=claim, seen=seen, **fields)
+
+    async def poll(self, worker: str, *awaited: str) -> dict:
+        await asyncio.sleep(0.1)  # the real one's hints may lag
+        body = {"patience_ms": 600_000, "wait_ms": 0, "own": [], "awaited": awaited}
+        real = json.loads((await self._request("poll", worker, **body)).text)
+        found = await self.stand_in.poll("shop", worker, body)
+        assert found.keys() == real.keys()
+        assert [found[name] for name in HINTS] == [real[name] for name in HINTS]
+        return {name: real[name] for name in HINTS if real[name]}
+
+    async def leave(self, worker: str) -> None:
+        await self._request("leave", worker)
+        self.stand_in.leave(worker)
+
+    async def accepts(self, route: str, gid: str, **body: str) -> bool:
+        is_accepted = (await self._request(route, "ann", gid=gid, **body)).status == 200
+        try:
+            getattr(self.stand_in, route)(gid, *body.values())
+        except Rejected:
+            assert not is_accepted
+        else:
+            assert is_accepted
+        return is_accepted
+
+
+def kinds(answer: Any) -> list[str]:
+    return [entry["kind"] for entry in answer["entries"]]
+
+
+def step(kind: str, step_id: str = "01", **fields: Any) -> dict:
+    return {"id": step_id, "kind": kind, "name": "pay", **fields}
+
+
+@virtually
+async def test_starts_and_a_takeover() -> None:
+    async with Both() as both:
+        assert (await both.start("ann", "a"))["is"] == "claimed"
+        assert (await both.start("bob", "a"))["is"] == "busy"
+        assert (await both.start("bob", "a", count=2))["is"] == "taken"
+        assert (await both.start("bob", "a", function="other"))["is"] == "error"
+        await both.append("ann", "a", step("begun"), step("done", data="3"), attention="it is slow")
+        assert kinds(await both.start("ann", "a")) == ["begun", "done"]
+        await both.leave("ann")
+        assert await both.poll("bob", "a") == {"free": ["a"]}
+        assert kinds(await both.command("bob", "claim", "a")) == ["begun", "done", "claim"]
+        assert (await both.append("ann", "a"))["status"] == 410
+        assert (await both.append("bob", "a", claim=2, seen=3, status="succeed", data="3"))["text"] == "3"
+        assert await both.poll("bob", "a") == {"ended": ["a"]}
+        assert (await both.start("bob", "a"))["is"] == "ended"
+        assert not await both.accepts("cancel", "a", data="")
+
+
+@virtually
+async def test_timers_and_events() -> None:
+    async with Both() as both:
+        await both.start("ann", "a")
+        timers = [step("timer", f"0{seconds}", after_ms=1000 * seconds) for seconds in (3, 1, 2, 9)]
+        await both.append("ann", "a", *timers)
+        await both.append("ann", "a", seen=4, dropped_timers=["02"])
+        await asyncio.sleep(5)
+        assert await both.accepts("send", "a", event="paid", data="1")
+        assert await both.accepts("send", "a", event="paid", data="1")
+        assert not await both.accepts("send", "a", event="paid", data="2")
+        assert not await both.accepts("send", "unknown", event="paid", data="1")
+        assert await both.poll("ann") == {"changed": ["a"]}
+        assert kinds(await both.append("ann", "a", seen=4)) == ["fired", "fired", "event"]
+        await both.append("ann", "a", seen=7)
+        assert await both.poll("ann") == {}
+        await asyncio.sleep(5)
+        assert kinds(await both.append("ann", "a", seen=7)) == ["fired"]
+
+
+@virtually
+async def test_a_cancel_before_the_end() -> None:
+    async with Both() as both:
+        await both.start("ann", "a")
+        assert await both.accepts("cancel", "a", data="too dear")
+        assert await both.accepts("cancel", "a", data="again")
+        assert not await both.accepts("send", "a", event="paid", data="1")
+        assert kinds(await both.append("ann", "a", status="succeed", data="3")) == ["cancel"]
+        await both.append("ann", "a", seen=1, status="failed", data="cancelled: too dear")
+        assert await both.accepts("cancel", "a", data="")
+
+
+@virtually
+async def test_a_rollback_with_children() -> None:
+    async with Both() as both:
+        await both.start("ann", "a")
+        await both.start("ann", "child", parent="a")
+        await both.start("ann", "stranger")
+        await both.append("ann", "a", step("rollback", "", data="no"), status="aborting", data="no")
+        assert (await both.start("ann", "late", parent="a"))["is"] == "error"
+        for gid, expected in {"child": "busy", "stranger": "over", "late": "over"}.items():
+            assert (await both.command("ann", "cancel_child", gid, parent="a"))["is"] == expected
+        [cancel] = (await both.append("ann", "child"))["entries"]
+        await both.append("ann", "child", seen=1, status="failed", data=cancel["data"])
+        assert (await both.command("ann", "cancel_child", "child", parent="a"))["is"] == "over"
+        assert (await both.append("ann", "a", seen=1, status="failed", data="no"))["text"] == "no"
+
+
+@virtually
+async def test_a_halt() -> None:
+    async with Both() as both:
+        await both.start("ann", "a")
+        await both.append("ann", "a", attention="KeyError", halt="here")
+        assert (await both.start("ann", "a"))["trouble"] == "KeyError"
+        assert await both.poll("ann", "a") == {"ended": ["a"]}
