@@ -12,7 +12,7 @@ from coordinator.workflows.index import Index
 
 
 def index_of(text: str) -> Index:
-    """Read workflows such as `b:f2<a?`: b is of the function f with 2 slots, a waits for it, and it is queued.
+    """Read workflows such as `b:f2<a?`: b is queued for the function f, which has 2 slots, and a awaits it.
 
     Each function has a service of its own.
     """

@@ -16,6 +16,7 @@ from tests.library.workflows.diary import Diary, refuse
 from tests.library.workflows.world import (
     World,
     outcome,
+    run_for,
     running,
     virtually,
     with_a_fault_anywhere,
@@ -210,3 +211,29 @@ async def test_a_workflow_has_the_context_of_its_worker_and_not_of_its_caller(wo
         tenant.set("caller")
         for gid in "12":
             assert await flow.run(gid) == ["worker", "worker", gid]
+
+
+@virtually
+async def test_a_replay_gives_the_id_of_an_unfinished_step_to_no_other_task(
+    world: World, diary: Diary
+) -> None:
+    """The task whose step is unfinished needs more iterations of the event loop to come to it."""
+
+    async def work(line: str, seconds: float) -> str:
+        await asyncio.sleep(seconds)
+        return line
+
+    async def order(run: Run) -> list[str]:
+        async def deep() -> str:
+            await asyncio.wait_for(asyncio.gather(asyncio.gather(run.step(work, "a", 0.1))), 100)
+            return await asyncio.wait_for(run.step(work, "slow", 10), 100)
+
+        async def shallow() -> str:
+            await asyncio.sleep(0)
+            await asyncio.create_task(run.step(work, "b", 0.2))
+            return await run.step(work, "quick", 0)
+
+        return await asyncio.gather(deep(), shallow())
+
+    await run_for(1, world, order)
+    assert await outcome(world, order) == ["slow", "quick"]

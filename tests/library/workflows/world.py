@@ -4,7 +4,7 @@ Each step, and each batch of a worker's commands, has one event at its beginning
 effect but the worker does not know this yet. A test can inject a fault at any event.
 
     call begins, call is done    a step or a compensation
-    NAME, NAME is stored         a batch. NAME is a command (start, claim), the kind of an entry (begun, done),
+    NAME, NAME is stored         a batch. NAME is a command (start, claim), an entry's kind (begun, done),
                                  a status (succeed, failed), or halt. One batch may have several names
 """
 
@@ -87,7 +87,7 @@ class World:
         self.fault_at: int | str | None = None
         """The number of an event, or its name for its first occurrence."""
         self.hooks: dict[str, Callable[[Process], Awaitable[object]]] = {}
-        """Awaited at each event of this name, and before each `poll` and `leave`. They may delay or fail it."""
+        """Awaited at each event of this name, and before each `poll` and `leave`. They may sleep or raise."""
         self.answers: dict[str, list[Reply]] = {}
         """Those of other services, by URL. The last one is repeated."""
         self.posts: list[tuple[str, Mapping[str, str], str]] = []

@@ -53,6 +53,7 @@ class Branch:
         if is_new_task:
             if _is_in_as_completed(asyncio.current_task()):
                 self.execution.fail(Halted(_AS_COMPLETED))
+            self.execution.replay.task_ids.add(step_id)
             self._begin_task(step_id)
         return step_id
 

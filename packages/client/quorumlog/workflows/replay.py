@@ -63,6 +63,9 @@ class Replay:
         """How many entries have been handed over."""
         self.is_paused = False
         """Set this to start no further step."""
+        self.task_ids: set[str] = set()
+        """The first ids of the user's tasks, which compete for them. The beginnings of these steps are
+        recorded, so that a replay gives each id to the same task. The steps do not wait for that."""
         self._effects = effects
         self._unread = deque([*legacy.entries, *recorded])
         self._offset, self._recorded_length = len(legacy.entries), len(self._unread)
@@ -257,7 +260,9 @@ class Replay:
         )
         if needs_entry and not operation.is_begun:
             self._effects.append(operation.entry)
-        else:
+        elif not operation.is_running:
+            if operation.id in self.task_ids and not operation.is_begun:
+                self._effects.append(operation.entry)
             operation.is_running = True
             self._effects.start(operation)
 
