@@ -90,7 +90,7 @@ async def steps(kv: KV, gid: str) -> list[Step]:
                 over = [
                     each for each in waits.values() if each["name"] in events or each.get("timer") in fired
                 ]
-                ended = [waits.pop(each["id"]) for each in over]
+                ended = [waits.pop(each["id"]) | {"ended": entry.get("at", 0)} for each in over]
             found += [_step(each, claim, item.revision) for each in ended]
     return found
 
@@ -103,7 +103,7 @@ def _step(entry: Entry, claim: Entry, revision: int) -> Step:
         status=CallStatus.FAILED if entry["kind"] == "refused" else CallStatus.SUCCEED,
         data=entry.get("data", ""),
         began_unix_ms=began,
-        ended_unix_ms=entry.get("ended", began),
+        ended_unix_ms=max(began, entry.get("ended", 0)),
         process=claim.get("worker", ""),
         attempts=entry.get("attempts", 1),
         start=claim.get("start", 1),

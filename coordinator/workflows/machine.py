@@ -201,7 +201,8 @@ def _fire_timers(decision: Decision, unix_ms: int) -> Decision:
     if not due:
         return decision
     left = {timer: deadline for timer, deadline in run.timers.items() if deadline > unix_ms}
-    fired = _notify(run._replace(timers=left), [{"kind": "fired", "id": timer} for _, timer in due])
+    entries = [{"kind": "fired", "id": timer, "at": unix_ms} for _, timer in due]
+    fired = _notify(run._replace(timers=left), entries)
     return decision._replace(run=fired.run, entries=[*decision.entries, *fired.entries])
 
 
@@ -226,7 +227,7 @@ def send(run: Run, name: str, data: str, unix_ms: int) -> Decision:
         )
     before = _fire_timers(Decision(run), unix_ms)
     run = before.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
-    sent = _notify(run, [{"kind": "event", "name": name, "data": data}])
+    sent = _notify(run, [{"kind": "event", "name": name, "data": data, "at": unix_ms}])
     return Decision(sent.run, [*before.entries, *sent.entries])
 
 

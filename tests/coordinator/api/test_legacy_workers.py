@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from contextlib import asynccontextmanager
 
+from coordinator.storage import records
+from coordinator.testing.cluster import UNIX_MS
 from tests.coordinator.conversion.stage import Stage, staged
 from tests.coordinator.world import virtually
 
@@ -16,10 +19,10 @@ class Worker:
     """Sends requests about the workflow `w`."""
 
     def __init__(self, stage: Stage, name: str) -> None:
-        self._stage, self._name = stage, name
+        self.stage, self._name = stage, name
 
     async def __call__(self, route: str, expected: int = 200, **fields) -> dict:
-        reply = await self._stage.request(
+        reply = await self.stage.request(
             route, {"service": "shop", "process": self._name, "gid": "w"} | fields
         )
         assert reply.status == expected, reply.text
@@ -135,3 +138,18 @@ async def test_no_journal_begins_while_a_member_is_outdated() -> None:
         outdated.clear()
         assert (await new.news("poll"))["free"] == ["w"]
         assert (await new.command("claim"))["is"] == "claimed"
+
+
+@virtually
+async def test_operators_see_the_steps_of_both_workers_and_how_long_a_wait_took() -> None:
+    async with workers() as (old, _, new):
+        await old("step", claim=(await old("begin", **START))["claim"], **STEP)
+        await old("leave")
+        claimed = await new.command("claim")
+        wait = {"kind": "wait", "id": "02", "type": "event", "name": "paid", "began": UNIX_MS}
+        await new.command("append", claim=claimed["claim"], seen=claimed["length"], number=1, entries=[wait])
+        await asyncio.sleep(3)
+        await new("send", event="paid")
+        flows = new.stage.coordinator.workflows
+        timeline = await flows.with_steps((await records.read(flows.tools.kv, "w")).transaction, [])
+        assert [(each.node, each.duration_ms // 1000) for each in timeline] == [("old", 0), ("new", 3)]

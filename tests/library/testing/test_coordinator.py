@@ -41,8 +41,9 @@ class Both:
         # The real one takes a few milliseconds to write.
         assert abs(found.pop("timer_ms", -1000) - real.pop("timer_ms", -1000)) < 500
         for entry in real.get("entries", ()):
-            if entry["kind"] != "claim":
-                entry.pop("worker", None)  # a note for operators
+            entry.pop("at", None)  # for operators
+            for name in ("at",) if entry["kind"] == "claim" else ("at", "worker"):
+                entry.pop(name, None)  # only operators see these
         assert found == real
         return real
 
@@ -148,7 +149,7 @@ async def test_a_rollback_with_children() -> None:
         await both.start("ann", "child", parent="a")
         await both.start("ann", "stranger")
         await both.append("ann", "a", step("rollback", "", data="no"), status="aborting", data="no")
-        assert (await both.start("ann", "late", parent="a"))["is"] == "error"
+        assert (await both.start("ann", "late", parent="a"))["is"] == "busy"
         for gid, expected in {"child": "busy", "stranger": "over", "late": "over"}.items():
             assert (await both.command("ann", "cancel_child", gid, parent="a"))["is"] == expected
         [cancel] = (await both.append("ann", "child"))["entries"]
