@@ -91,6 +91,21 @@ def test_a_timeout_expires_at_once_without_io() -> None:
     )
 
 
+def test_a_sleep_takes_no_time_beside_the_idle_tasks_of_a_pool() -> None:
+    async def opens_a_pool() -> None:
+        loop, (here, there) = asyncio.get_running_loop(), socket.socketpair()
+        with here, there:
+            loop.add_reader(here, print)
+            idle = asyncio.create_task(asyncio.Queue().get())
+            try:
+                await asyncio.sleep(3600)
+            finally:
+                idle.cancel()
+                loop.remove_reader(here)
+
+    testing.everywhere(workflow_of(opens_a_pool), check=passes)
+
+
 def test_a_step_that_waits_for_nothing_is_named() -> None:
     with pytest.raises(RuntimeError, match=r"all tasks are waiting.*the step wait has not returned"):
         testing.everywhere(workflow_of(asyncio.Event().wait), check=passes)

@@ -1,7 +1,7 @@
 """An in-memory stand-in for the coordinator, which speaks the protocol of workers.
 
 It has no limits, queues or schedules, and a lease lasts until its worker leaves. Every request is answered
-exactly once, so it does not look for duplicates.
+exactly once, so it does not look for duplicates. It omits the fields that only operators see.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Coordinator:
         record = self.records.get(gid)
         if record is None:
             if parent and self.records[parent].reason is not None:
-                return _error(409, f"its parent, workflow {parent}, is being rolled back or has ended")
+                return {"is": "busy", "trouble": ""}
             record = self.records[gid] = Record(service, command, worker, parent)
             for name, data in self._events.items():
                 self.send(gid, name, data)

@@ -55,6 +55,7 @@ class _Call:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.task: Any = asyncio.current_task()
         self.futures: dict[Any, str] = {}
         """Its pending futures that may stand for I/O, each with the module that has created it."""
 
@@ -219,9 +220,12 @@ class IoLoop(asyncio.SelectorEventLoop):
     def _may_wait_for_io(self, call: _Call) -> bool:
         call.futures = {future: creator for future, creator in call.futures.items() if not future.done()}
         awaited = [creator for future, creator in call.futures.items() if future._callbacks]
-        if len(self._files.get_map()) > 1:  # the loop has one socket of its own
-            return bool(awaited)
-        return threading.active_count() > 1 and any(creator not in _PRIMITIVES for creator in awaited)
+        has_sockets = len(self._files.get_map()) > 1  # the loop has one of its own
+        if any(creator not in _PRIMITIVES for creator in awaited):
+            return has_sockets or threading.active_count() > 1
+        # If the call itself sleeps, those who wait are the idle tasks of a pool that it has opened.
+        sleeps = (timer._args[0] for timer in self._scheduled if _is_sleep(timer))
+        return bool(awaited) and has_sockets and call.task._fut_waiter not in sleeps
 
     def _jump(self) -> None:
         """Advance to the next timer.
