@@ -9,7 +9,7 @@ import pytest
 
 from tests.workflow_simulator.__main__ import main
 from tests.workflow_simulator.plants import PLANTS
-from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try
+from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try, WaitFor
 from tests.workflow_simulator.simulation import simulate
 
 SEEDS_MAX = 1_000
@@ -76,6 +76,13 @@ AFTERWARDS = Step("s2", "async", has_undo=True)
 PROGRAMS = {
     "nested scopes close at one position": [AFTERWARDS, _gather([_gather([REFUSAL], [LONG])], [LONG])],
     "a step follows a closure at its position": [Try([_gather([REFUSAL], [LONG])], [AFTERWARDS], [])],
+    "one timeout expires while the replay waits for another": [
+        _gather(
+            [WaitFor(1.0, [Sleep(5.0)]), AFTERWARDS],
+            [Sleep(0.9), WaitFor(0.5, [Sleep(0.2), Sleep(0.1)]), Step("s3", "async")],
+            [Sleep(0.9), WaitFor(0.5, [Sleep(0.2), Sleep(5.0)]), Step("s4", "async")],
+        )
+    ],
     "a task group is in a closed scope": [
         AFTERWARDS,
         _gather([REFUSAL], [Together("TaskGroup", [[LONG], [Step("s3", "thread", True)]])]),

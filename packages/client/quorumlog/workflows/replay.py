@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Protocol
 
 from .entries import ASKED_KINDS, Entry
@@ -80,6 +81,8 @@ class Replay:
         self._to_close: list[Scope] = []
         self._to_record: list[Scope] = []
         self._closures_in_flight = 0
+        self._deferred: dict[object, Operation] = {}
+        """For each task whose cancellation is deferred: what it has last waited for."""
         self._frontier = Frontier(legacy)
         self._index(self._unread)
 
@@ -157,7 +160,23 @@ class Replay:
         self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
         if operation.scope.is_closed:
             self._cancel(operation)
+        if self.position < self._recorded_length or self._deferred:
+            task = asyncio.current_task()
+            operation.result.defer_cancel = partial(self._defer_cancel, task, operation)
+            if self._deferred.pop(task, None) and task and task.cancelling():
+                operation.result.cancel()
         self.schedule()
+
+    def _defer_cancel(self, task: object, operation: Operation) -> bool:
+        """Defer a cancellation that the journal does not have, until the replay is over.
+
+        A replay has its own pace, so a timeout of asyncio can expire although it did not in the first run.
+        """
+        is_over = self.position >= self._recorded_length
+        if is_over or operation.scope.is_closed or operation.id in self._closures:
+            return False
+        self._deferred[task] = operation
+        return True
 
     def check_unused(self, step_id: str, instead: str, *, may_be_a_branch: bool = False) -> None:
         """Raise Halted if the journal has a step with this id, although the function does something else."""
@@ -234,6 +253,8 @@ class Replay:
             for scope in [*filter(self._is_due, self._to_close)]:
                 self._to_close.remove(scope)
                 self._close(scope)
+            for operation in [*self._deferred.values()]:
+                operation.result.cancel()
             if self.blocker is not None:
                 break
             if self._unread:

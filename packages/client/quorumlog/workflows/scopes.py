@@ -25,6 +25,16 @@ class Work(NamedTuple):
     """Whether it has no effect, so that it can be interrupted at any time."""
 
 
+class _Result(asyncio.Future[Entry | None]):
+    """A future whose cancellation can be deferred. The task that awaits it then goes on waiting."""
+
+    defer_cancel: Callable[[], bool] | None = None
+
+    def cancel(self, msg: Any = None) -> bool:
+        is_deferred = not self.done() and self.defer_cancel is not None and self.defer_cancel()
+        return is_deferred or super().cancel(msg)
+
+
 class Operation:
     """A step, timer or wait that the function has asked for."""
 
@@ -36,7 +46,7 @@ class Operation:
         self.work = work
         self.context: Context | None = copy_context() if work else None
         """The context variables with which its work runs."""
-        self.result: asyncio.Future[Entry | None] = asyncio.get_running_loop().create_future()
+        self.result = _Result()
         """What the function gets: the entry that ends it, or None if its scope was closed first."""
         self.is_begun = False
         """Whether the journal says that it has begun."""
