@@ -279,6 +279,7 @@ async def order_with_another(run: Run, count: int) -> None:
     assert said.startswith("3 apples on ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", [order_with_another, plain_order], ids=["async", "plain"])
 def test_a_workflow_runs_another_one(what) -> None:
     def check(outcome: testing.Outcome) -> None:
@@ -295,6 +296,7 @@ def tells_another(run: SyncRun) -> None:
     run.step(plain_move.cancel, gid)
 
 
+@pytest.mark.slow
 def test_a_plain_workflow_starts_another_one_and_tells_it_something() -> None:
     assert testing.everywhere(tells_another, fresh=new_shop, check=lambda outcome: None) > 20
 
@@ -313,6 +315,7 @@ async def pays_side_by_side(run: Run) -> None:
     await run.gather(work, work)
 
 
+@pytest.mark.slow
 def test_concurrent_steps_that_run_the_same_workflow_run_it_once() -> None:
     paid: list[int] = []
     testing.everywhere(pays_side_by_side, fresh=new_shop, check=lambda outcome: paid.append(shop.paid))
