@@ -94,13 +94,16 @@ async def check_commands(commands: Iterator[dict]) -> None:
         assert (await api.ask("/v1/workflows/poll", POLL))[0] == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 @virtually
 async def test_odd_commands(name: str) -> None:
     await check_commands(variants(COMMANDS[name]))
 
 
-@pytest.mark.parametrize("kind", ENTRIES)
+@pytest.mark.parametrize(
+    "kind", ["done", *(pytest.param(kind, marks=pytest.mark.slow) for kind in [*ENTRIES][1:])]
+)
 @virtually
 async def test_odd_entries(kind: str) -> None:
     await check_commands(APPEND | {"entries": [entry]} for entry in variants(ENTRIES[kind] | {"kind": kind}))

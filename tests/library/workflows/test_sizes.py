@@ -50,9 +50,8 @@ async def test_a_worker_may_await_27_000_workflows(world: World) -> None:
             result.cancel()
 
 
-@pytest.mark.parametrize(
-    "character", ["x", pytest.param('"', marks=pytest.mark.slow), pytest.param("😀", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("character", ["x", '"', "😀"])
 @virtually
 async def test_a_large_journal_is_written_and_read_in_pages(
     world: World, diary: Diary, character: str
