@@ -95,8 +95,10 @@ class Shop(Coordinators):
 
     async def answer(self, *, spare: int = 0, is_strict: bool = True) -> None:
         """Send their event or their cancel to those that wait, through any node. Every `spare`th waits on."""
+        # A worker may be killed before it has noted a start.
+        known = self.query("SELECT gid FROM started UNION SELECT gid FROM effect")
         async with aiohttp.ClientSession() as session:
-            for number, (gid,) in enumerate(self.query("SELECT gid FROM started")):
+            for number, (gid,) in enumerate(known):
                 route = {"event": "send", "cancel": "cancel"}.get(gid.rpartition(".")[2])
                 if route and gid not in self._answered and not (spare and number % spare == 0):
                     self._answered.add(gid)
