@@ -83,7 +83,10 @@ async def test_who_waits_for_a_slot_when_the_process_ends_does_not_begin(
     assert called == []
 
 
-async def test_a_second_ctrl_c_waits_for_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_oldest_first", [False, True])
+async def test_a_second_ctrl_c_waits_for_no_thread(
+    monkeypatch: pytest.MonkeyPatch, is_oldest_first: bool
+) -> None:
     monkeypatch.setattr(worker, "CANCEL_S_MAX", 0.01)
     flows, begins, goes_on = Workflows("shop"), threading.Event(), threading.Event()
 
@@ -101,7 +104,10 @@ async def test_a_second_ctrl_c_waits_for_no_thread(monkeypatch: pytest.MonkeyPat
     await asyncio.sleep(0)
     left = asyncio.all_tasks() - {asyncio.current_task()}
     assert closing in left
-    for task in left:  # as `asyncio.run` does
+    [execution] = flows.worker.executions.values()
+    ordered = [flows.worker._executing["1"], execution.running["01"].task, closing]
+    # `asyncio.run` cancels them in any order.
+    for task in [*ordered[:: 1 if is_oldest_first else -1], *left - {*ordered}]:
         task.cancel()
     try:
         async with asyncio.timeout(5):

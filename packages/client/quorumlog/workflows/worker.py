@@ -136,7 +136,10 @@ class Worker:
                 await self.connection.request("leave", {})
 
     def _spawn(self, coroutine: Coroutine[Any, Any, Value]) -> asyncio.Task[Value]:
-        task = asyncio.create_task(coroutine, context=self._context.copy())
+        return self._track(asyncio.create_task(coroutine, context=self._context.copy()))
+
+    def _track(self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
+        """Have a task cancelled when the worker shuts down."""
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
         return task
@@ -272,6 +275,8 @@ class Worker:
             outcome = error
         finally:
             execution.abandon()
+            for attempts in execution.running.values():  # one in a thread outlives its execution
+                self._track(attempts.task)
             if self.executions.get(gid) is execution:
                 del self.executions[gid], self._executing[gid]
                 self._wake(gid, outcome)
