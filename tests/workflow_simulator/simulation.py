@@ -15,7 +15,8 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from unittest.mock import patch
 
-from coordinator.storage import keys
+from coordinator import attention
+from coordinator.storage import index_cursors, keys
 from coordinator.storage.kv import Change
 from quorumlog import NeedsAttention, OutcomeUnknown, Rejected, RolledBack, Unavailable
 from quorumlog.workflows import connection
@@ -84,6 +85,8 @@ class Simulation(logging.Handler):
             with (
                 patch.object(root, "handlers", [self]),
                 patch.object(connection, "_new_worker_id", self._new_worker_id),
+                patch.object(attention, "perf_counter", now),  # both sleep after a slice of real time
+                patch.object(index_cursors, "perf_counter", now),
                 patch.object(Worker, "execution_class", CheckedExecution),
             ):
                 yield

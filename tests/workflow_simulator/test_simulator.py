@@ -13,7 +13,7 @@ from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try,
 from tests.workflow_simulator.simulation import simulate
 
 SEEDS_MAX = 1_000
-"""A test stops at the first finding. Most take fewer than 50 seeds."""
+"""A test stops at the first finding. That takes up to about 100 seeds."""
 
 SYMPTOMS = {
     "unordered-replay": {"replay"},
