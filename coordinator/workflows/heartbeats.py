@@ -78,14 +78,16 @@ class Heartbeats:
         """Return the hints for a worker. It runs `own`, and waits for the end of `awaited`."""
         free: list[str] = []
         suspects: list[tuple[int, str]] = []
-        if not self._tools.outdated_members():
-            for gid, expiries in known.free(worker, self._tools.clock.now(), reads_journals=True):
-                if expiries >= machine.SUSPECT_FROM:
-                    suspects.append((expiries, gid))
-                elif len(free) < FREE_MAX:
-                    free.append(gid)
-                else:
-                    break
+        may_convert = not self._tools.outdated_members()
+        for gid, expiries in known.free(
+            worker, self._tools.clock.now(), lambda run: run.has_journal or may_convert
+        ):
+            if expiries >= machine.SUSPECT_FROM:
+                suspects.append((expiries, gid))
+            elif len(free) < FREE_MAX:
+                free.append(gid)
+            else:
+                break
         running = known.by_worker.get(worker, {})
         changed = [gid for gid in known.unread if gid in running]
         changed += (gid for gid in own if gid not in running)

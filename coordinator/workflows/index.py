@@ -64,13 +64,13 @@ class Service:
     def has_owner(self, gid: str) -> bool:
         return gid in self.runs and bool(self.runs[gid].process)
 
-    def free(self, worker: str, now: int, *, reads_journals: bool) -> Iterator[tuple[str, int]]:
+    def free(self, worker: str, now: int, accepts: Callable[[Run], bool]) -> Iterator[tuple[str, int]]:
         """Yield the workflows that a worker can take over, each with the number of workers it has lost."""
         slots: dict[str, float] = {}
         for owner, runs in self.by_worker.items():
             lease = self.lease(owner)
             for gid, run in () if lease is Lease.HELD else runs.items():
-                if machine.is_barred(run, worker) or (run.has_journal and not reads_journals):
+                if machine.is_barred(run, worker) or not accepts(run):
                     continue
                 if machine.needs_slot(run):
                     if run.queue not in slots:

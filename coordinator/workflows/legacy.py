@@ -108,7 +108,7 @@ class LegacyRequests:
     def news(self, known: Service, worker: str, waits: Iterable[str], own: Collection[str]) -> News:
         """Return the hints for a worker. It waits for the end of `waits`, of which it runs `own` itself."""
         running = known.by_worker.get(worker, {})
-        free = known.free(worker, self._workflows.tools.clock.now(), reads_journals=False)
+        free = known.free(worker, self._workflows.tools.clock.now(), lambda run: not run.has_journal)
         lost = {gid for gid in own if known.has_owner(gid) and gid not in running}
         return News(
             [gid for gid in known.unread if gid in running] + [gid for gid, _ in islice(free, FREE_MAX)],

@@ -138,6 +138,9 @@ async def test_no_journal_begins_while_a_member_is_outdated() -> None:
         outdated.clear()
         assert (await new.news("poll"))["free"] == ["w"]
         assert (await new.command("claim"))["is"] == "claimed"
+        await new("leave")
+        outdated.append("n4")  # a journal that exists goes on
+        assert (await old.news("poll"))["free"] == ["w"]
 
 
 @virtually

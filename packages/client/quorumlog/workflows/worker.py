@@ -39,8 +39,8 @@ POLL_DELAY_S: Final = 0.05
 WATCHED_MAX: Final = 600
 """Workflows in each of the two lists of a heartbeat. With more, they take turns."""
 STABLE_S_MAX: Final = 5.0
-"""A worker takes suspects only once it has been up for this long, or for its heartbeat timeout. If workers die
-sooner even without them, something else kills them."""
+"""A worker takes suspects only once it has been up for this long, or for its heartbeat timeout. If workers
+die sooner even without them, something else kills them."""
 PROBATION_S_MAX: Final = 60.0
 """How long other suspects wait for one whose step is still running."""
 END_S_MAX: Final = 3.0
