@@ -18,6 +18,7 @@ from unittest.mock import patch
 from coordinator import attention
 from coordinator.storage import index_cursors, keys
 from coordinator.storage.kv import Change
+from coordinator.workflows.machine import EXPIRIES_MAX
 from quorumlog import NeedsAttention, OutcomeUnknown, Rejected, RolledBack, Unavailable
 from quorumlog.workflows import connection
 from quorumlog.workflows.worker import Worker
@@ -187,6 +188,8 @@ class Simulation(logging.Handler):
         if "waits for a slot" in attention:
             self.counts["deadlocks"] += 1
             await self.operate(f"/v1/transactions/{self.history.programs[gid].parent}/rollback")
+        elif "workers in a row" in attention and self.history.records[gid].claims >= EXPIRIES_MAX:
+            await self.operate(f"/v1/transactions/{gid}/retry")
         elif not ("failures in a row" in attention or "nondeterminism" in attention):
             self.history.fail("attention", f"{gid}: {attention}")
 
