@@ -185,6 +185,29 @@ async def test_as_completed_is_refused_in_the_first_run(world: World, diary: Dia
 
 
 @virtually
+async def test_tasks_that_come_in_another_order_do_not_get_each_others_results(world, diary) -> None:
+    delays_s = {"a": 0.1, "b": 0.2}
+
+    async def order(run: Run) -> list[str]:
+        async def write(line: str) -> str:
+            await asyncio.sleep(delays_s[line])
+            return await run.step(diary.write, line)
+
+        written = await asyncio.gather(write("a"), write("b"))
+        await run.event("go")
+        return written
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await asyncio.sleep(1)
+    delays_s["a"] = 0.3
+    async with running(world, order) as flow:
+        await flow.send("1", "go")
+        with pytest.raises(NeedsAttention, match=r"another one than in the first run.*run\.gather"):
+            await flow.run("1")
+
+
+@virtually
 async def test_a_step_inside_a_step_is_refused_in_the_first_run(world: World, diary: Diary) -> None:
     async def pay(run: Run) -> None:
         await run.step(diary.write, "a")

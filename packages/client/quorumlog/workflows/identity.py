@@ -6,9 +6,11 @@ import inspect
 import sys
 from collections.abc import Callable
 from functools import partial, reduce
+from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from ..values import NotStorable, to_json
 from .arguments import workflow_of
 from .entries import Entry
 
@@ -61,6 +63,15 @@ def _look_up(origin: str) -> object:
     """Return the function or class at an origin, if its module is loaded. This imports nothing."""
     module, _, path = origin.partition(":")
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
+
+
+def digest_of(arguments: tuple[object, ...]) -> str:
+    """Return a short hash of a step's arguments, which tells apart the first steps of the user's tasks."""
+    try:
+        text = to_json(arguments, "an argument")
+    except NotStorable:  # only plain arguments count then
+        text = repr([part for part in arguments if isinstance(part, str | int)])
+    return sha256(text.encode()).hexdigest()[:8]
 
 
 def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:

@@ -154,6 +154,11 @@ class Replay:
         elif recorded.id != operation.id or not is_same_step(recorded, operation.entry):
             before, now = describe(recorded, operation.entry)
             raise Halted(f"nondeterminism: step {recorded.id} was {before}, and now it is {now}. {_RESUME}")
+        elif self._is_of_another_task(recorded, operation.entry):
+            raise Halted(
+                f"nondeterminism: the task that asks for step {recorded.id}, {recorded.name}, is another one"
+                " than in the first run. Tasks that await other things before their first step need run.gather"
+            )
         operation.may_have_run = (
             self._frontier.may_have_run(operation.id) if recorded is None else recorded.kind == "begun"
         )
@@ -166,6 +171,13 @@ class Replay:
             if self._deferred.pop(task, None) and task and task.cancelling():
                 operation.result.cancel()
         self.schedule()
+
+    def _is_of_another_task(self, recorded: Entry, asked: Entry) -> bool:
+        """Return whether a step has the arguments of another task's first step. Others may differ freely."""
+        if recorded.kind != "begun" or asked.data in ("", recorded.data):
+            return False
+        begun = (each for each in self.recorded.values() if each.kind == "begun")
+        return any((each.name, each.data) == (asked.name, asked.data) for each in begun)
 
     def _defer_cancel(self, task: object, operation: Operation) -> bool:
         """Defer a cancellation that the journal does not have, until the replay is over.

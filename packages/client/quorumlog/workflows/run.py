@@ -26,7 +26,7 @@ from .branches import Branch, Fork, Race
 from .children import CALLER
 from .entries import Entry
 from .execution import Execution
-from .identity import identify
+from .identity import digest_of, identify
 from .places import transaction
 from .refusals import decode_refusal
 from .scopes import Operation, Work
@@ -205,7 +205,7 @@ class Run:
             return call(bind(undo, *kept, **named), barrier, UNKNOWN)
 
         entry = Entry("begun", step_id, kind, *identify(function), undo=identify(undo)[0] if undo else "")
-        return await self._step(entry, Work(act, returns, undo and partial(compensate, undo)))
+        return await self._step(entry, Work(act, returns, undo and partial(compensate, undo)), arguments)
 
     async def _transact(
         self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any
@@ -273,7 +273,7 @@ class Run:
 
         entry = Entry("begun", step_id, "post", _without_secrets(url), undo=undo and _without_secrets(undo))
         return await self._step(
-            entry, Work(lambda: call(url, "action"), returns, compensate if undo else None)
+            entry, Work(lambda: call(url, "action"), returns, compensate if undo else None), (url, content)
         )
 
     async def sleep(self, seconds: float) -> None:
@@ -402,8 +402,10 @@ class Run:
     def _perform(self, entry: Entry, work: Work | None = None) -> Awaitable[Entry]:
         return self._execution.perform(Operation(entry, self._branch.scope, work))
 
-    async def _step(self, entry: Entry, work: Work) -> Any:
+    async def _step(self, entry: Entry, work: Work, arguments: Sequence[Any] = ()) -> Any:
         """Return the result of a step from the journal, or raise its refusal."""
+        if arguments and entry.id in self._execution.replay.task_ids:
+            entry = entry._replace(data=digest_of(tuple(arguments)))
         outcome = await self._perform(entry, work)
         try:
             if outcome.kind == "done":
