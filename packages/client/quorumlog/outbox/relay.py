@@ -133,11 +133,8 @@ class Relay:
                     poll = partial(self._poll, poller, claims=not stopping.done())
                     claimed: list[Message] = await LoopIo().call(poll, thread)
                     pause_s, self._last_error = poller.pause_s(), ""
-                except Exception as error:
-                    claimed, pause_s = (
-                        [],
-                        self._poll_s,
-                    )  # the results are written later, or their leases expire
+                except Exception as error:  # the results are written later, or their leases expire
+                    claimed, pause_s = [], self._poll_s
                     self._log_error(error)
                 running |= {asyncio.create_task(delivery.deliver(each)): each for each in claimed}
                 if not stopping.done():
