@@ -12,7 +12,17 @@ from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypedDict
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    TypedDict,
+    TypeVar,
+)
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -30,6 +40,7 @@ from pydantic import (
     RootModel,
     SecretStr,
     computed_field,
+    field_validator,
 )
 from pydantic.alias_generators import to_camel
 
@@ -315,6 +326,113 @@ def test_payloads_and_answers_of_a_participant(tmp_path):
             == parcel
         )
         assert Barrier("2", "saga", "01", "action").call(connect, work) == parcel
+
+
+class Bill(TypedDict):
+    total: Decimal
+    lines: NotRequired[list[Line]]
+
+
+def test_a_typed_dict_with_more_than_json():
+    bills = [{"total": Decimal("0.10")}, {"total": Decimal(1), "lines": [Line(pieceCount=2)]}]
+    assert from_json(to_json(bills, "it", list[Bill] | None), list[Bill] | None) == bills
+
+
+Item = TypeVar("Item")
+
+
+class Page(BaseModel, Generic[Item]):
+    items: list[Item]
+
+
+def test_the_annotation_may_say_more_than_the_class():
+    page = Page(items=[Line(pieceCount=2)])
+    assert from_json(to_json(page, "it", Page[Line]), Page[Line]) == page
+    with pytest.raises(NotStorable, match=r"at .items\[0\].password"):
+        to_json(Page(items=[Login(password="hunter2")]), "it", Page[Login])
+
+
+class Row(BaseModel):
+    """Like a table of SQLModel, it converts its fields only in `model_validate`."""
+
+    day: Any
+    note: str | None = None
+
+    @classmethod
+    def model_validate(cls, fields):
+        return cls(day=date.fromisoformat(fields["day"]))
+
+    def model_dump(self, mode):
+        return super().model_dump(mode=mode, exclude={"note"})
+
+
+def test_a_model_with_its_own_methods():
+    rows = [Row(day=date(2026, 1, 2))]
+    assert to_json(rows, "it") == '[{"day": "2026-01-02"}]'
+    assert from_json(to_json(rows, "it"), list[Row]) == rows
+    with pytest.raises(NotStorable, match=r"at \.note"):
+        to_json(Row(day=date(2026, 1, 2), note="not to be sent"), "it")
+
+
+class Careless(BaseModel):
+    note: str = None
+
+
+def test_models_that_earlier_releases_sent_to_receivers_of_json():
+    assert to_json(Careless(), "it") == to_json(Careless(), "it", Any) == '{"note": null}'
+    assert to_json(RootModel[str]("a"), "it", Any) == '"a"'
+    with pytest.raises(NotStorable, match="not a valid Careless"):
+        to_json(Careless(), "it", Careless)
+
+
+class Split(BaseModel):
+    tags: list[str]
+
+    @field_validator("tags", mode="before")
+    @classmethod
+    def split(cls, text):
+        return text.split()
+
+
+@pytest.mark.parametrize(("value", "annotation"), [(Split(tags="a b"), UNKNOWN), (Line(), BaseModel)])
+def test_what_cannot_be_read_back_is_not_worth_a_retry(value, annotation):
+    with pytest.raises(NotStorable):
+        to_json(value, "it", annotation)
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"]
+
+
+class Dog(BaseModel):
+    kind: Literal["dog"]
+
+
+def test_an_unknown_tag_is_not_shown():
+    with pytest.raises(ValueError, match=r"'kind' should be one of 'cat', 'dog'$") as raised:
+        from_json('{"kind": "hunter2"}', Annotated[Cat | Dog, Field(discriminator="kind")])
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [
+        (Line | None, None),
+        (Bill | None, None),
+        (Annotated[Line | None, "a line"], None),
+        (dict[str, Decimal] | None, {}),
+    ],
+)
+def test_an_empty_payload(tmp_path, annotation, expected):
+    connect, got = partial(sqlite3.connect, tmp_path / "db"), []
+    create_table(connect)
+
+    def work(cursor, payload):
+        got.append(payload)
+
+    work.__annotations__ = {"payload": annotation}
+    answer_call(connect, work, {"gid": "1", "trans_type": "saga", "branch_id": "01", "op": "action"}, b"{}")
+    assert got == [expected]
 
 
 def test_pydantic_is_not_imported_for_json():

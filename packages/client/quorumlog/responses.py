@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, NamedTuple, TypeAlias, get_args, overload
+from typing import Annotated, Any, NamedTuple, TypeAlias, get_args, get_origin, overload
 
 from .answers import NEVER_CAME
 from .barrier import Barrier, Json, parameter
@@ -192,13 +192,23 @@ def _parse(payload: bytes, annotation: Any = Any) -> Any:
 
     Call this inside the work, so that a null compensation succeeds whatever its payload is.
     """
-    # `to_payload` sends None as an empty object.
-    if payload.strip() == b"{}" and type(None) in get_args(annotation) and is_converted(annotation):
+    if payload.strip() == b"{}" and _takes_empty_for_none(annotation):
         return None
     try:
         return from_json(payload or b"null", annotation)
     except InvalidValue as error:
         raise Refused(f"the payload is {error}") from None
+
+
+def _takes_empty_for_none(annotation: Any) -> bool:
+    """Return whether `{}` stands for None, which `to_payload` sends so. For a dict, it stands for itself."""
+    if get_origin(annotation) is Annotated:
+        return _takes_empty_for_none(get_args(annotation)[0])
+    members = get_args(annotation)
+    kinds = [get_origin(each) or each for each in (annotation, *members)]
+    dicts = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, Mapping)]
+    may_be_empty = any(not getattr(kind, "__required_keys__", ()) for kind in dicts)
+    return type(None) in members and not may_be_empty and is_converted(annotation)
 
 
 def _respond(status: int, content: Json) -> Response:

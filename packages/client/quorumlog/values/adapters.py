@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import abc
 from contextlib import suppress
 from functools import lru_cache
@@ -13,11 +14,14 @@ from typing import (
     Final,
     ForwardRef,
     Literal,
+    NotRequired,
+    Required,
     TypeVar,
     Union,
     get_args,
     get_origin,
     get_type_hints,
+    is_typeddict,
 )
 
 if TYPE_CHECKING:
@@ -50,13 +54,48 @@ def _build(annotation: Any) -> TypeAdapter[list[Any]] | None:
     is_model = hasattr(annotation, "model_validate")
     config = None if is_model else ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
     try:
-        adapter = TypeAdapter(list[annotation], config=config)
+        adapter = TypeAdapter(_for_pydantic(list[annotation], ()), config=config)
         adapter.validate_python([])  # raises if the annotation refers to an undefined name
     except PydanticSchemaGenerationError:
         return None
     except PydanticUserError as error:
         raise TypeError(f"pydantic cannot convert to {name_of(annotation)}: {error.message}") from None
     return adapter
+
+
+def _for_pydantic(annotation: Any, around: tuple[Any, ...]) -> Any:
+    """Replace the parts of an annotation that pydantic would reject or bypass. `around` contain it."""
+    from pydantic import BeforeValidator
+
+    if is_typeddict(annotation) and sys.version_info < (3, 12) and annotation not in around:
+        with suppress(NameError):
+            return _backported(annotation, (*around, annotation))
+    if isinstance(annotation, type) and overrides(annotation, "model_validate"):
+        model: Any = annotation  # a table of SQLModel is validated by nothing else
+        return Annotated[model, BeforeValidator(model.model_validate)]
+    origin, parts = get_origin(annotation), get_args(annotation)
+    new = tuple(_for_pydantic(part, around) for part in parts)
+    if new == parts:
+        return annotation
+    generic: Any = Union if origin is UnionType else origin
+    return generic[new if len(new) > 1 else new[0]]
+
+
+def _backported(typed_dict: Any, around: tuple[Any, ...]) -> Any:
+    """Return a copy of a TypedDict. Before Python 3.12, pydantic accepts only that of typing_extensions."""
+    import typing_extensions  # a dependency of pydantic
+
+    fields = {}
+    for name, hint in get_type_hints(typed_dict, include_extras=True).items():
+        is_optional = name in typed_dict.__optional_keys__ and get_origin(hint) not in (Required, NotRequired)
+        fields[name] = _for_pydantic(NotRequired[hint] if is_optional else hint, around)
+    create: Any = typing_extensions.TypedDict
+    return create(typed_dict.__name__, fields)
+
+
+def overrides(kind: type, method: str) -> bool:
+    """Return whether a class has its own version of a method of pydantic's models."""
+    return hasattr(kind, method) and not getattr(kind, method).__module__.startswith("pydantic.")
 
 
 def _is_json(annotation: Any, around: tuple[Any, ...]) -> bool:

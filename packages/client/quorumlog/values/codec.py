@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from decimal import Decimal
 from itertools import product
 from typing import Any, Final, TypeVar, overload
 
-from .adapters import adapter_for, is_converted, name_of
+from .adapters import adapter_for, is_converted, name_of, overrides
 from .equality import find_difference, is_model
 
 Value = TypeVar("Value")
@@ -38,7 +39,7 @@ def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
     or other object in the value must survive with its own class as the annotation.
     """
     try:
-        plain = _Encoder(is_for_this_codec=annotation is not UNKNOWN).encode(value, "")
+        plain = _Encoder(annotation).encode(value, "")
         text = json.dumps(plain, allow_nan=False)
         if "\\ud" in text:  # perhaps a lone surrogate, which databases and the coordinator cannot store
             json.dumps(plain, ensure_ascii=False).encode()
@@ -49,6 +50,10 @@ def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
         raise NotStorable(f"{what} cannot be sent as JSON{error}") from None
     except (TypeError, ValueError, RecursionError) as error:
         raise NotStorable(f"{what} must be JSON: {error}") from None
+    except Exception as error:  # from a validator
+        raise NotStorable(
+            f"{what} cannot be sent as JSON: reading it back raises {type(error).__name__}"
+        ) from error
 
 
 def _check_round_trip(value: Any, text: str, annotation: Any) -> None:
@@ -71,9 +76,11 @@ def _refusal(path: str, reason: str) -> NotStorable:
 class _Encoder:
     """Converts a value to what `json.dumps` accepts, by the classes of its parts."""
 
-    def __init__(self, *, is_for_this_codec: bool) -> None:
+    def __init__(self, annotation: Any) -> None:
+        self._by_name = annotation is not UNKNOWN or None
         """`from_json` reads a model's fields by their names. Other receivers may know only their aliases."""
-        self._by_name = is_for_this_codec or None
+        self._is_checked_later = annotation is not UNKNOWN and is_converted(annotation)
+        """Whether an annotation decides. It may say more than an object's class, as `Page[Item]` does."""
 
     def encode(self, value: Any, path: str) -> Any:
         if value is None or isinstance(value, str | int | float):
@@ -98,30 +105,58 @@ class _Encoder:
     def _object(self, value: Any, path: str) -> Any:
         """Return the first form of an object that its class reads back. Names come before aliases."""
         kind = type(value)
-        adapter = adapter_for(kind)
-        if adapter is None:
+        if adapter_for(kind) is None:
             raise _refusal(path, f"pydantic does not know the class {kind.__name__}, or one of its fields")
-        refusals = []
+        usual = _dump(value, path)
+        is_own_form = overrides(kind, "model_dump")
         for by_name, by_alias, round_trip in product(
-            (self._by_name, True), (None, True, False), (False, True)
+            (self._by_name or is_own_form or None, True), (None, True, False), (False, True)
         ):
-            try:
-                [plain] = adapter.dump_python(
-                    [value], mode="json", by_alias=by_alias, round_trip=round_trip, warnings=False
-                )
-            except ValueError as error:  # its text could show the data
-                advice = ". For bytes in a model, use Base64Bytes" if "utf-8" in str(error) else ""
-                raise _refusal(path, f"pydantic cannot serialize its {kind.__name__}{advice}") from None
+            options = {"by_alias": by_alias, "round_trip": round_trip}
+            plain = usual if by_alias is None and not round_trip else _dump(value, path, **options)
             try:
                 received = _convert(plain, kind, by_name=by_name)
             except InvalidValue as error:
-                refusals.append(_refusal(path, f"written and read back, it is {error}"))
+                if by_name and _has_invalid_default(value, usual):
+                    return usual
+                refusal = _refusal(path, f"written and read back, it is {error}")
                 continue
             if difference := find_difference(value, received):
-                refusals.append(_refusal(path + difference.path, difference.change))
+                refusal = _refusal(path + difference.path, difference.change)
             elif by_name or not _has_ignored_a_field(received):
                 return plain
-        raise refusals[-1]
+        if self._is_checked_later:
+            return usual
+        raise refusal
+
+
+def _dump(value: Any, path: str, **options: Any) -> Any:
+    """Return an object as JSON values. A class with its own `model_dump` decides on the form itself."""
+    kind = type(value)
+    adapter: Any = adapter_for(kind)
+    try:
+        if overrides(kind, "model_dump"):
+            with suppress(TypeError):  # it may accept no options, or set them itself
+                return value.model_dump(mode="json", **options)
+            return value.model_dump(mode="json")
+        return adapter.dump_python([value], mode="json", warnings=False, **options)[0]
+    except ValueError as error:  # its text could show the data
+        advice = ". For bytes in a model, use Base64Bytes" if "utf-8" in str(error) else ""
+        raise _refusal(path, f"pydantic cannot serialize its {kind.__name__}{advice}") from None
+
+
+def _has_invalid_default(value: Any, plain: Any) -> bool:
+    """Return whether only a default, as in `note: str = None`, keeps a model's class from reading `plain`.
+
+    Nothing changes on the way, so it is sent: a receiver with that class refuses it, and others can use it.
+    """
+    with suppress(InvalidValue):
+        _convert(plain, type(value), by_name=True)
+        return False
+    with suppress(InvalidValue):
+        received = _convert(_dump(value, "", exclude_unset=True), type(value), by_name=True)
+        return is_model(value) and find_difference(value, received) is None
+    return False
 
 
 def _has_ignored_a_field(received: Any) -> bool:
@@ -151,7 +186,8 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
             container of them, such as `list[Order]`. An annotation that describes only JSON is not enforced.
 
     Raises:
-        ValueError: The text is not JSON, or does not match the annotation. The message shows no values.
+        ValueError: The text is not JSON, or does not match the annotation. The message names fields and keys,
+            but shows no values unless your own validators do.
         TypeError: pydantic cannot use the annotation.
     """
     numbers = _Numbers()
@@ -178,11 +214,16 @@ def _convert(plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: 
             # A strict model accepts the string for a date only from JSON.
             return adapter.validate_json(json.dumps([plain]), by_name=by_name)[0]
     except ValidationError as error:  # its text would show values
-        faults = (
-            f"{'.'.join(map(str, fault['loc'][1:]))}: {fault['msg']}".removeprefix(": ")
-            for fault in error.errors()[:_FAULTS_MAX]
-        )
+        faults = map(_describe, error.errors()[:_FAULTS_MAX])
         raise InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(faults)}") from None
+
+
+def _describe(fault: Mapping[str, Any]) -> str:
+    """Return one of pydantic's errors without the value, which some of its messages quote."""
+    text = fault["msg"]
+    if fault["type"] == "union_tag_invalid":
+        text = "{discriminator} should be one of {expected_tags}".format_map(fault["ctx"])
+    return f"{'.'.join(map(str, fault['loc'][1:]))}: {text}".removeprefix(": ")
 
 
 class _Numbers:

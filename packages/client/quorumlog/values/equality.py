@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+_JSON_TYPES: Final = (dict, list, str, int, float, bool, type(None))
 
 
 class Difference(NamedTuple):
@@ -23,10 +25,11 @@ def find_difference(sent: Any, received: Any, *, models_as_dicts: bool = False) 
     """
     if _is_equal(sent, received):
         return None
-    if models_as_dicts and is_model(sent) and type(received) in (dict, list):  # a RootModel may be a list
+    if models_as_dicts and is_model(sent) and type(received) in _JSON_TYPES:  # a RootModel may be any
         return None
-    sent_parts, received_parts = _parts(sent), _parts(received)
-    if sent_parts is None or received_parts is None or _kind(sent) is not _kind(received):
+    sent_parts = _parts(sent)
+    received_parts = _parts(received) if _kind(sent) is _kind(received) else None
+    if sent_parts is None or received_parts is None:
         if type(sent) is type(received):
             return Difference("", f"its {type(sent).__name__} would arrive with another value")
         return Difference("", f"its {type(sent).__name__} would arrive as {type(received).__name__}")
@@ -59,6 +62,8 @@ def _is_equal(sent: Any, received: Any) -> bool:
 def _kind(value: Any) -> type:
     if isinstance(value, list | tuple):
         return list
+    if is_model(value):  # `Page[Item]` is a subclass of `Page`
+        return value.__pydantic_generic_metadata__["origin"] or type(value)
     return dict if isinstance(value, Mapping) else type(value)
 
 
@@ -70,7 +75,9 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
         return value
     if is_model(value):
         fields = {name: getattr(value, name, None) for name in type(value).model_fields}
-        return fields | (value.__pydantic_extra__ or {}) | (value.__pydantic_private__ or {})
+        for name in ("__pydantic_extra__", "__pydantic_private__"):  # a row that SQLModel loads has neither
+            fields |= getattr(value, name, None) or {}
+        return fields
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     return None
