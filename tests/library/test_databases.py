@@ -22,12 +22,13 @@ from typing import Any, NamedTuple
 import pytest
 import sqlalchemy
 from django.db import transaction
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 from sqlalchemy.pool import NullPool
 
 from quorumlog import Barrier, Refused, create_table, forget, outbox, reservations
 from quorumlog.databases import check_source
+from quorumlog.databases.drivers import completed
 from quorumlog.reservations import Column
 from quorumlog.responses import answer_reservation
 from tests.library.outbox.producer import until
@@ -330,6 +331,26 @@ from quorumlog import create_table
 create_table(sqlalchemy.create_engine("sqlite:///" + sys.argv[1]))
 """
     subprocess.run([sys.executable, "-c", code, tmp_path / "shop.db"], cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize("is_asynchronous", [False, True])
+async def test_a_scoped_session_keeps_the_writes_for_which_it_is_refused(
+    tmp_path: Path, is_asynchronous: bool
+) -> None:
+    url = f"sqlite:///{tmp_path / 'shop.db'}"
+    Base.metadata.create_all(engine(url))
+    session: Any = scoped_session(sessionmaker(engine(url)))
+    if is_asynchronous:
+        session = async_scoped_session(async_sessionmaker(async_engine(url)), asyncio.current_task)
+    await completed(create_table(session))
+    call = partial(Barrier("g", "saga", "01", "action").call, session, add_later if is_asynchronous else add)
+    add(session)
+    with pytest.raises(ValueError, match="uncommitted writes"):
+        await completed(call())
+    await completed(session.commit())
+    await completed(call())
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        assert connection.execute("SELECT count(*) FROM sales").fetchall() == [(2,)]
 
 
 def test_work_for_another_kind_of_database(tmp_path: Path) -> None:

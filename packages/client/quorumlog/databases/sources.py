@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -12,7 +12,7 @@ from contextlib import (
     closing,
     contextmanager,
 )
-from functools import reduce
+from functools import partial, reduce
 from importlib import import_module
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -131,7 +131,7 @@ def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -
 
     Returns its result, or a coroutine if the handle is asynchronous.
     """
-    if hasattr(handle, "registry") and callable(handle):  # a scoped_session of SQLAlchemy
+    if _is_scoped_session(handle):
         handle = handle()
     database = _recognize(handle)
     if database is None:  # a cursor of Django or of another driver
@@ -204,6 +204,8 @@ def _opener(source: Source) -> Callable[[], Any]:
         return contextmanager(source)
     if inspect.isasyncgenfunction(source):
         return asynccontextmanager(source)
+    if _is_scoped_session(source):
+        return partial(_async_scoped if inspect.iscoroutinefunction(source.close) else _scoped, source)
     if hasattr(source, "getconn") and hasattr(source, "connection"):  # a pool of psycopg
         source = source.connection
     openers = (source, getattr(source, "connect", None), getattr(source, "acquire", None))
@@ -211,6 +213,32 @@ def _opener(source: Source) -> Callable[[], Any]:
     if opener is not None:
         return opener
     raise WrongUse(f"{type(source).__name__} is not a database. Pass {SUPPORTED}")
+
+
+def _is_scoped_session(source: Source) -> bool:
+    """Return whether this is SQLAlchemy's registry of sessions, such as `db.session` in Flask-SQLAlchemy."""
+    return hasattr(source, "registry") and hasattr(source, "session_factory")
+
+
+@contextmanager
+def _scoped(registry: Any) -> Iterator[Any]:
+    """Yield the session that the caller uses too. If its open transaction was refused, it stays open."""
+    session = registry()
+    try:
+        yield session
+    finally:
+        if not session.in_transaction():
+            session.close()
+
+
+@asynccontextmanager
+async def _async_scoped(registry: Any) -> AsyncIterator[Any]:
+    session = registry()
+    try:
+        yield session
+    finally:
+        if not session.in_transaction():
+            await session.close()
 
 
 def _known(connection: Any) -> Database:
