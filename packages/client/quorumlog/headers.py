@@ -1,12 +1,13 @@
-"""The rules for `branch_headers`, which go with every call to a transaction's participants.
+"""The rules for the headers that go with calls to participants: `branch_headers`, and those of a relay.
 
-The coordinator and the initiator both make such calls, so both apply these rules.
+The coordinator, the initiator and the relay all make such calls, so all apply these rules.
 """
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -27,8 +28,8 @@ _RESERVED: Final = frozenset(
     )
 )
 """The connection sets these headers, not the initiator of a transaction."""
-_SECRET_CHARACTERS_MIN: Final = 8
-"""A shorter word, such as "Bearer" or "1", is no credential, and may occur in a text by chance."""
+_SECRET_CHARACTERS_MIN: Final = 4
+"""Shorter parts of a value are not redacted: they would match everywhere."""
 
 
 def given_headers(headers: Mapping[str, str | None]) -> dict[str, str]:
@@ -36,25 +37,26 @@ def given_headers(headers: Mapping[str, str | None]) -> dict[str, str]:
     return {name: value for name, value in headers.items() if value is not None}
 
 
-def redact(text: str, headers: Mapping[str, str]) -> str:
-    """Return `text` without the words of the headers' values that may be credentials."""
-    words = (word for value in headers.values() for word in value.split())
-    for word in sorted(words, key=len, reverse=True):
-        if len(word) >= _SECRET_CHARACTERS_MIN:
-            text = text.replace(word, "***")
+def redact(text: str, values: Iterable[str]) -> str:
+    """Return `text` without the values of headers, and without their parts, as in "Bearer TOKEN"."""
+    parts = (part for value in values for part in (value.strip(), *re.split(r"[\s;=,]", value.strip())[1:]))
+    forms = {form for part in parts for form in (part, json.dumps(part)[1:-1])}
+    for form in sorted(forms, key=len, reverse=True):
+        if len(form) >= _SECRET_CHARACTERS_MIN:
+            text = text.replace(form, "***")
     return text
 
 
-def check_headers(headers: Mapping[Any, Any]) -> None:
-    """Raise ValueError if an initiator may not send these headers to participants.
+def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> None:
+    """Raise ValueError if these headers, which its message calls `what`, may not be sent to participants.
 
     The message shows no value, and no invalid name either: that may be a whole line with its credentials.
     """
     for name, value in headers.items():
         if not isinstance(name, str) or not _NAME.fullmatch(name):
-            raise ValueError("a key of branch_headers is not a valid header name")
+            raise ValueError(f"a key of {what} is not a valid header name")
         if name.lower() in _RESERVED or name.lower().startswith(("proxy-", "x-quorumlog-")):
-            raise ValueError(f"branch_headers may not set {name}")
+            raise ValueError(f"{what} may not set {name}")
         if not isinstance(value, str):
             raise ValueError(f"the header {name} must be a string")
         if not _VALUE.fullmatch(value):

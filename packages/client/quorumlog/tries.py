@@ -65,7 +65,7 @@ class FirstPhase:
         if result != "SUCCESS":
             text = message_of(reply) or f"HTTP {reply.status}"
             if result != "FAILURE":  # an error page may quote the request
-                text = redact(text, self._headers)
+                text = redact(text, self._headers.values())
             refusal = PendingBranch(url, text, is_refused=result == "FAILURE")
             self.pending[branch_id] = refusal
             raise RollingBack(self._transaction.gid, refusal.reason)

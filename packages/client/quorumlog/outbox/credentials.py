@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Final, TypeAlias
 from urllib.parse import unquote
 
+from ..headers import check_headers, redact
 from ..http import split_url
 
 VARIABLE: Final = "QUORUMLOG_OUTBOX_HEADERS"
@@ -16,12 +17,7 @@ VARIABLE: Final = "QUORUMLOG_OUTBOX_HEADERS"
 Headers: TypeAlias = Mapping[str, Mapping[str, str]]
 """HTTP headers by the URL prefix that gets them."""
 
-_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_VALUE: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
-_RESERVED: Final = ("connection", "content-length", "host", "transfer-encoding")
 _DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")
-_SECRET_CHARACTERS_MIN: Final = 4
-"""Shorter parts of a value are not redacted: they would match everywhere."""
 
 
 class Credentials:
@@ -40,12 +36,6 @@ class Credentials:
             except ValueError as error:
                 raise ValueError(f"destination {number} of the headers: {error}") from None
         self._by_prefix = {_normalized(prefix): dict(fields) for prefix, fields in given.items()}
-        values = [value for fields in given.values() for value in fields.values()]
-        words = [word for value in values for word in re.split("[ ;=,]", value)[1:]]  # "Bearer TOKEN"
-        secrets = {form for each in values + words for form in (each, json.dumps(each)[1:-1])}
-        self._secrets = sorted(
-            (each for each in secrets if len(each) >= _SECRET_CHARACTERS_MIN), key=len, reverse=True
-        )
 
     def headers_for(self, url: str) -> Mapping[str, str]:
         """Return the headers of the longest prefix with the same scheme, host, port and leading segments."""
@@ -57,9 +47,7 @@ class Credentials:
 
     def redact(self, text: str) -> str:
         """Return `text` without the values of headers, which a consumer may quote in an error."""
-        for secret in self._secrets:
-            text = text.replace(secret, "***")
-        return text
+        return redact(text, (value for fields in self._by_prefix.values() for value in fields.values()))
 
 
 def _from_environment() -> Headers:
@@ -83,13 +71,7 @@ def _check(prefix: str, fields: Mapping[str, str]) -> None:
         raise ValueError("it must be an http:// or https:// URL without a password") from None
     if "?" in prefix or "#" in prefix:
         raise ValueError("it must have no query and no fragment")
-    for name, value in fields.items():
-        if not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):
-            raise ValueError(
-                "names and values must be printable ASCII, without spaces or newlines around them"
-            )
-        if name.lower() in _RESERVED:
-            raise ValueError(f"the relay sets {name} itself")
+    check_headers(fields, "its headers")
 
 
 def _normalized(url: str) -> str:
