@@ -120,8 +120,8 @@ class SyncRun:
                 whether the step took effect. By default there is no compensation.
 
         Returns:
-            The result after a round trip through JSON, as a pydantic model if `function` is annotated to
-            return one. It may have up to 400,000 bytes.
+            The result after a round trip through JSON, restored by the return annotation of `function`.
+            It may have up to 400,000 bytes.
 
         Raises:
             Refused: `function` raised it to say that it did nothing and must not be retried. Unless the
@@ -228,7 +228,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
 
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, as JSON values or pydantic models.
+            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
         """
         return may_wait_for(_begin(self.workflow.run(gid, *args, **kwargs)))
 
@@ -237,7 +237,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
 
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, as JSON values or pydantic models.
+            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
 
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
@@ -328,7 +328,7 @@ class SyncWorkflows:
 
         Use it as `@flows.workflow`, or with limits as `@flows.workflow(at_once=5, per_minute=100)`. The
         function must be deterministic: on replay it must execute the same steps in the same order. Its
-        arguments and result are JSON values or pydantic models.
+        arguments and result are converted by their annotations.
 
         Args:
             function: The workflow function. Its name identifies it across workers.

@@ -23,8 +23,8 @@ class Entry(NamedTuple):
     seen: int = 0
     """How many entries the function had been given when it asked for the step, or closed the scope."""
     data: str = ""
-    """A result or an event as JSON, or the reason for a refusal or a rollback. In the beginning of a task's first
-    step: a digest of the arguments."""
+    """A result or an event as JSON, or the reason for a refusal or a rollback. In the beginning of a task's
+    first step: a digest of the arguments."""
     error: str = ""
     """The class and attributes of a refusal, if it is a subclass of `Refused` (`refusals.py`)."""
     unsure: int = 0

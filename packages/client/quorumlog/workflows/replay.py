@@ -157,7 +157,7 @@ class Replay:
         elif self._is_of_another_task(recorded, operation.entry):
             raise Halted(
                 f"nondeterminism: the task that asks for step {recorded.id}, {recorded.name}, is another one"
-                " than in the first run. Tasks that await other things before their first step need run.gather"
+                " than in the first run. Use run.gather if tasks await other things before their first step"
             )
         operation.may_have_run = (
             self._frontier.may_have_run(operation.id) if recorded is None else recorded.kind == "begun"

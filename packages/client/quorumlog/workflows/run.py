@@ -112,8 +112,8 @@ class Run:
                 whether the step took effect. By default there is no compensation.
 
         Returns:
-            The result after a round trip through JSON, as a pydantic model if `function` is annotated to
-            return one. It may have up to 400,000 bytes.
+            The result after a round trip through JSON, restored by the return annotation of `function`.
+            It may have up to 400,000 bytes.
 
         Raises:
             Refused: `function` raised it to say that it did nothing and must not be retried. Unless the
@@ -156,7 +156,7 @@ class Run:
 
         Args:
             connect: The service's database: a function that opens a connection, such as `lambda:
-                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; an asyncpg pool; or
+                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
                 `django.db.connection`.
             work: Called as `work(handle, *arguments)` with a cursor, connection or session. It returns a JSON
                 value of up to 65,535 bytes, and must neither commit nor roll back.
@@ -234,7 +234,7 @@ class Run:
 
         Args:
             url: The URL to call. Its path identifies the step on replay.
-            payload: The body. Any JSON value or pydantic model. The default, None, is sent as `{}`.
+            payload: The body. Any JSON value, model or dataclass. The default, None, is sent as `{}`.
             undo: The URL of the compensation, which gets the same payload if the workflow is rolled back. By
                 default there is none.
             returns: The type to which the response is converted, such as a dataclass. By default, JSON.

@@ -66,7 +66,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, as JSON values or pydantic models.
+            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
 
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
@@ -90,7 +90,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, as JSON values or pydantic models.
+            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
 
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.
@@ -108,7 +108,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Args:
             name: The name of the schedule.
             when: The times at which it is due.
-            *args, **kwargs: The function's arguments after `run`, as JSON values or pydantic models.
+            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
 
         Raises:
             Rejected: The name or the schedule is invalid.
@@ -243,7 +243,7 @@ class Workflows:
 
         Use it as `@flows.workflow`, or with limits as `@flows.workflow(at_once=5, per_minute=100)`. The
         function must be deterministic: on replay it must execute the same steps in the same order. Its
-        arguments and result are JSON values or pydantic models.
+        arguments and result are converted by their annotations.
 
         Args:
             function: The workflow function. Its name identifies it across workers.
