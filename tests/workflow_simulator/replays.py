@@ -32,6 +32,10 @@ class _Replay(Execution):
     def start(self, operation):
         pass
 
+    def stop(self, operation, *, interrupt):
+        if operation.scope.is_closed:  # as a step does that ends without an outcome
+            asyncio.get_running_loop().call_soon(self.replay.give_up, operation)
+
     def append(self, entry):
         pass
 
