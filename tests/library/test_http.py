@@ -113,10 +113,9 @@ async def test_a_connection_that_was_closed_while_idle(send: Send) -> None:
         assert (reply.status, reply.was_sent, len(server.requests)) == (0, True, 5)
 
 
-async def test_requests_at_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_at_the_same_time() -> None:
     """They wait for each other, so that a busy service has file descriptors left."""
-    monkeypatch.setattr(io, "REQUESTS_MAX", 2)
-    client, server = HttpClient(LoopIo()), Server(*[OK] * 10)
+    client, server = HttpClient(LoopIo(requests_max=2)), Server(*[OK] * 10)
     async with server.running() as url:
         sending = [client.request("GET", url, timeout_s=20) for _ in range(10)]
         assert {reply.text for reply in await asyncio.gather(*sending)} == {"ok"}

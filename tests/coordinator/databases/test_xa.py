@@ -127,9 +127,11 @@ async def test_postgres_says_yes_to_a_failed_transaction(servers: Any, coordinat
     with closing(server.connect()) as connection:
         database = recognize(connection)
         await database.begin()
+        branch = prepared(database, "name")
+        await branch.check_setup()
         take_and_fail(database.handle)
         with pytest.raises(NotPrepared, match="a statement has failed before"):
-            await prepared(database, "name").prepare()
+            await branch.prepare()
     assert (server.prepared(), shop.balance()) == ([], 100)
 
 
