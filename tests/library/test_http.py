@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from quorumlog import http, io
+from quorumlog import http
 from quorumlog.http import HttpClient, Reply
 from quorumlog.io import BlockingIo, LoopIo, run, run_outside_loop
 from tests.certificates import make_authority, make_certificate
@@ -121,8 +121,7 @@ async def test_requests_at_the_same_time() -> None:
         assert {reply.text for reply in await asyncio.gather(*sending)} == {"ok"}
         assert server.connections == 2
         await client.close()
-        monkeypatch.setattr(io, "REQUESTS_MAX", 0)
-        assert await HttpClient(LoopIo()).request("GET", url, timeout_s=0.01) == Reply(
+        assert await HttpClient(LoopIo(requests_max=0)).request("GET", url, timeout_s=0.01) == Reply(
             0, "too many other requests for 0.0 seconds", was_sent=False
         )
 
