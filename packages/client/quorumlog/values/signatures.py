@@ -9,15 +9,21 @@ from collections.abc import Callable
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
-from types import SimpleNamespace
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final, get_args, get_origin, get_type_hints
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 _STANDARD_NAMES: Final = {
     kind.__name__: kind
     for kind in (date, datetime, timedelta, Decimal, UUID, abc.Awaitable, abc.Mapping, abc.Sequence)
 }
 """Names that annotations may use although their module imports them only under TYPE_CHECKING."""
+
+_SIGNATURES: Final[WeakKeyDictionary[FunctionType, dict[tuple[bool, bool], inspect.Signature]]] = (
+    WeakKeyDictionary()
+)
+"""Each step needs its function's signature, which is slow to read."""
 
 _KEEP_UNDEFINED_NAMES: dict[str, Any] = {}
 if sys.version_info >= (3, 14):
@@ -28,10 +34,16 @@ if sys.version_info >= (3, 14):
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return a function's signature. One that has none, as some written in C, accepts any arguments."""
-    try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped, **_KEEP_UNDEFINED_NAMES)
-    except ValueError:
-        return inspect.signature(lambda *args, **kwargs: None)
+    is_method = isinstance(function, MethodType)
+    plain = getattr(function, "__func__", None) if is_method else function
+    cache = _SIGNATURES.setdefault(plain, {}) if isinstance(plain, FunctionType) else {}
+    key = is_method, follow_wrapped
+    if key not in cache:
+        try:
+            cache[key] = inspect.signature(function, follow_wrapped=follow_wrapped, **_KEEP_UNDEFINED_NAMES)
+        except ValueError:
+            cache[key] = inspect.signature(lambda *args, **kwargs: None)
+    return cache[key]
 
 
 def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
