@@ -5,7 +5,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 
 from coordinator.testing.cluster import UNIX_MS
-from quorumlog import NeedsAttention, OutcomeUnknown, Unavailable
+from quorumlog import OutcomeUnknown, Unavailable
 from quorumlog.http import Reply
 from quorumlog.workflows import Workflows
 from quorumlog.workflows.connection import HttpTransport
@@ -48,11 +48,7 @@ class WorkerProcess(Process):
         return self._workflows[self.simulation.history.programs[gid].function]
 
     async def run_child(self, gid):
-        while True:
-            try:
-                return await self.workflow(gid).run(gid)
-            except NeedsAttention:  # the child waits for its old code
-                await asyncio.sleep(0.5)
+        return await self.workflow(gid).run(gid)
 
     async def open(self):
         simulation = self.simulation

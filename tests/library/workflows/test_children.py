@@ -292,3 +292,31 @@ async def test_tasks_that_await_children_keep_the_results_of_their_steps(
         await order.start("1")
         await asyncio.sleep(3)
     assert await outcome_of(world, start) == ["x!", "y!"]
+
+
+@virtually
+async def test_a_function_cannot_catch_the_halt_of_its_child(diary: Diary) -> None:
+    world, flows = World(), Workflows("shop")
+    bugs = [KeyError("price")]
+
+    @flows.workflow
+    async def pack(run: Run) -> str:
+        if bugs:
+            raise bugs.pop()
+        return "parcel"
+
+    @flows.workflow
+    async def order(run: Run) -> str:
+        try:
+            return await pack.run("parcel")
+        except Exception:
+            return await run.step(diary.write, "fallback")
+
+    await world.start()
+    async with Process(world, flows):
+        await order.start("1")
+        await asyncio.sleep(5)
+        assert "a child that has halted: transaction parcel: KeyError" in await world.attention("1")
+        await world.coordinator.retry("parcel", "an operator")
+        assert await order.run("1") == "parcel"
+    assert not diary.lines

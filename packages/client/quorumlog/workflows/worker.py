@@ -21,7 +21,7 @@ from ..initiator import TIMEOUT_S
 from ..values import result_type
 from .arguments import are_equal_arguments, decode_arguments, fingerprint
 from .branches import Branch
-from .children import CALLER
+from .children import CALLER, Caller
 from .connection import Answer, Connection, Restored, Transport
 from .execution import Execution
 from .journal import Ended
@@ -313,23 +313,41 @@ class Worker:
             if caller is not None and not caller.is_undo and caller.execution.home == self._settings.home:
                 parent = caller.execution.gid
                 await caller.execution.record_child(call.gid)
-            retries = 0
+            if isinstance(caller, Branch):
+                return await self._result_for_function(call, parent, caller)
+            while True:
+                if ended := await self._outcome(call.gid, await self.start(call, parent), caller):
+                    return ended
+
+    async def _result_for_function(self, call: Call, parent: str, caller: Branch) -> Ended:
+        """Wait through outages and halts of a child. A function must not see them: its replay would not."""
+        flag, retries = partial(caller.execution.health.flag, f"child {call.gid}"), 0
+        try:
             while True:
                 try:
                     answer = await self.start(call, parent)
-                except (Unavailable, OutcomeUnknown):
-                    if not isinstance(caller, Branch):  # a function must not see it: its replay would not
+                    if not answer.get("trouble"):
+                        flag("")
+                    if ended := await self._outcome(call.gid, answer, caller):
+                        return ended
+                except Exception as error:
+                    if isinstance(error, Rejected) or self._is_closed:
                         raise
+                    if isinstance(error, NeedsAttention):
+                        flag(f"it waits for a child that has halted: {error}")
                     await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
                     retries += 1
-                    continue
-                if answer["is"] == "ended":
-                    return Ended.of(answer)
-                if answer.get("trouble"):
-                    raise NeedsAttention(call.gid, answer["trouble"])
-                waiting = self._wait(call.gid)
-                if ended := await (caller.wait_for_child(waiting) if caller else waiting):
-                    return ended
+        finally:
+            if not caller.execution.is_over:
+                flag("")
+
+    async def _outcome(self, gid: str, answer: Answer, caller: Caller | None) -> Ended | None:
+        """Return the outcome that follows from the answer to a start. None means: ask again."""
+        if answer["is"] == "ended":
+            return Ended.of(answer)
+        if answer.get("trouble"):
+            raise NeedsAttention(gid, answer["trouble"])
+        return await (caller.wait_for_child(self._wait(gid)) if caller else self._wait(gid))
 
     async def start(self, call: Call, parent: str = "") -> Answer:
         """Start a workflow unless it exists, even if the caller is cancelled. Raises TransactionError."""
