@@ -97,7 +97,7 @@ class Heartbeats:
     def is_over_for(self, worker: str, gid: str) -> bool:
         """Return whether a worker that waits for a workflow can stop: it has ended, or is halted."""
         found = self._index.find(gid)
-        return found is None or machine.is_barred(found[1], worker)
+        return found is None or machine.is_halted_for(found[1], worker)
 
     async def _clean_up(self, service: str) -> None:
         """Delete the mailboxes of ended workflows, and the lease of one worker that is gone."""

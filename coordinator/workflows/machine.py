@@ -85,6 +85,11 @@ def is_barred(run: Run, worker: str) -> bool:
     return run.is_stopped or worker in run.tried
 
 
+def is_halted_for(run: Run, worker: str) -> bool:
+    """Return whether a worker's callers should stop waiting: nobody runs it, and this worker cannot."""
+    return not run.process and is_barred(run, worker)
+
+
 def needs_slot(run: Run) -> bool:
     """Return whether a workflow must pass its function's limits. One whose worker died keeps its slot."""
     return bool(run.queue) and not run.process

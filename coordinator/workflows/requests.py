@@ -147,7 +147,7 @@ class Workflows:
         transaction = (await before.stored()).transaction
         if decision.run.process == worker.id:
             return Claimed(decision.run, transaction, revision or before.revision)
-        return Busy(transaction.last_error if machine.is_barred(decision.run, worker.id) else "")
+        return Busy(transaction.last_error if machine.is_halted_for(decision.run, worker.id) else "")
 
     def _has_lease(self, worker: Worker) -> bool:
         """Without one, a worker would lose a new workflow at once. Its next heartbeat gets it as a hint."""

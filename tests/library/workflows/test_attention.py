@@ -154,3 +154,65 @@ async def test_parents_that_hold_all_slots_of_their_children_need_attention(
         with pytest.raises(RolledBack):
             await walk.run("1", 1)
     assert [await world.status(gid) for gid in "123"] == ["failed"] * 3
+
+
+async def nothing() -> None: ...
+
+
+@pytest.mark.parametrize("action", ["retry", "roll_back"])
+@virtually
+async def test_a_stalled_replay_needs_attention_again_after_an_operators_action(world: World, action) -> None:
+    async def order(run: Run) -> None:
+        await run.step(nothing)
+        await run.step(nothing)
+        await run.event("paid")
+
+    await run_for(1, world, order)
+
+    async def order(run: Run) -> None:
+        await run.step(nothing)
+        await asyncio.Event().wait()
+
+    async with running(world, order):
+        await asyncio.sleep(25)
+        assert await world.attention("1")
+        await getattr(world.coordinator, action)("1", "an operator")
+        await asyncio.sleep(5)
+        assert "its replay waits" in await world.attention("1")
+
+
+@virtually
+async def test_a_killer_is_set_aside_even_if_it_first_awaits_something_else(world: World) -> None:
+    async def kill() -> None:
+        flow.process.kill()
+        await asyncio.Event().wait()
+
+    async def order(run: Run) -> None:
+        await asyncio.sleep(0.2)
+        await run.step(kill)
+
+    for start in range(machine.EXPIRIES_MAX + 1):
+        async with running(world, order) as flow:
+            if not start:
+                await flow.start("1")
+            await flow.process.or_ends(asyncio.sleep(10))
+    assert "workers in a row have died" in await world.attention("1")
+
+
+@virtually
+async def test_a_caller_waits_quietly_once_another_worker_has_resumed_a_workflow(world: World) -> None:
+    async def order(run: Run) -> None:
+        raise KeyError("price")
+
+    async with running(world, order) as broken:
+        await broken.start("1")
+        await asyncio.sleep(1)
+
+        async def order(run: Run) -> None:
+            await run.sleep(10)
+
+        async with running(world, order):
+            await asyncio.sleep(2)
+            world.batches.clear()
+            await broken.run("1")
+    assert len(world.batches) < 10

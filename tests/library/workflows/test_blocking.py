@@ -473,3 +473,19 @@ def test_the_first_request_does_not_lend_its_context_to_workflows(url: str) -> N
     tenant.set("first")
     with closing(flows):
         assert order.run("of-a-tenant") == ""
+
+
+def test_leaving_a_race_does_not_wait_for_a_child(url: str) -> None:
+    flows = SyncWorkflows("race", url)
+
+    @flows.workflow
+    def pack(run: SyncRun) -> None:
+        run.event("never")
+
+    @flows.workflow
+    def order(run: SyncRun) -> None:
+        for _ in run.as_finished(lambda run: run.step(pack.run, "raced"), lambda run: run.sleep(0.1)):
+            raise Refused("too slow")
+
+    with flows, pytest.raises(RolledBack, match="too slow"):
+        order.submit("race").result(timeout=30)

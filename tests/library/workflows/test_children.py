@@ -320,3 +320,49 @@ async def test_a_function_cannot_catch_the_halt_of_its_child(diary: Diary) -> No
         await world.coordinator.retry("parcel", "an operator")
         assert await order.run("1") == "parcel"
     assert not diary.lines
+
+
+@pytest.mark.parametrize("gid", ["green apple", ".."])
+@virtually
+async def test_a_child_with_an_invalid_id_does_not_hold_up_the_rollback(diary: Diary, gid: str) -> None:
+    flows = Workflows("shop")
+
+    @flows.workflow
+    async def pack(run: Run) -> None: ...
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.step(diary.write, "a", undo=diary.strike)
+        await run.step(pack.run, gid)
+
+    async with Process(World(), flows):
+        await order.start("1")
+        await asyncio.sleep(1)
+        await order.cancel("1")
+        with pytest.raises(RolledBack):
+            await asyncio.wait_for(order.run("1"), 10)
+    assert diary.lines == ["a", "not a (a!)"]
+
+
+@virtually
+async def test_a_task_that_outlives_its_step_may_run_workflows() -> None:
+    flows, tasks = Workflows("shop"), []
+
+    @flows.workflow
+    async def mail(run: Run) -> str:
+        return "sent"
+
+    async def mail_later() -> str:
+        await asyncio.sleep(1)
+        return await mail.run("mail")
+
+    async def start_task() -> None:
+        tasks.append(asyncio.create_task(mail_later()))
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.step(start_task)
+
+    async with Process(World(), flows):
+        await order.run("1")
+        assert await tasks[0] == "sent"

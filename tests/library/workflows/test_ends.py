@@ -219,3 +219,16 @@ async def test_a_process_that_ends_begins_no_workflow_that_another_one_leaves(wo
         await asyncio.sleep(0.1)  # both steps are under way
     assert leaving.done()
     assert world.state("left").starts == 1
+
+
+@virtually
+async def test_a_stop_ends_a_workflow_whose_step_hangs(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.step(asyncio.Event().wait)
+
+    async with running(world, order) as flow:
+        ordered = asyncio.create_task(flow.run("1"))
+        await asyncio.sleep(1)
+        await world.coordinator.stop("1", "an operator")
+        with pytest.raises(Stopped):
+            await asyncio.wait_for(ordered, 5)

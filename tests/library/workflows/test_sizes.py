@@ -8,6 +8,7 @@ import pytest
 
 from quorumlog import (
     NeedsAttention,
+    Refused,
     RolledBack,
     Run,
 )
@@ -111,3 +112,31 @@ async def test_a_workflow_receives_many_events_in_any_order(world: World) -> Non
     for number in reversed(range(1_200)):
         await world.send("1", f"{number}", 1)
     assert await outcome(world, order) == 1_200
+
+
+@virtually
+async def test_a_workflow_at_the_limit_of_steps_can_be_rolled_back(world, diary, monkeypatch) -> None:
+    monkeypatch.setattr("quorumlog.workflows.execution.STEPS_MAX", 2)
+    async with running(world, order_of(diary, "a", "b", "c")) as flow:
+        with pytest.raises(NeedsAttention, match="which is the limit"):
+            await flow.run("1")
+        await flow.cancel("1")
+        with pytest.raises(RolledBack):
+            await flow.run("1")
+    assert diary.lines[-1] == "not a (a!)"
+
+
+@virtually
+async def test_refusals_that_grow_by_escaping_fit_into_requests(world: World) -> None:
+    async def decline() -> None:
+        raise Refused("я" * 5000)
+
+    async def ask(run: Run) -> None:
+        with pytest.raises(Refused):
+            await run.step(decline)
+
+    async def order(run: Run) -> None:
+        await run.gather(*[ask] * 40)
+
+    async with running(world, order) as flow:
+        await asyncio.wait_for(flow.run("1"), 10)

@@ -153,3 +153,11 @@ async def test_equal_arguments_are_equal_however_they_are_written(world: World) 
         assert await flow.run("1", express=False, items={"b": 2, "a": 1}) == 2
         with pytest.raises(Rejected, match="other arguments"):
             await flow.run("1", {"a": 1, "b": 2}, True)
+
+
+@pytest.mark.parametrize("gid", ["green apple", "\ud800", "x" * 129, ""], ids=len)
+@virtually
+async def test_an_invalid_id_fails_no_other_start(world: World, diary: Diary, gid: str) -> None:
+    async with running(world, order_of(diary, "a")) as flow:
+        good, bad = await asyncio.gather(flow.run("1"), flow.run(gid), return_exceptions=True)
+    assert (good, type(bad)) == ("done", Rejected)

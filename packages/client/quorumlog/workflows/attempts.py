@@ -55,6 +55,10 @@ class Attempts:
         """Whether the user's code is running, and does more than wait for a child workflow."""
         return not (self.only_waits or self._backoff or self.awaited_children)
 
+    @property
+    def has_ended(self) -> bool:
+        return self.task.done()
+
     def stop(self, *, interrupt: bool = False) -> None:
         """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
         self._is_stopped = True

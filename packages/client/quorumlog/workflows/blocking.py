@@ -11,16 +11,28 @@ import asyncio
 import atexit
 import inspect
 import os
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import Context, copy_context
 from functools import partial, wraps
-from threading import Lock, RLock, get_ident
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, TypeVarTuple
+from threading import Lock, RLock, current_thread
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    ParamSpec,
+    Self,
+    TypeVar,
+    TypeVarTuple,
+    cast,
+)
 
 from ..databases import WrongUse
 from ..loops import start_loop
 from .arguments import HasFunction
+from .branches import Race
 from .run import STEP_IN_STEP, Run
 from .service import Workflow, Workflows
 from .steps import may_wait_for
@@ -66,10 +78,10 @@ class SyncRun:
         """Internal: the worker creates it."""
         self._run = run
         self._waiting = waiting
-        self._thread = get_ident()
+        self._thread = current_thread()
 
     def _wait(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        if get_ident() != self._thread:
+        if current_thread() is not self._thread:
             coroutine.close()
             raise WrongUse(
                 f"only the thread of its own function may use `run`: for concurrency, use run.gather."
@@ -148,19 +160,24 @@ class SyncRun:
         return _Race(self._race(functions))
 
     def _race(self, functions: Sequence[Callable[[SyncRun], Result]]) -> Iterator[tuple[int, Result]]:
-        async def start() -> AsyncGenerator[tuple[int, Result], None]:
-            return self._run.as_finished(*map(_as_coroutine, functions))
+        async def start() -> Race[Result]:
+            return cast("Race[Result]", self._run.as_finished(*map(_as_coroutine, functions)))
 
         async def following() -> tuple[int, Result] | None:
             return await anext(race, None)
+
+        async def leave() -> None:
+            race.leave()
 
         race = self._wait(start())
         try:
             while found := self._wait(following()):
                 yield found
         finally:
-            if get_ident() == self._thread:  # otherwise the garbage collector has come to an ended workflow
-                self._wait(race.aclose())
+            if (
+                current_thread() is self._thread
+            ):  # otherwise the garbage collector has come to an ended workflow
+                self._wait(leave())
 
 
 class _Race(Iterator[Result]):

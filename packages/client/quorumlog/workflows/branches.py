@@ -28,6 +28,7 @@ class Branch:
     """A sequence of steps in one task. Their ids count from 01, after the id of the branch itself."""
 
     is_undo: Final = False
+    has_ended: Final = False
 
     def __init__(self, execution: Execution, scope: Scope, prefix: str = "") -> None:
         self.execution = execution
@@ -100,7 +101,12 @@ class Branch:
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
         """Implements `children.Caller`."""
-        return await self.scope.unless_closed(waiting)
+        self.execution.awaited_children += 1
+        self.execution.progressed()
+        try:
+            return await self.scope.unless_closed(waiting)
+        finally:
+            self.execution.awaited_children -= 1
 
 
 _OF_TASK: Final[ContextVar[tuple[Branch | None, Branch | None]]] = ContextVar("branch", default=(None, None))

@@ -58,6 +58,8 @@ class Execution:
         self.gid = gid
         self.claimed = claimed
         self.world = world
+        self.loop = asyncio.get_running_loop()
+        self.began_s = self.loop.time()
         self.attempts_max = attempts_max
         self.journal = Journal(connection, gid, claimed, self)
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
@@ -68,7 +70,9 @@ class Execution:
         self.running: dict[str, Attempts] = {}
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The tasks of the function and of its branches."""
-        self._is_open = self._is_leaving = False
+        self.awaited_children = 0
+        """How many workflows its function is waiting for outside steps."""
+        self._is_open = self._is_leaving = self._has_begun = False
         self._halted: Exception | None = None
         self._children: dict[str, bool] = {}
         """The workflows that it has waited for, and whether the journal has each."""
@@ -138,7 +142,7 @@ class Execution:
     ) -> Ended:
         replay = self.replay
         await self._until(lambda: True)
-        task = self.spawn(uncancelled(function))
+        task, self._has_begun = self.spawn(uncancelled(function)), True
         replay.schedule()
         if replay.is_replaying:
             self._check_for_stall(-1)
@@ -293,7 +297,7 @@ class Execution:
         """Return the entry that ends an operation, once the journal has it. Raises Cancelled and Gone."""
         if not self.is_over:
             try:
-                if len(self.replay.operations) >= STEPS_MAX and not operation.scope.is_closed:
+                if len(self.replay.operations) >= STEPS_MAX and not self.replay.has_rollback:
                     raise Halted(
                         f"it has {STEPS_MAX} steps, which is the limit. Split it into several workflows"
                     )
@@ -373,6 +377,8 @@ class Execution:
 
     def receive(self, entries: Sequence[Entry]) -> None:
         self._children |= {entry.name: True for entry in entries if entry.kind == "child"}
+        if any(entry.kind in ("cancel", "retry") for entry in entries):
+            self.health.note_cleared()
         if entries and not self.is_over:
             self.replay.receive(entries)
         else:
@@ -410,10 +416,15 @@ class Execution:
             if not waiter.done() and (self.is_over or condition()):
                 waiter.set_result(None)
         if self._is_open and not self.is_over:
-            self.health.watch(self._is_computing, self._has_steps)
+            self.health.watch(self._only_waits, self._has_steps)
 
-    def _is_computing(self) -> bool:
-        return self.is_over or self._computing > 0 or any(each.is_working for each in self.running.values())
+    def _only_waits(self) -> bool:
+        """Return whether it only waits: for a slot, a timer, an event, a child or the end of a backoff."""
+        if self.is_over or self._computing or any(each.is_working for each in self.running.values()):
+            return False
+        waits = (each for each in self.replay.operations.values() if not (each.work or each.result.done()))
+        is_waiting = bool(self.running or self.awaited_children or any(waits))
+        return not self._has_begun or (is_waiting and self.replay.is_caught_up)
 
     def _has_steps(self) -> bool:
         return not self.replay.is_caught_up or any(

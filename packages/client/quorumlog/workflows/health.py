@@ -42,19 +42,24 @@ class Health:
         self._reasons.clear()
         self.flag("", "")
 
+    def note_cleared(self) -> None:
+        """The coordinator has cleared the reason. One that still holds is reported again."""
+        self._reasons.pop(_INHERITED, None)
+        self._reported = ""
+
     def note_progress(self) -> None:
         """A step has ended."""
         self._clear_doubt()
         self.flag(_INHERITED, "")
 
-    def watch(self, is_computing: Callable[[], bool], has_steps: Callable[[], bool]) -> None:
+    def watch(self, only_waits: Callable[[], bool], has_steps: Callable[[], bool]) -> None:
         """Soon check whether the workflow only waits. That shows as much as a step that ends."""
         if self._check is not None or not (self._is_in_doubt or _INHERITED in self._reasons):
             return
 
         def check() -> None:
             self._check = None
-            if not is_computing():
+            if only_waits():
                 self._clear_doubt()
                 if not has_steps():
                     self.flag(_INHERITED, "")

@@ -177,7 +177,7 @@ class Journal:
         entries: list[dict[str, Any]] = []
         size = 0
         while self._entries and len(entries) < ENTRIES_MAX:
-            size += sum(len(field) for field in self._entries[0] if isinstance(field, str)) + 200
+            size += _size_of(self._entries[0])
             if entries and size > BYTES_MAX:
                 break
             entries.append(self._entries.popleft().to_json())
@@ -211,3 +211,9 @@ class Journal:
         if "timer_ms" in answer:
             delay_s = min((answer["timer_ms"] + 1) / 1000, TIMER_S_MAX)
             self._timer = asyncio.get_running_loop().call_later(delay_s, self.refresh)
+
+
+def _size_of(entry: Entry) -> int:
+    """Return at least half of an entry's size in a request. A result is ASCII, and other text may be any."""
+    result = len(entry.data) if entry.kind == "done" else 0
+    return 200 + result + 6 * (sum(len(field) for field in entry if isinstance(field, str)) - result)

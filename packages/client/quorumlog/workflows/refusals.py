@@ -51,11 +51,11 @@ def encode_class(error: Exception) -> str:
         raise Halted(
             f"a replay could not find the exception {kind.__qualname__}: define it once, in a module"
         )
-    fields = {}
+    fields, room = {}, TEXT_CHARACTERS_MAX
     for name, value in {"args": error.args, **vars(error)}.items():
         with suppress(NotStorable):
-            if len(text := to_json(value, name, Any)) <= TEXT_CHARACTERS_MAX:
-                fields[name] = json.loads(text)
+            if len(text := to_json(value, name, Any)) <= room:
+                fields[name], room = json.loads(text), room - len(text)
     return json.dumps([kind.__module__, kind.__qualname__, fields])
 
 

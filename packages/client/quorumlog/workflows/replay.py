@@ -118,6 +118,11 @@ class Replay:
         return self.position < self._replayed_at
 
     @property
+    def has_rollback(self) -> bool:
+        """Whether the journal has the beginning of a rollback, even if that is still to be handed over."""
+        return self.rollback is not None or any(each.kind in ("cancel", "rollback") for each in self._unread)
+
+    @property
     def is_caught_up(self) -> bool:
         return not self._unread
 

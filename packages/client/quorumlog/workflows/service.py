@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, overload
 
-from ..errors import RolledBack, Stopped
+from ..errors import Rejected, RolledBack, Stopped
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..values import result_type, signature_of, to_json
@@ -22,6 +23,7 @@ from .world import RealWorld, World
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
+_GID: Final = re.compile(r"\S{1,128}")
 PATIENCE_S: Final = 5.0
 ATTEMPTS_MAX: Final = 6
 """With their backoff, these attempts take 8 to 16 seconds."""
@@ -55,7 +57,9 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         return Workflow(flows, self.function, self._limits)
 
     def _call(self, gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        """Raises TypeError if the function does not accept the arguments."""
+        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id."""
+        if not _GID.fullmatch(str(gid)) or not str(gid).isprintable():  # it could spoil a whole batch
+            raise Rejected(repr(gid)[:200], "gid must be 1 to 128 printable characters without white space")
         return Call(gid, self.function, encode_arguments(self.function, args, kwargs), self._limits)
 
     async def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:

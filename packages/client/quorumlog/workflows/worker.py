@@ -21,7 +21,7 @@ from ..initiator import TIMEOUT_S
 from ..values import result_type
 from .arguments import are_equal_arguments, decode_arguments, fingerprint
 from .branches import Branch
-from .children import CALLER, Caller
+from .children import Caller, current_caller
 from .connection import Answer, Connection, Restored, Transport
 from .execution import Execution
 from .journal import Ended
@@ -152,9 +152,10 @@ class Worker:
         check_at, last_problem = 0.0, ""
         while True:
             own = []
-            if loop.time() >= check_at:  # an operator may have stopped a workflow that only waits
+            if loop.time() >= check_at:  # an operator may have stopped a workflow that waits or hangs
                 check_at = loop.time() + HEARTBEAT_INTERVAL_S
-                own = [gid for gid in _take_turns(self.executions) if not self.executions[gid].is_busy]
+                old_s = loop.time() - HEARTBEAT_INTERVAL_S
+                own = [gid for gid in _take_turns(self.executions) if self.executions[gid].began_s < old_s]
             try:
                 self._hear(await self._heartbeat(interval_s, own))
                 last_problem = ""
@@ -306,7 +307,7 @@ class Worker:
 
     async def result(self, call: Call) -> Ended:
         """Start a workflow unless it exists, and return its outcome. Raises TransactionError."""
-        caller, parent = CALLER.get(), ""
+        caller, parent = current_caller(), ""
         if isinstance(caller, Branch):
             caller.note_child(call.gid)
         with self._places.lent(call.gid):
@@ -405,7 +406,7 @@ class Worker:
         while True:
             with suppress(Exception):  # the coordinator is down, or the child has halted and needs attention
                 answer = await self.connection.command(gid, {"do": "cancel_child", "parent": parent})
-                if answer["is"] == "over":
+                if answer["is"] == "over" or answer.get("status") == 400:  # no workflow can have this id
                     return
                 self.refresh(gid)
                 with self._places.lent(gid):
