@@ -10,7 +10,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, ClassVar, Final
 
-START_S_MAX: Final = 60
+START_S_MAX: Final = 180
+"""On a busy machine with two cores, RabbitMQ can take over a minute."""
 DIE_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL")
 """The kernel ends a server when the thread that started it is gone, however a test or a long run ends."""
 IS_ROOT: Final = os.geteuid() == 0
