@@ -76,13 +76,19 @@ class _Connection:
     """One connection to the broker, from the attempt to open it."""
 
     def __init__(self, url: str) -> None:
-        from aio_pika import connect
+        from aio_pika.connection import Connection, make_url
 
-        self._opening: asyncio.Task[Any] = asyncio.create_task(connect(url))
+        self._client = Connection(make_url(url))
+        self._opening: asyncio.Task[Any] = asyncio.create_task(self._open())
+        self._opening.add_done_callback(_retrieve_exception)
         self._idle_channels: list[Any] = []
         self._senders = 0
         self._is_unused = asyncio.Event()
         self._missing: set[str] = set()
+
+    async def _open(self) -> Any:
+        await self._client.connect()
+        return self._client
 
     def has_failed(self) -> bool:
         """aio-pika's own `is_closed` stays false when the other side ends a connection."""
@@ -102,9 +108,10 @@ class _Connection:
         await self._is_unused.wait()
         self._opening.cancel()
         await asyncio.wait([self._opening], timeout=CLOSE_S_MAX)
-        if (opened := self._opened()) is not None:
-            closing = asyncio.create_task(opened.close())
-            closing.add_done_callback(lambda _: closing.cancelled() or closing.exception())
+        # aio-pika's finalizer warns unless `close` has completed. A second call has nothing left to wait for.
+        for _ in range(2):
+            closing = asyncio.create_task(self._client.close())
+            closing.add_done_callback(_retrieve_exception)
             await asyncio.wait([closing], timeout=CLOSE_S_MAX)
             closing.cancel()
 
@@ -182,6 +189,12 @@ class _Connection:
         """Return the transport of the connection while that is open, and otherwise None."""
         transport = getattr(self._opened(), "transport", None)
         return transport if transport is not None and transport.connection.is_opened else None
+
+
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging the failure of a task that nobody awaits any more."""
+    if not task.cancelled():
+        task.exception()
 
 
 def _checked(url: str) -> str:
