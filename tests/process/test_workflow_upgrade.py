@@ -162,15 +162,20 @@ async def test_a_rolling_upgrade(shop: Shop) -> None:
     assert "are upgraded" in (shop.directory / "new1.log").read_text()
     await shop.progress("new1", "new")
     await shop.answer(spare=5)
+    await shop.progress("old1", "old")  # some of these now wait for their event
     shop.kill_worker("old1")
-    await shop.progress("new1", "new")
+
+    async def has_converted() -> bool:
+        await shop.answer()
+        return bool(shop.query("SELECT gid FROM effect GROUP BY gid HAVING count(DISTINCT release) = 2"))
+
+    await wait_until(has_converted, "the new worker resumes a workflow of the old one", poll_s=0.5)
     shop.start_worker("old2", "old")
     await shop.progress("old2", "old")
     shop.start_worker("new2", "new")
     shop.kill_worker("new1")  # the old worker must leave these workflows alone
     await shop.progress("new2", "new")
     releases, journals = await shop.verify(), await shop.journals()
-    assert any({*each} == {"old", "new"} for each in releases.values()), "no workflow was converted"
     for gid, each in releases.items():
         assert each == sorted(each, reverse=True), f"an old worker has resumed {gid} after a new one"
         assert "new" not in each or gid.replace(":", "%3A") in journals or gid in journals
