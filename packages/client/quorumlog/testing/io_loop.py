@@ -202,8 +202,10 @@ class IoLoop(asyncio.SelectorEventLoop):
             return ready
         waiting = next(filter(self._may_wait_for_io, self._calls), None)
         if waiting is None:
-            self._jump()
-            return []
+            ready = select(0)  # a thread may have delivered its result and ended since the first look
+            if not ready:
+                self._jump()
+            return ready
         left_s = IO_WAIT_S_MAX - self._waited_s
         if left_s <= 0:
             raise WaitsForever(
