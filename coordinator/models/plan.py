@@ -1,7 +1,8 @@
 """Plans: a set of calls with the dependencies between them. Every model builds one for the direction, forward
 or back, that a transaction is going in.
 
-An operation with an empty URL is done without a call, but only after its dependencies.
+An operation with an empty URL is done without a call, but only after its dependencies. The compensation of a
+skipped action is done ahead of its turn, so those that wait for it also wait for its dependencies.
 
 A transaction may have a thousand steps, and every change of its state builds several plans. So all functions
 here are linear in the number of steps and dependencies.
@@ -58,9 +59,11 @@ def ready(transaction: Transaction, plan: Plan) -> Sequence[CallKey]:
     calls, before = transaction.calls, plan.before
     done, found = set(), []
     for step, key in plan.calls.items():
+        if step in before and not done.issuperset(before[step]):
+            continue
         if key in calls and calls[key].status is CallStatus.SUCCEED:
             done.add(step)
-        elif step not in before or done.issuperset(before[step]):
+        else:
             found.append(key)
     return found
 
@@ -70,9 +73,11 @@ def complete(transaction: Transaction, plan: Plan) -> bool:
     calls, before = transaction.calls, plan.before
     done = set()
     for step, key in plan.calls.items():
+        if step in before and not done.issuperset(before[step]):
+            continue
         if key in calls and calls[key].status is CallStatus.SUCCEED:
             done.add(step)
-        elif (step not in before or done.issuperset(before[step])) and not transaction.url(key):
+        elif not transaction.url(key):
             calls[key] = Call(status=CallStatus.SUCCEED)
             done.add(step)
     return len(done) == len(plan.calls)
