@@ -74,6 +74,7 @@ def dtm_transaction(transaction: Transaction, due_unix_ms: int) -> Json:
         "finish_time": finished if transaction.status is Status.SUCCEED else None,
         "rollback_time": finished if transaction.status is Status.FAILED else None,
         "rollback_reason": transaction.rollback_reason,
+        "stopped": transaction.is_stopped,
         "options": json.dumps(_dtm_options(transaction.options), separators=(",", ":")),
         "custom_data": transaction.custom_data,
         "next_cron_interval": pause_ms // 1000 if pause_ms > 0 else 0,

@@ -12,33 +12,51 @@ from typing import Final
 
 from coordinator.execution.calls import Epoch
 from coordinator.storage.keys import REGISTRY
-from coordinator.storage.kv import KV, Write, together
+from coordinator.storage.kv import KV, KVUnavailable, Write, together
 
 OPERATIONS_MAX: Final = 64
 """The size limit of a group. The store is fastest with txns up to this size, and etcd accepts 128
 operations."""
+VALUES_BYTES_MAX: Final = 64 << 10
+"""The limit on the values in a group, far below the size of a request that the store accepts. A larger write
+is sent alone."""
 
 
-async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch) -> None:
-    """Apply each write whose conditions hold. None is applied if this executor has been fenced."""
-    await asyncio.gather(*(_write(group, kv, epoch) for group in _groups(writes)))
+async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch) -> list[Write]:
+    """Apply each write whose conditions hold. None is applied if this executor has been fenced.
+
+    Returns the writes that the store has rejected although it is available, as it does those that are too
+    large. They hold up no others.
+    """
+    rejected = await asyncio.gather(*(_write(group, kv, epoch) for group in _groups(writes)))
+    return [write for some in rejected for write in some]
 
 
-async def _write(group: Sequence[Write], kv: KV, epoch: Epoch) -> None:
-    condition = Write({REGISTRY: epoch.revision})
-    if await kv.write(together([condition, *group])) is None and len(group) > 1:
-        for write in group:  # one failed condition must not block the other writes
-            await _write([write], kv, epoch)
+async def _write(group: Sequence[Write], kv: KV, epoch: Epoch) -> Sequence[Write]:
+    try:
+        if await kv.write(together([Write({REGISTRY: epoch.revision}), *group])) is not None:
+            return ()
+        rejected: Sequence[Write] = ()
+    except KVUnavailable as error:
+        if error.may_be_applied:
+            raise
+        await kv.catch_up()  # raises during an outage
+        rejected = group
+    if len(group) == 1:
+        return rejected
+    return [each for write in group for each in await _write([write], kv, epoch)]
 
 
 def _groups(writes: Iterable[Write]) -> Iterator[Sequence[Write]]:
     group: list[Write] = []
-    size = 0
+    operations = size = 0
     for write in writes:
-        if group and size + write.operations > OPERATIONS_MAX:
+        own_size = sum(map(len, write.puts.values()))
+        if group and (operations + write.operations > OPERATIONS_MAX or size + own_size > VALUES_BYTES_MAX):
             yield group
-            group, size = [], 0
+            group, operations, size = [], 0, 0
         group.append(write)
-        size += write.operations
+        operations += write.operations
+        size += own_size
     if group:
         yield group

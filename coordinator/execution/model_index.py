@@ -78,9 +78,14 @@ async def _compare(kv: KV, epoch: Epoch) -> None:
         if listed_at == position:
             listed_at = await listed.next(position)
         if len(different) == BATCH:
-            await write_all([await _correction(kv, position) for position in different], kv, epoch)
+            await _correct(different, kv, epoch)
             different.clear()
-    await write_all([await _correction(kv, position) for position in different], kv, epoch)
+    await _correct(different, kv, epoch)
+
+
+async def _correct(positions: list[str], kv: KV, epoch: Epoch) -> None:
+    if await write_all([await _correction(kv, position) for position in positions], kv, epoch):
+        raise KVUnavailable("the store has rejected an entry of the index", may_be_applied=False)
 
 
 async def _correction(kv: KV, position: str) -> Write:

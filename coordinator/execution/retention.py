@@ -23,7 +23,7 @@ from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch, Tools
 from coordinator.storage import encoding, keys, records, workflows
 from coordinator.storage.kv import Item, KVUnavailable, Write
-from coordinator.storage.removal import removal_write
+from coordinator.storage.removal import forgetting_write, removal_write
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
@@ -76,8 +76,7 @@ class _Retention:
             index = keys.status_prefix(status)
             first, end = index + keys.age(latest), index + keys.age(since) + "~"
             async for items in self._read(first, end):
-                old = [item for item in items if int(item.value) < latest]
-                await write_all([await self._removal(item) for item in old], self._tools.kv, self._epoch)
+                await self._remove([item for item in items if int(item.value) < latest])
         self._scanned_until = latest
         if is_full_scan:
             self._full_scan_at = loop.time() + self._reading_s / FULL_SCAN_SHARE
@@ -87,9 +86,8 @@ class _Retention:
         since = self._forgotten_until if self._forgotten_until <= until else 0  # 0 if the clock went back
         first = keys.timed_key(keys.FORGET, since, "")
         async for items in self._read(first, keys.timed_key(keys.FORGET, until, "")):
-            outcomes = [keys.state_key(keys.gid_of(item.key)) for item in items]
-            removals = [Write(deletes=[key, item.key]) for key, item in zip(outcomes, items, strict=True)]
-            await write_all(removals, self._tools.kv, self._epoch)
+            if await write_all(map(forgetting_write, items), self._tools.kv, self._epoch):
+                return  # the next scan covers them again
         self._forgotten_until = until
 
     async def _read(self, first: str, end: str) -> AsyncIterator[Sequence[Item]]:
@@ -105,7 +103,16 @@ class _Retention:
             first = items[-1].key + "\0"
             await asyncio.sleep(YIELD_S)
 
-    async def _removal(self, item: Item) -> Write:
+    async def _remove(self, items: Sequence[Item]) -> None:
+        """Remove transactions, given their index entries. The next full scan finds those that are left."""
+        kv, removals = self._tools.kv, [await self._removal(item) for item in items]
+        if rejected := await write_all(removals, kv, self._epoch):
+            large = [item for item, write in zip(items, removals, strict=True) if write in rejected]
+            smaller = [await self._removal(item, copies_result=False) for item in large]
+            if left := await write_all(smaller, kv, self._epoch):
+                logger.warning("the store has rejected the removal of %d transactions; will retry", len(left))
+
+    async def _removal(self, item: Item, *, copies_result: bool = True) -> Write:
         """Return the write that removes a transaction, given its index entry."""
         try:
             stored = await records.read(self._tools.kv, keys.gid_of(item.key))
@@ -113,7 +120,7 @@ class _Retention:
             return Write()  # a newer executor will remove it
         if stored is None or item.key not in stored.indexes:
             return Write({item.key: item.revision}, deletes=[item.key])  # a stale index entry
-        result = ""
+        result: str | None = ""
         if stored.transaction.model == "workflow":
-            result = await workflows.result(self._tools.kv, stored)
+            result = await workflows.result(self._tools.kv, stored) if copies_result else None
         return removal_write(stored, self._tools.unix_ms() + TOMBSTONE_MS, result)

@@ -26,6 +26,7 @@ import orjson
 from coordinator.storage.kv import Item
 from coordinator.transaction import (
     DEFAULT_OPTIONS,
+    STOPPED_REASON,
     Attempt,
     Branch,
     Call,
@@ -183,6 +184,7 @@ def encode_tombstone(transaction: Transaction, result: str) -> bytes:
         "created": transaction.created_unix_ms,
         "finished": transaction.finished_unix_ms,
         "reason": transaction.rollback_reason,
+        "stopped": transaction.is_stopped,
         "digest": transaction.digest,
     }
     if result:
@@ -222,7 +224,13 @@ def outcome(state: bytes) -> TransactionOutcome:
     fields = decode(state)
     status = Status(fields["status"])
     is_decided = status.is_final or "decided" in fields
-    return TransactionOutcome(status, fields.get("reason", ""), is_decided, fields.get("stopped", False))
+    return TransactionOutcome(status, fields.get("reason", ""), is_decided, _is_stopped(fields))
+
+
+def _is_stopped(state: Mapping[str, Any]) -> bool:
+    """Return whether an operator has stopped a transaction. In the tombstones of releases up to 7a785aa, only
+    the reason says so."""
+    return bool(state.get("stopped", "calls" not in state and state["reason"] == STOPPED_REASON))
 
 
 def transaction_from(
@@ -305,6 +313,7 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         updated_unix_ms=fields["finished"],
         finished_unix_ms=fields["finished"],
         rollback_reason=fields["reason"],
+        is_stopped=_is_stopped(fields),
         digest=fields.get("digest", ""),
         results={WORKFLOW: fields["result"]} if "result" in fields else {},
     )

@@ -7,11 +7,13 @@ original answer. `coordinator.execution.retention` decides when to remove a tran
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
-from coordinator.storage.encoding import encode_tombstone
+from coordinator.storage.encoding import WORKFLOW, encode_tombstone
 from coordinator.storage.keys import (
     FORGET,
     branch_key,
+    gid_of,
     group,
     indexes,
     request_key,
@@ -19,25 +21,40 @@ from coordinator.storage.keys import (
     state_key,
     timed_key,
 )
-from coordinator.storage.kv import Write
+from coordinator.storage.kv import Item, Write
 from coordinator.storage.records import ATTEMPTS_IN_STATE, Stored
 from coordinator.transaction import (
     TWO_PHASE,
 )
 
+_HAS_RESULT: Final = b"result"
+"""The index entry of a tombstone whose result has its own key."""
 
-def removal_write(stored: Stored, forget_unix_ms: int, result: str = "") -> Write:
+
+def removal_write(stored: Stored, forget_unix_ms: int, result: str | None = "") -> Write:
     """Return the write that replaces a finished transaction by a tombstone, which expires at
-    `forget_unix_ms`. `result` is that of a workflow, as JSON."""
+    `forget_unix_ms`. `result` is that of a workflow, as JSON. If it is None, the result stays under its own
+    key: with the escapes that it needs in a tombstone, it may be too large for a write."""
     transaction = stored.transaction
     gid = transaction.gid
     key = state_key(gid)
-    puts = {key: encode_tombstone(transaction, result), timed_key(FORGET, forget_unix_ms, gid): b""}
+    expiry = timed_key(FORGET, forget_unix_ms, gid)
+    puts = {key: encode_tombstone(transaction, result or ""), expiry: _HAS_RESULT if result is None else b""}
     entries = [*indexes(transaction)]
+    if result is None:
+        kept = result_key(gid, WORKFLOW)
+        return Write({key: stored.revision}, puts, entries, [(group(gid), kept), (kept + "\0", key)])
     parts = _other_keys(stored)
     if parts is None:
         return Write({key: stored.revision}, puts, entries, [(group(gid), key)])
     return Write({key: stored.revision}, puts, [*entries, *parts])
+
+
+def forgetting_write(expiry: Item) -> Write:
+    """Return the write that deletes a tombstone, given its entry in the index of tombstones."""
+    gid = gid_of(expiry.key)
+    result = [result_key(gid, WORKFLOW)] if expiry.value == _HAS_RESULT else []
+    return Write(deletes=[expiry.key, state_key(gid), *result])
 
 
 def _other_keys(stored: Stored) -> Sequence[str] | None:

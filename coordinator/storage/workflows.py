@@ -268,8 +268,8 @@ async def mailbox(kv: KV, service: str, gid: str) -> list[tuple[str, str]]:
 async def result(kv: KV, stored: Stored) -> str:
     """Return the result of a workflow as JSON; "" if it has none."""
     transaction = stored.transaction
-    if stored.was_removed:
-        return transaction.results.get(encoding.WORKFLOW, "")
+    if stored.was_removed and encoding.WORKFLOW in transaction.results:
+        return transaction.results[encoding.WORKFLOW]
     found = await kv.get(keys.result_key(transaction.gid, encoding.WORKFLOW))
     return "" if found is None else found.value.decode()
 

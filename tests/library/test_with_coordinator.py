@@ -138,7 +138,21 @@ async def test_a_saga_that_an_operator_stops(town: Town) -> None:
         await running
     with pytest.raises(Stopped):
         await asyncio.to_thread(town.client.submit, saga)
+    assert (await asyncio.to_thread(town.client.find, saga.gid)).is_stopped
     assert town.bank.balance() == START - 30
+
+
+async def test_a_stopped_tcc_is_not_reported_as_rolling_back(town: Town) -> None:
+    loop = asyncio.get_running_loop()
+
+    def book() -> None:
+        with town.client.tcc(Tcc(gid="g")) as tries:
+            tries.call(*(f"{town.url}/{path}" for path in ("take", "keep", "give")), 30)
+            asyncio.run_coroutine_threadsafe(town.coordinator.stop("g", "ada"), loop).result()
+            raise RollingBack("g", "a try has failed")
+
+    with pytest.raises(Stopped):
+        await asyncio.to_thread(book)
 
 
 async def test_what_blocks_does_not_block_the_event_loop(town: Town) -> None:

@@ -61,6 +61,17 @@ class Found(NamedTuple):
     status: str
     rollback_reason: str
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether it has failed because an operator stopped it. Its finished steps are not compensated."""
+        return isinstance(self, _FoundStopped)
+
+
+class _FoundStopped(Found):
+    """A class instead of a third field, which would break programs that unpack a `Found`."""
+
+    __slots__ = ()
+
 
 class Coordinator:
     """An asyncio client of the coordinator, the service that drives distributed transactions to their end.
@@ -278,7 +289,10 @@ class Coordinator:
         if reply.status != 200:
             raise Rejected(gid, f"{reply.status}: {message_of(reply)}")
         found = content_of(reply)["transaction"]
-        return found and Found(found["status"], found.get("rollback_reason", ""))
+        if not found:
+            return None
+        kind = _FoundStopped if found.get("stopped") else Found
+        return kind(found["status"], found.get("rollback_reason", ""))
 
     async def _post(self, path: str, body: Mapping[str, Any]) -> None:
         try:
@@ -306,7 +320,8 @@ class Coordinator:
         raise Rejected(body["gid"], f"{reply.status}: {text}")
 
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> None:
-        """Roll a prepared transaction back because of `error`, which the caller then raises."""
+        """Roll a prepared transaction back because of `error`, which the caller then raises. Raises Stopped
+        if `error` promises a rollback that an operator has prevented."""
         reason = type(error).__name__  # the message may contain sensitive values
         if isinstance(error, RolledBack):
             reason = refusals or error.reason
@@ -315,6 +330,10 @@ class Coordinator:
         body = {"gid": transaction.gid, "trans_type": transaction.KIND, "rollback_reason": reason}
         try:
             await self._post("abort", body)
+        except Stopped as stopped:
+            if isinstance(error, RolledBack):
+                raise stopped from error
+            error.add_note("An operator has stopped the transaction, so it is not rolled back.")
         except TransactionError as problem:
             error.add_note(
                 f"The coordinator rolls back after its timeout. The abort request failed: {problem}"

@@ -1,15 +1,20 @@
-"""Finished transactions are removed as fast as new ones arrive, and at little cost."""
+"""Finished transactions are removed as fast as new ones arrive, and at little cost. Their outcomes stay."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 
-from coordinator.storage import keys
-from coordinator.storage.kv import Write
+import pytest
+
+from coordinator.errors import AlreadyDecided, Conflict
+from coordinator.execution import retention
+from coordinator.storage import encoding, keys, records, workflows
+from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.testing.cluster import UNIX_MS
-from coordinator.transaction import Status
-from tests.coordinator.world import RETENTION_S, World, saga, virtually
+from coordinator.transaction import Result, Status
+from tests.coordinator.world import RETENTION_S, World, message, saga, tcc, virtually, xa
 
 COUNT = 500
 
@@ -86,3 +91,78 @@ async def test_what_must_be_kept_is_not_read_again_and_again() -> None:
         assert not read
         await asyncio.sleep(60)
         assert len(finished(world)) == 1
+
+
+def limit_writes(world: World, is_rejected) -> list[Write]:
+    """Let the store reject some writes. Return the list to which they are added."""
+    write, rejected = world.disk.write, []
+
+    def limited(asked: Write) -> int | None:
+        if is_rejected(asked):
+            rejected.append(asked)
+            raise KVUnavailable("too large", may_be_applied=False)
+        return write(asked)
+
+    world.disk.write = limited
+    return rejected
+
+
+@pytest.mark.parametrize(("text", "fits"), [("x" * 39_000, True), ('"' * 39_000, False)], ids=["x", "quotes"])
+@virtually
+async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, text: str, fits: bool) -> None:
+    monkeypatch.setattr(retention, "TOMBSTONE_MS", 20_000)
+    async with World() as world:
+        for number in range(8):
+            flow = workflows.new(f"w{number}", "shop", "large", "[]")
+            flow.status, flow.results[encoding.WORKFLOW] = Status.SUCCEED, json.dumps(text)
+            flow.created_unix_ms = flow.finished_unix_ms = UNIX_MS - RETENTION_S * 1000 - 60_000
+            world.disk.write(Stored(flow).update())
+        rejected = limit_writes(world, lambda write: sum(map(len, write.puts.values())) > 100_000)
+        await begin(world)
+        await asyncio.sleep(1)
+        assert (len(finished(world)), not rejected) == (1, fits)
+        stored = await records.read(world.living, "w3")
+        assert stored.was_removed
+        assert await workflows.result(world.living, stored) == json.dumps(text)
+        await asyncio.sleep(30)
+        assert not [key for key in world.disk.items if "/w3" in key]
+
+
+@virtually
+async def test_a_transaction_that_cannot_be_removed_holds_up_no_other() -> None:
+    async with World() as world:
+        add_finished(world, UNIX_MS - RETENTION_S * 1000 - 60_000)
+        limit_writes(world, lambda write: keys.state_key("g7") in write.puts)
+        await begin(world)
+        await asyncio.sleep(1)
+        assert [keys.gid_of(key) for key in finished(world)] == ["g7", "new"]
+
+
+@pytest.mark.parametrize("is_old_release", [False, True])
+@pytest.mark.parametrize("new", [saga, message, tcc, xa])
+@virtually
+async def test_a_stopped_transaction_never_counts_as_rolled_back(new, is_old_release: bool) -> None:
+    async with World() as world:
+        client, model = world.client, new().model
+        world.participants.answers["action"] = [Result.TIMEOUT]
+        await (client.submit if model == "saga" else client.prepare)(new())
+        await client.stop("g", "an operator")
+        await asyncio.sleep(RETENTION_S + 10)
+        assert (await records.read(world.living, "g")).was_removed
+        if is_old_release:
+            tombstone = encoding.decode(world.disk.items[keys.state_key("g")].value)
+            del tombstone["stopped"]
+            world.disk.write(Write(puts={keys.state_key("g"): encoding.encode(tombstone)}))
+
+        assert (await client.get("g")).is_stopped
+        assert (await client.wait("g", 1)).is_stopped
+        await client.stop("g", "an operator")
+        with pytest.raises(Conflict, match="an operator stopped it"):
+            await client.roll_back("g", "an operator")
+        with pytest.raises(AlreadyDecided) as submitted:
+            await client.submit(new())
+        assert submitted.value.is_stopped
+        if model != "saga":
+            with pytest.raises(AlreadyDecided) as aborted:
+                await client.abort("g", model, "")
+            assert aborted.value.is_stopped
