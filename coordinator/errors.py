@@ -19,6 +19,18 @@ class BadRequest(CoordinatorError):
     """The request is invalid, and will always be refused."""
 
 
+class Denied(CoordinatorError):
+    """The caller has no right to this request. The audit log records it."""
+
+
+class Unauthenticated(Denied):
+    """The request has no token, or an unknown one."""
+
+
+class Forbidden(Denied):
+    """The request is never allowed, or its token has the wrong role or is bound to another service."""
+
+
 class NotFound(CoordinatorError):
     """There is no such transaction, or it was removed."""
 

@@ -1,6 +1,6 @@
 """The coordinator over HTTP."""
 
-from coordinator.api.access import read_tokens
 from coordinator.api.app import Settings, build_server
+from coordinator.api.token_file import read_tokens
 
 __all__ = ["Settings", "build_server", "read_tokens"]

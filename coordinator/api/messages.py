@@ -6,6 +6,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from coordinator.scope import UNBOUND, Scope
+
 JSON: Final = "application/json"
 
 
@@ -26,6 +28,8 @@ class Request:
     caller: str = ""
     """The name of the authenticated sender (`Access.admit`)."""
     body: bytes = b""
+    scope: Scope = UNBOUND
+    """What the sender's token is bound to."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from coordinator.alerts import Alerts
-from coordinator.api import Settings, build_server
-from coordinator.api.access import read_tokens
+from coordinator.api import Settings, build_server, read_tokens
+from coordinator.api.access import Token
 from coordinator.api.server import Server
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
@@ -30,6 +30,7 @@ from quorumlog_cli.release import release
 from quorumlog_cli.server import notices
 from quorumlog_cli.server.descriptors import reserved_descriptors
 from quorumlog_cli.server.flags import CoordinatorConfig
+from quorumlog_cli.server.reloading import ReloadedFile
 from raft import ConfigError, Node, address_of
 
 logger = logging.getLogger("quorumlog.serve")
@@ -60,13 +61,14 @@ async def coordinating(
     except ValueError as error:
         raise ConfigError([f"--participant-allow: {error}"]) from None
     try:
-        tokens = read_tokens(Path(config.token_file)) if config.token_file else []
+        token_file = ReloadedFile(Path(config.token_file), read_tokens) if config.token_file else None
     except (ValueError, OSError) as error:
         raise ConfigError([f"--coordinator-token-file: {error}"]) from None
     try:
         recipients = notices.read(config.notify_file) if config.notify_file else []
     except (ValueError, OSError) as error:
         raise ConfigError([f"--coordinator-notify-file: {error}"]) from None
+    tokens = [*token_file.value] if token_file else []
     settings = Settings(
         check_url=allowed.check,
         version=release(),
@@ -95,6 +97,8 @@ async def coordinating(
     own_urls = {*config.listen_urls, *own_urls}
     _deny_cluster_ports(allowed, own_urls, node, store)
     background = [asyncio.create_task(_keep_denying_cluster_ports(allowed, own_urls, node, store))]
+    if token_file:
+        background.append(asyncio.create_task(token_file.watch(partial(_replace, tokens))))
     if recipients:
         alerts = Alerts(tools.kv, coordinator, recipients, notices.deliver, tools.unix_ms)
         background.append(asyncio.create_task(alerts.run()))
@@ -105,6 +109,10 @@ async def coordinating(
         for task in background:
             task.cancel()
         await participants.close()
+
+
+def _replace(tokens: list[Token], reloaded: list[Token]) -> None:
+    tokens[:] = reloaded
 
 
 def outdated_members(node: Node, store: Store) -> list[str]:

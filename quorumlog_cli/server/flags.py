@@ -332,7 +332,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "coordinator-token-file",
             "",
-            "file with a line `TOKEN ROLES [NAME]` for each user of the coordinator",
+            "file with a line `TOKEN ROLES[,service=SERVICE] [NAME]` for each user of the coordinator",
             "PATH",
             is_verbatim=True,
         ),

@@ -9,8 +9,9 @@ import pytest
 from aiohttp.test_utils import TestClient
 
 from coordinator.api import read_tokens
-from coordinator.api.access import Access, Forbidden, Role
+from coordinator.api.access import Access, Role
 from coordinator.api.messages import Request
+from coordinator.errors import Forbidden
 from tests.coordinator.api.conftest import SETTINGS
 from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtm import SAGA

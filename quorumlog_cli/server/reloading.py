@@ -1,0 +1,73 @@
+"""Reloads a configuration file when it changes, such as one with tokens or secrets.
+
+The file is polled by its path, and compared by its content. So it does not matter whether it is rewritten,
+renamed into place, or swapped through a symbolic link as Kubernetes does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Generic, TypeVar
+
+T = TypeVar("T")
+
+logger = logging.getLogger("quorumlog.serve")
+
+POLL_S: Final = 0.5
+"""A change counts once two polls in a row have seen it: until then, its writer may not have finished."""
+
+
+class ReloadedFile(Generic[T]):
+    """A text file, and in `value` what was parsed from its latest valid content."""
+
+    def __init__(self, path: Path, parse: Callable[[Path], T]) -> None:
+        """Parse the file. `parse` raises ValueError or OSError, and so does this. Their messages are logged,
+        so they must not quote a secret."""
+        self._path = path
+        self._parse = parse
+        self._polled = self._handled = self._content()
+        self._had_line_end = _has_line_end(self._polled)
+        self.value = parse(path)
+
+    async def watch(self, on_reload: Callable[[T], None] = lambda _: None) -> None:
+        """Keep `value` up to date until cancelled, and pass each new one to `on_reload`."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            if await asyncio.to_thread(self.poll):  # a network file system may hang
+                on_reload(self.value)
+
+    def poll(self) -> bool:
+        """Return whether `value` has changed. An invalid file leaves it as it is, and is logged once."""
+        before, content = self._polled, self._content()
+        self._polled = content
+        if content != before or content == self._handled:
+            return False
+        self._handled = content
+        try:
+            value = self._parse(self._path)
+            # The beginning of a line can be valid, and mean something else than the whole line.
+            if self._had_line_end and not _has_line_end(content):
+                raise ValueError("it seems incomplete, because its last line has no line break")
+        except (ValueError, OSError) as error:
+            logger.error("cannot reload %s, so its previous content stays in use: %s", self._path, error)
+            return False
+        if self._content() != content:  # it has changed while it was parsed
+            self._handled = None
+            return False
+        self.value, self._had_line_end = value, _has_line_end(content)
+        logger.info("reloaded %s", self._path)
+        return True
+
+    def _content(self) -> bytes | None:
+        """Return None if the file cannot be read, or is a pipe, which can be read only once."""
+        try:
+            return self._path.read_bytes() if self._path.is_file() else None
+        except OSError:
+            return None
+
+
+def _has_line_end(content: bytes | None) -> bool:
+    return content is not None and content.rstrip(b" \t\0").endswith(b"\n")  # UTF-16 adds a zero
