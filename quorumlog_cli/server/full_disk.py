@@ -16,7 +16,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from glob import escape, glob
 from typing import Final
 
@@ -66,7 +66,11 @@ def _prefix(data_dir: str) -> str:
 
 
 def _places() -> list[str]:
-    return [place for place in (_MEMORY, tempfile.gettempdir()) if os.path.isdir(place)]
+    """Return the writable directories for temporary files. A container may have none."""
+    places = [_MEMORY]
+    with suppress(FileNotFoundError):
+        places.append(tempfile.gettempdir())
+    return [place for place in places if os.path.isdir(place) and os.access(place, os.W_OK)]
 
 
 def _roomy_place(data_dir: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -87,3 +88,13 @@ def test_what_a_killed_process_has_left_is_removed(tmp_path: Path, monkeypatch: 
         (tmp_path / "elsewhere" / name).mkdir()
     full_disk.remove_left_over(str(tmp_path))
     assert os.listdir(tmp_path / "elsewhere") == ["quorumlog-1-1-x"]
+
+
+def test_there_may_be_no_place_for_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """tests/process/test_read_only_root.py starts a member so."""
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    monkeypatch.setattr(tempfile, "_candidate_tempdir_list", list)
+    monkeypatch.setattr(full_disk, "_MEMORY", str(tmp_path / "missing"))
+    full_disk.remove_left_over(str(tmp_path))
+    with pytest.raises(OSError, match="neither in memory nor elsewhere"):
+        full_disk._roomy_place(str(tmp_path))
