@@ -4,3 +4,8 @@ Every node accepts requests (`coordinator.coordinator`), and calls the participa
 it has accepted (`coordinator.execution`). Services use the library `quorumlog`, which imports nothing from
 here. docs/internals/coordinator.md has the design and defines its terms.
 """
+
+from typing import Final
+
+RECORDS_PREFIX: Final = "quorumlog/tx/"
+"""The keys of all records begin with this. Every member reserves it, so that clients cannot change them."""

@@ -38,12 +38,13 @@ from functools import cache, lru_cache
 from typing import Final
 from urllib.parse import quote, unquote
 
+from coordinator import RECORDS_PREFIX
 from coordinator.transaction import (
     Status,
     Transaction,
 )
 
-PREFIX: Final = "quorumlog/tx/"
+PREFIX: Final = RECORDS_PREFIX
 FORMAT: Final = PREFIX + "format"
 REGISTRY: Final = PREFIX + "executor"
 HEARTBEAT: Final = REGISTRY + "/"

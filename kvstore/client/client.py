@@ -119,15 +119,17 @@ class Client:
         ignore_value: bool = False,
         ignore_lease: bool = False,
         ack: acks.AckWish | None = None,
+        repair: bool = False,
         timeout_s: float | None = None,
     ) -> results.PutResult:
         """Set `key` to `value`. See Put for the options.
 
-        `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `delete` and `txn` take it
-        too.
+        `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `repair` allows the write
+        to change the coordinator's records, which are otherwise reserved. `delete` and `txn` take both too.
         """
         operation = Put(key, value, lease, prev_kv, ignore_value, ignore_lease)
-        return results.put_from(*await self._acked_write(wire.PUT, operation.to_request(), ack, timeout_s))
+        response, report, _ = await self._write_keys(wire.PUT, operation.to_request(), ack, repair, timeout_s)
+        return results.put_from(response, report)
 
     async def put_leader_acked(
         self, key: StrOrBytes, value: StrOrBytes = b"", *, timeout_s: float | None = None
@@ -267,11 +269,14 @@ class Client:
         *,
         prev_kv: bool = False,
         ack: acks.AckWish | None = None,
+        repair: bool = False,
         timeout_s: float | None = None,
     ) -> results.DeleteResult:
-        """Delete the keys in [key, range_end)."""
+        """Delete the keys in [key, range_end). Without `repair`, the coordinator's records are spared."""
         request = Delete(key, range_end, prev_kv).to_request()
-        return results.delete_from(*await self._acked_write(wire.DELETE_RANGE, request, ack, timeout_s))
+        return results.delete_from(
+            *await self._write_keys(wire.DELETE_RANGE, request, ack, repair, timeout_s)
+        )
 
     async def delete_prefix(
         self,
@@ -279,6 +284,7 @@ class Client:
         *,
         prev_kv: bool = False,
         ack: acks.AckWish | None = None,
+        repair: bool = False,
         timeout_s: float | None = None,
     ) -> results.DeleteResult:
         """Delete the keys that begin with `prefix`.
@@ -288,17 +294,24 @@ class Client:
         """
         if not prefix:
             raise ValueError("prefix is empty, which would delete every key")
-        return await self.delete(*prefix_range(prefix), prev_kv=prev_kv, ack=ack, timeout_s=timeout_s)
+        return await self.delete(
+            *prefix_range(prefix), prev_kv=prev_kv, ack=ack, repair=repair, timeout_s=timeout_s
+        )
 
     async def txn(
-        self, txn: Txn, *, ack: acks.AckWish | None = None, timeout_s: float | None = None
+        self,
+        txn: Txn,
+        *,
+        ack: acks.AckWish | None = None,
+        repair: bool = False,
+        timeout_s: float | None = None,
     ) -> results.TxnResult:
         """Execute a transaction. If neither branch writes, it is treated as a read."""
         if not isinstance(txn, Txn):
             raise TypeError(f"a transaction is a Txn, not {type(txn).__name__}")
         request = txn.to_request()
         if txn.is_write:
-            return results.txn_from(*await self._acked_write(wire.TXN_WRITE, request, ack, timeout_s))
+            return results.txn_from(*await self._write_keys(wire.TXN_WRITE, request, ack, repair, timeout_s))
         metadata = () if txn.is_serializable else wire.REQUIRE_LEADER
         return results.txn_from(await self._calls.read(wire.TXN_READ, request, timeout_s, metadata))
 
@@ -632,17 +645,19 @@ class Client:
         response, _ = await self._calls.write(method, request, timeout_s)
         return response
 
-    async def _acked_write(
+    async def _write_keys(
         self,
         method: Method[Response],
         request: Message,
         ack: acks.AckWish | None,
+        repair: bool,
         timeout_s: float | None,
-    ) -> tuple[Response, results.AckReport | None]:
-        metadata = ack.metadata() if ack is not None else ()
+    ) -> tuple[Response, results.AckReport | None, bytes]:
+        """Return the response, the acknowledgements, and the prefix that a delete has spared."""
+        metadata = (*(ack.metadata() if ack is not None else ()), *(wire.REPAIR if repair else ()))
         response, trailers = await self._calls.write(method, request, timeout_s, metadata)
         report = acks.report_from(trailers)
         if ack is not None and report is None:
             # etcd accepts the write and ignores the metadata. The caller must not assume it was acked.
             raise AppliedWithFault(_NO_ACKS_TEXT, code="OK")
-        return response, report
+        return response, report, trailers.get(wire.SPARED_TRAILER, "").encode()

@@ -103,6 +103,10 @@ Metadata = Sequence[tuple[str, str]]
 REQUIRE_LEADER: Final[Metadata] = (("hasleader", "true"),)
 """Makes the server answer "no leader" at once instead of letting the request wait for one. It checks before
 it proposes anything, so the write certainly was not applied."""
+REPAIR: Final[Metadata] = (("x-repair", "true"),)
+"""Allows a write to change reserved keys (kvstore.server.reserved)."""
+SPARED_TRAILER: Final = "quorumlog-spared"
+"""Names the reserved prefix that a delete has left out."""
 
 
 class NoConnection(Unavailable):

@@ -91,6 +91,8 @@ class DeleteResult:
     deleted: int
     prev_kvs: tuple[KeyValue, ...]
     ack: AckReport | None = None
+    spared: bytes = b""
+    """The reserved prefix, if the range includes it and its keys were left out; otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +103,8 @@ class TxnResult:
     responses: tuple[OpResult, ...]
     """One for each operation of the executed branch, in order."""
     ack: AckReport | None = None
+    spared: bytes = b""
+    """As in DeleteResult, for any delete that was executed."""
 
 
 OpResult: TypeAlias = "PutResult | RangeResult | DeleteResult | TxnResult"
@@ -205,14 +209,16 @@ def range_from(message: rpc_pb2.RangeResponse) -> RangeResult:
     return RangeResult(header_from(message.header), kvs, message.more, message.count)
 
 
-def delete_from(message: rpc_pb2.DeleteRangeResponse, ack: AckReport | None = None) -> DeleteResult:
+def delete_from(
+    message: rpc_pb2.DeleteRangeResponse, ack: AckReport | None = None, spared: bytes = b""
+) -> DeleteResult:
     prev_kvs = tuple(map(key_value_from, message.prev_kvs))
-    return DeleteResult(header_from(message.header), message.deleted, prev_kvs, ack)
+    return DeleteResult(header_from(message.header), message.deleted, prev_kvs, ack, spared)
 
 
-def txn_from(message: rpc_pb2.TxnResponse, ack: AckReport | None = None) -> TxnResult:
+def txn_from(message: rpc_pb2.TxnResponse, ack: AckReport | None = None, spared: bytes = b"") -> TxnResult:
     responses = tuple(map(_response_from, message.responses))
-    return TxnResult(header_from(message.header), message.succeeded, responses, ack)
+    return TxnResult(header_from(message.header), message.succeeded, responses, ack, spared)
 
 
 def _response_from(message: rpc_pb2.ResponseOp) -> OpResult:

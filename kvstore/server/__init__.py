@@ -17,6 +17,7 @@
     maintenance.py    status, hashes, alarms, moving the leader, backups
     differences.py    members whose state differs from that of the others
     room.py           refuses writes for which a disk has no room
+    reserved.py       keeps clients from changing the keys below a reserved prefix
     ack.py            quorumlogpb.Ack: how many members must acknowledge a write
     ack_metadata.py   semi-sync acknowledgements that a single write asks for
     auth.py           tells clients that there are no users

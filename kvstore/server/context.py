@@ -22,6 +22,7 @@ from kvstore.errors import (
     REQUEST_TOO_LARGE,
     TIMEOUT,
     ApiError,
+    Trailers,
     applied_fault,
     from_raft,
 )
@@ -41,6 +42,7 @@ from kvstore.server.ack_metadata import (
     trailers_of,
 )
 from kvstore.server.calls import Call, DirectCall
+from kvstore.server.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
 from kvstore.server.room import Room
 from kvstore.server.write_batches import WriteBatches
 from kvstore.store import Store
@@ -90,6 +92,8 @@ class ApiSettings:
     """For the status of this member (kvstore.tasks.space); 0: none."""
     release: str = ""
     """The version of the program, for the status of this member."""
+    reserved_prefix: bytes = b""
+    """Clients may change keys that begin with this only as a repair (kvstore.server.reserved)."""
 
     @property
     def reply_bytes_max(self) -> int:
@@ -119,6 +123,7 @@ class ApiContext:
         self.shortages: Mapping[int, int] = {}
         """Members without space for new writes, and why (kvstore.server.room.Shortage)."""
         self.room = Room(store, lambda: len(replica.members))
+        self.reserved = ReservedKeys(self.settings.reserved_prefix)
 
     def fill_header(self, header: ResponseHeader, revision: int = 0) -> None:
         """Complete the header of a top-level answer. `revision` 0 leaves it as it is.
@@ -157,23 +162,49 @@ class ApiContext:
     ) -> Any:
         """Propose the request, wait until it is applied, and return the store's result. Raises ApiError. If
         `data` is given, it goes into the log instead of the request's own bytes. While disk space is low, a
-        write reserves space first, and is refused if it may not fit; this needs `request`.
+        write reserves space first, and is refused if it may not fit; this needs `request`. So does the
+        protection of reserved keys.
 
         If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
         trailers that report them. If `request` is simple enough, the client may ask for the leader's
         acknowledgement alone. Then this returns LEADER_ACKED, and there is no result.
         """
-        if data is None:
-            data = call.request_bytes
+        if narrowed := self.reserved.guard(request, call):
+            result, trailers = await self._propose_narrowed(narrowed, call)
+        else:
+            data = call.request_bytes if data is None else data
+            result, trailers = await self._propose_if_it_fits(kind, call, request, request, data)
+        if trailers:
+            call.set_trailers(trailers)
+        return result
+
+    async def _propose_narrowed(self, narrowed: Narrowed, call: Call) -> tuple[Any, Trailers]:
+        """Propose a request without the reserved keys that it would delete."""
+        reserved, (asked, proposed) = self.reserved, narrowed
+        has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
+        kind = CommandKind.TXN if isinstance(proposed, TxnRequest) else CommandKind.DELETE_RANGE
+        data = proposed.SerializeToString()
+        result, trailers = await self._propose_if_it_fits(kind, call, asked, proposed, data)
+        result, was_executed = reserved.result(narrowed, result)
+        if has_reserved_keys and was_executed:
+            trailers += ((SPARED_TRAILER, reserved.prefix.decode()),)
+        return result, trailers
+
+    async def _propose_if_it_fits(
+        self, kind: CommandKind, call: Call, asked: Message | None, proposed: Message | None, data: bytes
+    ) -> tuple[Any, Trailers]:
+        """`asked` is the client's request, and `proposed` the one that `data` holds."""
         if len(data) > self.settings.max_request_bytes:
             raise REQUEST_TOO_LARGE.error()
         if self.room.is_plenty:
-            return await self._propose(kind, call, request, data)
-        needed_bytes = await self.room.needed_bytes(request, len(data))
+            return await self._propose(kind, call, asked, data)
+        needed_bytes = await self.room.needed_bytes(proposed, len(data))
         with self.room.taken(needed_bytes, self.settings.request_timeout_s):
-            return await self._propose(kind, call, request, data)
+            return await self._propose(kind, call, asked, data)
 
-    async def _propose(self, kind: CommandKind, call: Call, request: Message | None, data: bytes) -> Any:
+    async def _propose(
+        self, kind: CommandKind, call: Call, request: Message | None, data: bytes
+    ) -> tuple[Any, Trailers]:
         if kind > FIRST_KINDS_MAX:
             await self.allow(kind, call)
         asked = call.metadata_under(ACK_KEY)
@@ -190,8 +221,7 @@ class ApiContext:
             elif options.is_leader:
                 check_leader_ack(request, is_allowed=self.settings.allows_leader_ack)
                 acked = await replica.propose_leader_acked(PREFIXES[kind] + data, timeout_s=timeout_s)
-                call.set_trailers(leader_trailers(acked))
-                return LEADER_ACKED
+                return LEADER_ACKED, leader_trailers(acked)
             else:
                 check_possible(options.request, replica.acks)
                 proposed = replica.propose_acked_nowait(
@@ -203,10 +233,8 @@ class ApiContext:
             raise
         except RaftError as error:
             raise self.api_error(error) from error
-        if options is not None or done.state is not None:
-            # `done` reflects the policy at apply time: one may have been set since the request arrived.
-            call.set_trailers(trailers_of(done))
-        return done.result
+        # `done` reflects the policy at apply time: one may have been set since the request arrived.
+        return done.result, () if options is None and done.state is None else trailers_of(done)
 
     async def allow(self, kind: CommandKind, call: Call) -> None:
         """Return when the log may hold commands of `kind`. Raises ApiError."""

@@ -59,6 +59,8 @@ class DirectKv:
             timeout_s = context.timeout_s(call)
         except (ApiError, DecodeError):
             return False
+        if request.key.startswith(context.reserved.prefixes):
+            return False
         if not context.write_batches.join(request, data, timeout_s, _Put(context, call)):
             return False
         call.when_cancelled(context.write_batches.forget_cancelled)

@@ -12,6 +12,7 @@ from quorumlog_cli.commands.arguments import add_command, count, lease_id, read_
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.quick_get import quick_get
+from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
 from quorumlog_cli.commands.runner import print_locally, run
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ examples:
 
 _DELETE_HELP = """\
 Delete KEY, or the keys from KEY up to but excluding RANGE_END. Print the number of deleted keys.
+A range spares the coordinator's records, unless you pass --repair.
 """
 
 _DELETE_EXAMPLES = """\
@@ -65,6 +67,7 @@ def add_arguments(subparsers: Any) -> None:
     put = add_command(subparsers, "put", run_put, "set a key", _PUT_HELP, _PUT_EXAMPLES)
     define_put(put)
     put.add_argument("--from-file", metavar="FILE", help="read the value from FILE")
+    add_repair_option(put)
     add_ack_options(put)
     put.add_argument(
         "--ack",
@@ -99,6 +102,7 @@ def add_arguments(subparsers: Any) -> None:
         subparsers, "del", run_delete, "delete a key or a range", _DELETE_HELP, _DELETE_EXAMPLES
     )
     define_delete(delete)
+    add_repair_option(delete)
     add_ack_options(delete)
     for parser in (put, get, delete):
         parser.add_argument(
@@ -240,6 +244,7 @@ def run_put(args: argparse.Namespace) -> Exit:
             ignore_value=operation.ignore_value,
             ignore_lease=operation.ignore_lease,
             ack=wish,
+            repair=args.repair,
         )
         result = await or_unmet_json(output, write)
         if output.is_json:
@@ -254,7 +259,7 @@ def run_put(args: argparse.Namespace) -> Exit:
 
 def _put_leader_acked(args: argparse.Namespace, operation: Put) -> Exit:
     """Print the term and index that `ack confirm` takes."""
-    if operation != type(operation)(operation.key, operation.value):
+    if operation != type(operation)(operation.key, operation.value) or args.repair:
         raise UsageError("with --ack leader, a put takes only KEY and VALUE")
     if args.ack_replicas is not None or args.ack_stage or args.ack_timeout:
         raise UsageError("--ack leader asks for less than a majority; the other --ack options ask for more")
@@ -371,8 +376,11 @@ def run_delete(args: argparse.Namespace) -> Exit:
     wish = ack_wish(args)
 
     async def action(client: Client, output: Output) -> Exit:
-        write = client.delete(operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=wish)
+        write = client.delete(
+            operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=wish, repair=args.repair
+        )
         result = await or_unmet_json(output, write)
+        print_spared(args, result.spared)
         if output.is_json:
             output.json(out.delete_json(result))
         else:

@@ -10,6 +10,7 @@ from quorumlog_cli.commands.ack_options import ack_wish, add_ack_options, or_unm
 from quorumlog_cli.commands.arguments import add_command, read_input
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
 from quorumlog_cli.commands.runner import run
 from quorumlog_cli.commands.txn_text import parse_blocks, parse_text
 
@@ -86,6 +87,7 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "--hex", action="store_true", help="keys and values are hexadecimal, in the text and in the output"
     )
+    add_repair_option(parser)
     add_ack_options(parser)
 
 
@@ -109,7 +111,8 @@ def run_txn(args: argparse.Namespace) -> Exit:
         raise UsageError("the transaction writes nothing, so there is nothing to acknowledge")
 
     async def action(client: Client, output: Output) -> Exit:
-        result = await or_unmet_json(output, client.txn(txn, ack=wish))
+        result = await or_unmet_json(output, client.txn(txn, ack=wish, repair=args.repair))
+        print_spared(args, result.spared)
         if output.is_json:
             output.json(out.txn_json(result))
         else:

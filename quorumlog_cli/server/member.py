@@ -35,6 +35,7 @@ from functools import partial
 from typing import Any, Final
 
 import ngrpc
+from coordinator import RECORDS_PREFIX
 from kvstore import (
     ApiContext,
     ApiSettings,
@@ -467,6 +468,7 @@ class Member:
             progress_interval_s=config.watch_progress_s,
             quota_backend_bytes=config.quota_backend_bytes,
             release=release(),
+            reserved_prefix=RECORDS_PREFIX.encode(),  # even without a coordinator: others may run one
         )
 
     async def _listen_for_clients(

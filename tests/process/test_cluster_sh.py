@@ -124,7 +124,8 @@ def test_a_cluster_begins_again_with_its_backup(script: Script, tmp_path: Path) 
     backup = str(tmp_path / "backup.snap")
     script.ok("start", "1")
     script.ok("ctl", "put", "a", "before")
-    script.ok("ctl", "put", "quorumlog/tx/format", '{"version":1,"cluster":"old"}')  # there were transactions
+    had_transactions = "quorumlog/tx/format", '{"version":1,"cluster":"old"}'
+    script.ok("ctl", "put", "--repair", *had_transactions)
     script.ok("ctl", "snapshot", "save", backup)
     script.ok("ctl", "put", "a", "after")
     assert "restore deletes nothing" in script.refused("restore", backup)
