@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from coordinator.errors import Conflict, NotFound
+from coordinator.execution.outcomes import end_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Transaction
@@ -73,3 +74,4 @@ def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> None:
     call.status = CallStatus.SUCCEED
     call.retry_at = call.failures = 0
     call.ended_unix_ms = unix_ms
+    end_conflict(transaction, key)

@@ -15,7 +15,8 @@ from random import Random
 from typing import Final
 
 from coordinator.models import Model
-from coordinator.transaction import Call, CallKey, CallStatus, Options, Result, Transaction
+from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
+from quorumlog.answers import CONFLICT
 
 BACKOFF_MS_MAX: Final = 300_000
 """The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""
@@ -106,6 +107,8 @@ def record(
         call.status = CallStatus.SUCCEED
         call.failures = 0
         call.ended_unix_ms = now_unix_ms
+        if transaction.last_error:
+            end_conflict(transaction, key)
     elif result is Result.REFUSED and key.op in model.REFUSABLE_OPS:
         if key in model.next_calls(transaction, now):  # otherwise the transaction was already decided
             transaction.rollback_reason = transaction.rollback_reason or detail
@@ -115,6 +118,29 @@ def record(
         if result not in (Result.ONGOING, Result.LOST):  # neither is a failure of the participant
             call.failures += 1
         call.retry_at = retry_at(call, transaction.options, now, random)
+        if result is Result.REFUSED and transaction.model in TWO_PHASE and CONFLICT in detail:
+            transaction.last_error = _describe_conflict(transaction, key)
+
+
+def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
+    """Tell an operator that a participant has already applied the opposite decision, and what to do."""
+    [opposite] = {*TWO_PHASE[transaction.model]} - {key.op}
+    gid = transaction.gid
+    return (
+        f"{key}: conflict: the participant has already done the {opposite}, as can happen after a restore."
+        f" To keep that, check the other branches and run `quorumlog tx stop {gid}`. Or correct the branch by"
+        f" hand and run `quorumlog tx done {gid} {key} --reason TEXT`"
+    )
+
+
+def end_conflict(transaction: Transaction, key: CallKey) -> None:
+    """Withdraw the report of a conflict if it concerns `key`, which is done now. Other refused calls are
+    retried at once, so that they report theirs."""
+    if transaction.last_error.startswith(f"{key}: "):
+        transaction.last_error = ""
+        for call in transaction.calls.values():
+            if call.last_result is Result.REFUSED:
+                call.retry_at = 0
 
 
 def retry_at(call: Call, options: Options, now: int, random: Random) -> int:

@@ -46,7 +46,8 @@ V_CALL_LOG: Final = 2
 """The state of a long transaction, whose calls are stored as a log (`coordinator.storage.call_log`)."""
 V_NEW_CALLS: Final = 3
 """An unfinished transaction with calls that release c5f6273 does not know: XA, `then`, or calls with a
-check-back or a redirect. It may have a call log. An executor of that release leaves it to the next one."""
+check-back, a redirect or a conflict. It may have a call log. An executor of that release leaves it to the
+next one."""
 V_WORKFLOW: Final = 4
 """A workflow (`coordinator.storage.workflows`), even a finished one: an executor of release c5f6273 would
 remove its result too early."""
@@ -131,7 +132,7 @@ def _has_new_calls(transaction: Transaction) -> bool:
     for branch in transaction.branches:
         if branch.check_back or "then" in branch.urls:
             return True
-    return bool(transaction.redirects) or transaction.model == "xa"
+    return bool(transaction.redirects or transaction.last_error) or transaction.model == "xa"
 
 
 def _call_fields(call: Call) -> dict[str, Any]:

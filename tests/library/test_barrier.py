@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, urlencode
 import pytest
 from multidict import MultiDict
 
-from quorumlog import Barrier, Refused, forget
+from quorumlog import Barrier, Refused, answer_check_back, forget, outcomes
 from quorumlog.barrier import ANSWER_BYTES_MAX
 from tests.library.bank import START, Bank
 
@@ -53,7 +53,33 @@ def test_table_of_cases(bank: Bank, case: str, kind: str) -> None:
     before, call, ends_with, balance, recorded = (cell.strip() for cell in case.split("|"))
     run(bank, before, kind=kind)
     assert run(bank, call, kind=kind) == [ends_with]
-    assert (bank.balance(), bank.rows()) == (int(balance), set(recorded.split()))
+    blocked = {"confirm(cancel)"} if "cancel" in recorded.split() else set()
+    assert (bank.balance(), bank.rows()) == (int(balance), set(recorded.split()) | blocked)
+
+
+@pytest.mark.parametrize("is_old_release", [False, True])
+@pytest.mark.parametrize("tried", ["try", ""])
+@pytest.mark.parametrize(("first", "second"), [("confirm", "cancel"), ("cancel", "confirm")])
+def test_a_decision_excludes_the_opposite_one(
+    bank: Bank, tried: str, first: str, second: str, is_old_release: bool
+) -> None:
+    *_, answer = run(bank, f"{tried}, {first}", kind="tcc")
+    if is_old_release:
+        with closing(bank.connect()) as connection:
+            connection.cursor().execute("DELETE FROM dtm_barrier WHERE op = 'confirm' AND reason = 'cancel'")
+            connection.commit()
+    before = bank.runs, bank.rows()
+    ends = run(bank, f"{second}, {first}", kind="tcc")
+    assert ends == [f"no: conflicting decision: {second} after {first}", answer]
+    assert (bank.runs, bank.rows()) == before
+    assert second not in [outcome.op for outcome in outcomes(bank.connect)]
+
+
+def test_a_check_back_does_not_report_a_compensated_action_as_done(bank: Bank) -> None:
+    query = {"gid": "g", "trans_type": "saga", "branch_id": "01", "op": "action"}
+    for op, status in (("action", 200), ("compensate", 409)):
+        bank.call(op)
+        assert answer_check_back(bank.connect, query).status == status
 
 
 @pytest.mark.parametrize(("kind", "op"), [("tcc", "confirm"), ("msg", "action")])

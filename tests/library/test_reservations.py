@@ -231,6 +231,6 @@ def test_a_service_is_killed_between_any_two_statements(tmp_path: Path) -> None:
         f"reserve: {'10+0 ' * 7}6+4, then 6+4",
         f"try: {'6+4 ' * 14}6+4, then 6+4",
         f"confirm: {'6+4 ' * 10}6+0, then 6+0",
-        f"cancel: {'6+4 ' * 11}10+0, then 10+0",
+        f"cancel: {'6+4 ' * 12}10+0, then 10+0",
         f"compensate: {'6+0 ' * 9}10+0, then 10+0",
     ]

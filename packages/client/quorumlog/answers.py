@@ -21,6 +21,9 @@ from typing import Final
 
 NEVER_CAME: Final = "never came"
 """The message with which a check-back, with status 404, says that a call never arrived and may be retried."""
+CONFLICT: Final = "conflicting decision"
+"""How the message of a 409 begins if the branch was already confirmed or committed and is now to be cancelled
+or rolled back, or the reverse. Retries cannot change that, so the transaction needs attention at once."""
 
 _FIELD: Final = re.compile(r'"dtm_result"\s*:\s*"?(\w*)')
 """Matches at any depth, but not inside a string, where the quotes would be escaped."""

@@ -22,11 +22,15 @@ commit, or neither does.
     confirm, and the    nothing                     runs the work                   done, with its result
     steps of a message  done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
+    confirm, cancel     the other one done          refuses: a conflict             nothing
     local transaction   as for an action            as for an action                as for an action
     of a message
     check-back          transaction done            says yes
                         refused or blocked          says no
                         nothing                     says no                         transaction blocked
+
+A branch gets both a confirm and a cancel only from a coordinator that was restored from a backup. A cancel
+also inserts the row of the confirm, as blocked, so only one of the two can commit even if they race.
 
 A crash before the commit leaves nothing, so the retry counts as the first call. A crash after it loses only
 the response. Of two concurrent calls, one waits for the other's row or for SQLite's write lock. If that times
@@ -41,6 +45,7 @@ import time
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
+from .answers import CONFLICT
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .errors import Refused
 from .tables.creation import create, may_be_missing
@@ -59,6 +64,7 @@ ACTION_DONE: Final = "action_done"
 KEEP_S: Final = 90 * 24 * 3600
 
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
+_EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
 _REFUSED: Final = "refused"
 _UNFINISHED: Final = "unfinished"
 _CREATE_TABLE: Final = (
@@ -85,6 +91,7 @@ class Barrier:
     * A duplicate returns the recorded result, and does not run the work again.
     * A compensation whose action never ran succeeds, and does not run its work.
     * An action that arrives after its compensation is refused.
+    * A cancel after a confirm is refused, and so is a confirm after a cancel.
 
     The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
     Decorators such as `flask_participant` use a barrier for you. To use one directly:
@@ -154,8 +161,8 @@ class Barrier:
             nothing to reverse.
 
         Raises:
-            Refused: `work` refused, now or the first time, or the compensation arrived first. Respond with
-                409.
+            Refused: `work` refused, now or the first time, or the compensation or the opposite decision
+                arrived first. Respond with 409, and the message in the body.
             Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
                 retries, and nothing takes effect twice.
         """
@@ -221,14 +228,28 @@ class Barrier:
             *self._key(self._op),
         )
 
+    async def outcome(self, database: Database) -> _Row | None:
+        """Internal: return what a duplicate of this call would find; None if it would run. Raises Refused."""
+        return self._recorded(await self._rows(database))
+
+    def _recorded(self, rows: Mapping[str, _Row]) -> _Row | None:
+        opposite = _EXCLUDES.get(self._op, "")
+        if opposite in rows and rows[opposite].reason == opposite:
+            raise conflict(self._op, opposite)
+        if self._op not in rows:
+            return None
+        compensation = next((op for op in rows if _COMPENSATES.get(op) == self._op), None)
+        return _Row(compensation) if compensation else rows[self._op]
+
     async def _apply(self, database: Database, work: Work, returns: Any) -> _Row:
         self.has_worked = False
         rows = await self._rows(database)
-        if self._op in rows:
-            compensation = next((op for op in rows if _COMPENSATES.get(op) == self._op), None)
-            return _Row(compensation) if compensation else rows[self._op]
+        if row := self._recorded(rows):
+            return row
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
+        if self._op == "cancel" and "confirm" not in rows:
+            await self._insert(database, "confirm", _Row(self._op))
         action = _COMPENSATES.get(self._op)
         if action is not None and action not in rows and self._is_action_done:
             rows[action] = _Row(action)
@@ -302,6 +323,11 @@ class Barrier:
             " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
             *(*self._key(op), self._trans_type, *row, int(time.time())),
         )
+
+
+def conflict(op: str, earlier: str) -> Refused:
+    """Return the refusal of a decision that contradicts an earlier one."""
+    return Refused(f"{CONFLICT}: {op} after {earlier}")
 
 
 def lacks_table(error: Exception) -> bool:

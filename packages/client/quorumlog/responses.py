@@ -112,7 +112,7 @@ def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | A
     Returns:
         The response to send. For a message: 200 if its local transaction committed, and otherwise 409, after
         which it can no longer commit. For another call: 200 with its result if it succeeded, 409 if it was
-        refused or compensated first, and 404 if it never arrived. 400 if the query is invalid.
+        refused or has been compensated, and 404 if it never arrived. 400 if the query is invalid.
     """
 
     async def answer(database: Database) -> Response:
@@ -124,7 +124,10 @@ def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | A
         if op == "msg":
             was_committed = await barrier.was_committed_on(database)
             return _respond(200, None) if was_committed else _respond(409, {"message": "not committed"})
-        row = await transact(database, lambda database: barrier.find(database, op))
+        try:
+            row = await transact(database, barrier.outcome)
+        except Refused as refusal:
+            return _respond(409, {"message": str(refusal)})
         if row is None:
             return _respond(404, {"message": NEVER_CAME})
         answer = json.loads(row.answer)

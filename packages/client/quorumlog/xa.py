@@ -8,9 +8,11 @@
               the branch was decided        nothing                                  no: too late
     commit    it is prepared                commits it                               done
               not prepared, but its row     nothing: it was committed before         done
-              neither                       nothing                                  an error, for an operator
+              it was rolled back            nothing                                  no: a conflict
+              none of these                 nothing                                  an error, for an operator
     rollback  it is prepared                rolls it back, then as below             done
-              not prepared                  writes a row that blocks a late action   done
+              it was committed              nothing                                  no: a conflict
+              neither                       writes a row that blocks a late action   done
 
 The barrier's row is part of the prepared transaction. So it proves a commit even if the response was lost. A
 rollback that arrives while the work is still running waits for this row, and its retry finds the prepared
@@ -28,7 +30,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from types import TracebackType
 from typing import Any, Final
 
-from .barrier import Barrier, Json, parameter
+from .barrier import Barrier, Json, conflict, parameter
 from .databases import Database, Source, Work, open_database
 from .databases.prepared import NotPrepared, Prepared, prepared
 from .errors import Refused, RolledBack
@@ -106,7 +108,8 @@ class Branch:
             raise
 
     async def _decide(self, database: Database) -> None:
-        """Commit or roll back the branch. Raises NotPrepared if there is nothing to commit."""
+        """Commit or roll back the branch. Raises Refused after the opposite decision, and NotPrepared if
+        there is nothing to commit."""
         await database.begin()
         try:
             work = prepared(database, self._name)
@@ -119,6 +122,8 @@ class Branch:
             await work.end(self._op, found)
         if self._op == "rollback":
             await self._barrier.call_on(database, self._already_committed)
+        elif not found and row is not None and row.reason == "rollback":
+            raise conflict("commit", "rollback")
         elif not found and (row is None or row.reason != "action"):
             raise NotPrepared(
                 f"{self._name} is to be committed, but this database has not prepared it, or somebody has"
@@ -126,7 +131,7 @@ class Branch:
             )
 
     def _already_committed(self, handle: Any) -> None:
-        raise RuntimeError(f"{self._name} was committed, and cannot be rolled back")
+        raise conflict("rollback", "commit")
 
 
 @asynccontextmanager

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -14,7 +16,8 @@ import pytest
 from psycopg.rows import dict_row
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
-from quorumlog import Refused, Run, Workflows, forget, outbox, outcomes, reservations
+from quorumlog import Barrier, Refused, Run, Workflows, forget, outbox, outcomes, reservations
+from quorumlog.answers import CONFLICT
 from quorumlog.databases import Database, transact, use
 from quorumlog.databases.drivers import completed
 from quorumlog.reservations import Column
@@ -52,11 +55,35 @@ async def use_everything(way: Way, source: Any) -> None:
         payload = b'{"key": "ann", "amount": 10, "reservation": "cart"}'
         response = await completed(answer_reservation(source, column, query, payload))
         assert (response.status, way.euros()) == (200, euros)
+    response = await completed(answer_reservation(source, column, query | {"op": "confirm"}, payload))
+    assert (response.status, CONFLICT in response.body) == (409, True)
 
 
 @ways(layers=EVERY_LAYER)
 async def test_every_driver(way: Way) -> None:
     await use_everything(way, way.source())
+
+
+@pytest.mark.parametrize(("first", "second"), [("confirm", "cancel"), ("cancel", "confirm")])
+@ways(layers="alone", drivers="sqlite3 psycopg pymysql")
+def test_of_a_confirm_and_a_cancel_that_race_only_one_runs(way: Way, first: str, second: str) -> None:
+    has_read, worked = threading.Event(), []
+
+    class Late(Barrier):
+        async def _rows(self, database: Database) -> Any:
+            rows = await super()._rows(database)
+            has_read.set()
+            return rows
+
+    def work(cursor: Any) -> None:
+        worked.append(threads.submit(Late("g", "tcc", "01", second).call, way.connect, worked.append))
+        assert way.database == "sqlite" or has_read.wait(60)  # SQLite's write lock keeps it from reading
+
+    Barrier("g", "tcc", "01", "try").call(way.connect, lambda cursor: None)
+    with ThreadPoolExecutor(1) as threads:
+        Barrier("g", "tcc", "01", first).call(way.connect, work)
+    [late] = worked
+    assert str(late.exception()) == f"{CONFLICT}: {second} after {first}"
 
 
 @ways("postgres", layers="alone", drivers="psycopg psycopg-async")

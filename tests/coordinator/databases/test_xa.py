@@ -55,19 +55,19 @@ async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: Fake
     for _ in range(2):
         assert await shop.call("commit") == 200
         assert (shop.server.prepared(), shop.balance()) == ([], 70)
-    with pytest.raises(RuntimeError, match="was committed, and cannot be rolled back"):
-        await shop.call("rollback")
+    assert (await shop.call("rollback"), shop.balance()) == (409, 70)
     assert await shop.call("action") == 409
 
 
 @with_each_source
 async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
+    with pytest.raises(NotPrepared, match="is to be committed, but this database has not prepared it"):
+        await shop.call("commit")
     assert await shop.call("action") == 200
     for _ in range(2):
         assert await shop.call("rollback") == 200
         assert (shop.server.prepared(), shop.balance()) == ([], 100)
-    with pytest.raises(NotPrepared, match="is to be committed, but this database has not prepared it"):
-        await shop.call("commit")
+    assert await shop.call("commit") == 409
     assert await shop.call("action") == 409, "the same call has come twice, and nobody would end its work"
 
 
