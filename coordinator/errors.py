@@ -75,6 +75,14 @@ class TooNew(CoordinatorError):
     is_retryable = True
 
 
+class PolicyUnmet(CoordinatorError):
+    """The request is stored on a majority, but the ack policy requires more members. A retry changes nothing,
+    and reports the policy again."""
+
+    applied = "yes"
+    is_retryable = True
+
+
 class Unavailable(CoordinatorError):
     """The store did not answer in time. Retry the request: with the same id it is idempotent."""
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
-from coordinator.api import bodies
+from coordinator.acks import AckBarrier
+from coordinator.api import acks, bodies
 from coordinator.api.access import Role
-from coordinator.api.answers import dtm_answer, status_of
+from coordinator.api.answers import Ongoing, dtm_answer, status_of
 from coordinator.api.dtm import Operation, new_gid
 from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
-from coordinator.errors import BadRequest, CoordinatorError
+from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError
 
 _NO_JSON: Final = -32700
 _NO_REQUEST: Final = -32600
@@ -23,11 +25,12 @@ _CODES: Final = {409: -32901, 425: -32902}
 
 
 class JsonRpc:
-    def __init__(self, operations: Mapping[str, Operation]) -> None:
+    def __init__(self, operations: Mapping[str, Operation], ack_barrier: AckBarrier) -> None:
+        self._ack_barrier = ack_barrier
         self._operations = operations
 
     def routes(self) -> list[Route]:
-        return [Route("POST", "/api/json-rpc", Role.SUBMIT, self.handle)]
+        return [Route("POST", acks.JSON_RPC, Role.SUBMIT, self.handle)]
 
     async def handle(self, request: Request) -> Response:
         try:
@@ -46,14 +49,33 @@ class JsonRpc:
         if method not in self._operations:
             return _failed(call_id, _NO_METHOD, f"there is no method {method!r}")
         try:
-            warnings = await self._operations[method](params)
+            return await self._carry_out(call_id, self._operations[method], params)
         except CoordinatorError as error:
-            return _failed(call_id, _CODES.get(status_of(error), _OTHER_ERROR), str(error))
-        return _done(call_id, {"warnings": warnings} if warnings else None)
+            return _refused(call_id, error)
+
+    async def _carry_out(self, call_id: str, operation: Operation, params: Fields) -> Response:
+        result: dict[str, object] = {}
+        failure: CoordinatorError | None = None
+        try:
+            if warnings := await operation(params):
+                result["warnings"] = warnings
+        except (Ongoing, AlreadyDecided) as error:
+            failure = error
+        ack = await self._ack_barrier()
+        if ack is not None and not (ack.allows_success or isinstance(failure, AlreadyDecided)):
+            failure = acks.unmet(ack)
+        response = (
+            _refused(call_id, failure) if failure else _done(call_id, result | acks.describe(ack) or None)
+        )
+        return response if ack is None else replace(response, headers=acks.headers(ack))
 
 
 def _done(call_id: str, result: object) -> Response:
     return dtm_answer({"jsonrpc": "2.0", "id": call_id, "error": None, "result": result})
+
+
+def _refused(call_id: str, error: CoordinatorError) -> Response:
+    return _failed(call_id, _CODES.get(status_of(error), _OTHER_ERROR), str(error))
 
 
 def _failed(call_id: str, code: int, message: str) -> Response:

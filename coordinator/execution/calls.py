@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
+from coordinator.acks import AckBarrier, no_policy
 from coordinator.clock import Clock
 from coordinator.counts import Counts
 from coordinator.participants import Admission, Answer, Request, Slot, address_of
@@ -81,6 +82,7 @@ class Tools:
     node: str
     """The name of this member, for the timeline."""
     counts: Counts = field(default_factory=Counts)
+    ack_barrier: AckBarrier = no_policy
     outdated_members: Callable[[], Sequence[str]] = tuple
     """Returns the names of the members whose release cannot read the journals of workflows."""
 

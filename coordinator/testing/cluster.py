@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, Self
 
+from coordinator.acks import Ack
 from coordinator.clock import Clock
 from coordinator.coordinator import RETENTION_S, Coordinator
 from coordinator.execution.calls import Tools
@@ -31,6 +32,8 @@ class Cluster:
         """`cluster` is its id."""
         self.cluster = cluster
         self.disk = Disk()
+        self.ack: Ack | None = None
+        """The result of every ack barrier. None means that no policy is on."""
         self._leader: Node | None = None
         self.led_since = 0
 
@@ -76,6 +79,7 @@ class Node(ABC):
             random=Random(1),
             unix_ms=now_unix_ms,
             node=name,
+            ack_barrier=self.ack_barrier,
         )
         self.coordinator = Coordinator(
             self.tools,
@@ -129,6 +133,9 @@ class Node(ABC):
     async def catch_up(self) -> None:
         if self.is_cut_off:
             raise KVUnavailable("no majority", may_be_applied=False)
+
+    async def ack_barrier(self) -> Ack | None:
+        return self._cluster.ack
 
     async def get(self, key: str) -> Item | None:
         return self._cluster.disk.items.get(key)

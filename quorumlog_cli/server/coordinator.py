@@ -22,6 +22,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, AllowList, Participants
 from coordinator.storage.registry import addresses_of
+from coordinator.storage.store_acks import StoreAcks
 from coordinator.storage.store_kv import StoreKV
 from kvstore import Store
 from ngrpc.addresses import listening_sockets
@@ -85,6 +86,7 @@ async def coordinating(
         random=random.Random(),
         unix_ms=lambda: time.time_ns() // 1_000_000,
         node=name,
+        ack_barrier=StoreAcks(node).barrier,
         outdated_members=partial(outdated_members, node, store),
     )
     coordinator = Coordinator(

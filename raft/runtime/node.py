@@ -54,7 +54,7 @@ from raft.runtime.membership.members import (
 )
 from raft.runtime.parts import Closing, Parts, open_parts
 from raft.runtime.shared_rounds import PATIENCE_S_MAX
-from raft.runtime.state_machine import StateMachine, check_machine
+from raft.runtime.state_machine import Command, StateMachine, check_machine
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import ThreadWorker, Worker
 from raft.runtime.write_times import WriteTimes
@@ -219,17 +219,29 @@ class Node:
         return await self.propose_nowait(command, timeout_s=timeout_s, patience_s=patience_s)
 
     def propose_nowait(
-        self, command: CommandData, *, timeout_s: float = TIMEOUT_S, patience_s: float = 0.0
+        self,
+        command: CommandData,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        patience_s: float = 0.0,
+        waits_for_acks: bool = True,
     ) -> asyncio.Future[object]:
         """Like `propose`, but returns a future, so that a command needs no coroutine. Raises
-        ProposalTooLarge, Overloaded and Stopping at once."""
+        ProposalTooLarge, Overloaded and Stopping at once.
+
+        With `waits_for_acks=False` the result comes as soon as the command is applied, whatever the ack
+        policy. Call `ack_barrier` before you act on it.
+        """
         driver = self._running()
         data = command if type(command) is bytes else encode_command(command)
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
         if not 0 <= patience_s <= PATIENCE_S_MAX:
             raise ValueError(f"patience_s must be from 0 to {PATIENCE_S_MAX}, not {patience_s}")
-        return driver.proposals.submit(data, self._loop.time() + timeout_s, self._loop, None, patience_s)
+        due_s = self._loop.time() + timeout_s
+        return driver.proposals.submit(
+            data, due_s, self._loop, None, patience_s, waits_for_acks=waits_for_acks
+        )
 
     async def propose_acked(
         self, command: CommandData, *, timeout_s: float = TIMEOUT_S, ack: AckRequest | None = None
@@ -249,6 +261,23 @@ class Node:
             self._refuse(data, timeout_s)
         due_s = self._loop.time() + timeout_s
         return driver.proposals.submit(data, due_s, self._loop, _DEFAULT_ACK_REQUEST if ack is None else ack)
+
+    async def ack_barrier(self, *, timeout_s: float = TIMEOUT_S) -> AckedResult:
+        """Wait until the ack policy is met for everything that this node has applied, whoever proposed it.
+
+        This writes nothing, and ends as `propose_acked` does: it returns if the policy is met, degraded or
+        off, and otherwise raises PolicyUnmet. It does not wait if an earlier barrier has timed out and its
+        entries are still not acknowledged. Also raises Overloaded and Stopping.
+        """
+        driver = self._running()
+        _check_timeout(timeout_s)
+        index = self._core.commit_index
+        committed = Command(index, self._core.term_at(index) or 0, b"")
+        if not driver.acks.is_on:
+            return AckedResult(None, committed.index, committed.term)
+        due_s = self._loop.time() + timeout_s
+        result: AckedResult = await driver.proposals.submit_ack_barrier(committed, due_s, self._loop)
+        return result
 
     async def propose_leader_acked(self, command: CommandData, *, timeout_s: float = TIMEOUT_S) -> LeaderAck:
         """Return as soon as this member, which must be the leader, has `command` on its own disk.

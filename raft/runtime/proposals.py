@@ -77,11 +77,17 @@ class _Batch:
 
 
 class _Waiter:
-    __slots__ = ("ack", "batch", "due_s", "future", "payload")
+    __slots__ = ("ack", "batch", "due_s", "future", "payload", "waits_for_acks")
 
     def __init__(
-        self, future: asyncio.Future[object], payload: bytes, due_s: float, ack: AckRequest | None
+        self,
+        future: asyncio.Future[object],
+        payload: bytes,
+        due_s: float,
+        ack: AckRequest | None,
+        waits_for_acks: bool,
     ) -> None:
+        self.waits_for_acks = waits_for_acks
         self.future = future
         self.payload = payload
         self.due_s = due_s
@@ -155,6 +161,8 @@ class Proposals:
         loop: asyncio.AbstractEventLoop,
         ack: AckRequest | None = None,
         patience_s: float = 0.0,
+        *,
+        waits_for_acks: bool = True,
     ) -> asyncio.Future[Any]:
         """Queue a command. The future resolves with its result, with an AckedResult if `ack` is given, or
         with a RaftError. Raises Overloaded."""
@@ -171,7 +179,7 @@ class Proposals:
         except TypeError:
             raise TypeError(f"a command is bytes, not {type(command).__name__}") from None
         future: asyncio.Future[object] = loop.create_future()
-        self._waiters[sequence] = _Waiter(future, payload, due_s, ack)
+        self._waiters[sequence] = _Waiter(future, payload, due_s, ack, waits_for_acks)
         self._bytes += size
         if patience_s < self.patience_s or not self.fresh:
             self.patience_s = patience_s
@@ -183,6 +191,20 @@ class Proposals:
         if ack is not None and ack.asks:
             self._acks.request_began(ack)
         self._stats.proposals += 1
+        self._wake()
+        return future
+
+    def submit_ack_barrier(
+        self, committed: Command, due_s: float, loop: asyncio.AbstractEventLoop
+    ) -> asyncio.Future[Any]:
+        """Wait for the ack policy as if the last committed entry were the caller's. Raises Overloaded."""
+        count = len(self._waiters) + self._acks.count
+        if count >= self._count_max:
+            raise Overloaded(f"{count} proposals are already pending on this node")
+        self._sequence += 1
+        future: asyncio.Future[object] = loop.create_future()
+        self._deadlines.add((due_s, self._sequence))
+        self._acks.begin_barrier(self._sequence, future, committed, due_s)
         self._wake()
         return future
 
@@ -267,7 +289,7 @@ class Proposals:
         if isinstance(result, Exception):
             # Nothing was written, so there is nothing to acknowledge.
             waiter.future.set_exception(result)
-        elif not self._acks.is_needed:
+        elif not (self._acks.is_needed and waiter.waits_for_acks):
             is_bare = waiter.ack is None
             waiter.future.set_result(result if is_bare else AckedResult(result, command.index, command.term))
         else:

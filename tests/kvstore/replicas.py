@@ -156,7 +156,7 @@ class LocalReplica:
         return self.acks.settings.policy.is_on
 
     def propose_nowait(
-        self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0
+        self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0, waits_for_acks: bool = True
     ) -> asyncio.Future[object]:
         return asyncio.ensure_future(self.propose(command, timeout_s=timeout_s))
 

@@ -18,7 +18,7 @@ from tests.style.rules import ROOT
 ROWS = [
     *(f"N{number}" for number in range(1, 12)),
     *("P2", "P4", "P5", "P6", "P7"),
-    *(f"A{number}" for number in range(1, 11)),
+    *(f"A{number}" for number in range(1, 12)),
 ]
 PAGE = (ROOT / "docs" / "internals" / "fault-matrix.md").read_text(encoding="utf-8")
 LAB = {row.number for row in (*NETWORK_ROWS, *PROCESS_ROWS)}

@@ -16,10 +16,12 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from . import outbox, reservations, tables
+from .acks import Ack
 from .barrier import Barrier, create_table, forget
 from .errors import (
     NeedsAttention,
     OutcomeUnknown,
+    PolicyUnmet,
     Refused,
     Rejected,
     RolledBack,
@@ -51,6 +53,7 @@ from .workflows import Run, Schedule, SyncRun, SyncWorkflow, SyncWorkflows, Work
 from .xa import xa_branch
 
 __all__ = [
+    "Ack",
     "Barrier",
     "Coordinator",
     "Found",
@@ -58,6 +61,7 @@ __all__ = [
     "NeedsAttention",
     "Outcome",
     "OutcomeUnknown",
+    "PolicyUnmet",
     "Refused",
     "Rejected",
     "Response",

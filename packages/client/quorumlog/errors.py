@@ -9,6 +9,7 @@ A participant raises `Refused`. Whoever begins a transaction gets a `Transaction
         RollingBack       no                       the same, but some compensations are still running
         Stopped           partly                   tell an operator: nothing is compensated automatically
       OutcomeUnknown      perhaps                  retry with the same id, or ask `Coordinator.find`
+        PolicyUnmet       unless a zone is lost    the same: it is stored, but on too few members
       NeedsAttention      perhaps                  tell an operator: a workflow is blocked
 """
 
@@ -81,4 +82,12 @@ class OutcomeUnknown(TransactionError):
     """No definite answer arrived in time. If the coordinator accepted the transaction, it will finish it.
 
     Requests are idempotent, so it is safe to retry with the same id.
+    """
+
+
+class PolicyUnmet(OutcomeUnknown):
+    """The request is stored on a majority of the cluster, but its ack policy requires more members.
+
+    The coordinator carries the request out, unless the members that have it are lost for good first. Retry
+    with the same id: that changes nothing, and succeeds once the policy is met.
     """

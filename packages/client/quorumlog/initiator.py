@@ -15,10 +15,12 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from urllib.parse import urlsplit
 
+from .acks import Ack, read_ack
 from .barrier import Barrier, Json
 from .databases import Source, Work
 from .errors import (
     OutcomeUnknown,
+    PolicyUnmet,
     Refused,
     Rejected,
     RolledBack,
@@ -29,7 +31,7 @@ from .errors import (
 )
 from .headers import check_headers, given_headers
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
-from .nodes import Nodes, content_of, message_of
+from .nodes import Nodes, ack_field_of, content_of, message_of
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
 
@@ -120,7 +122,7 @@ class Coordinator:
         """Close the connections."""
         await self._nodes.close()
 
-    async def submit(self, saga: Saga) -> None:
+    async def submit(self, saga: Saga) -> Ack:
         """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
 
         Raises:
@@ -128,11 +130,11 @@ class Coordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
-        await self._post("submit", saga.to_wire())
+        return await self._post("submit", saga.to_wire())
 
-    async def run(self, saga: Saga | Message) -> None:
+    async def run(self, saga: Saga | Message) -> Ack:
         """Submit a saga, and wait until all its steps have succeeded.
 
         Args:
@@ -145,9 +147,9 @@ class Coordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
-        await self._post("submit", saga.to_wire() | {"wait_result": True})
+        return await self._post("submit", saga.to_wire() | {"wait_result": True})
 
     @asynccontextmanager
     async def tcc(self, transaction: Tcc | None = None) -> AsyncIterator[Tries]:
@@ -168,7 +170,7 @@ class Coordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
         transaction = transaction or Tcc()
         async with self._decided(transaction, Tries(transaction, self._nodes, self.register)) as tries:
@@ -193,7 +195,7 @@ class Coordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
         transaction = transaction or Xa()
         async with self._decided(transaction, Branches(transaction, self._nodes)) as branches:
@@ -202,7 +204,7 @@ class Coordinator:
     @asynccontextmanager
     async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
-        await self._post("prepare", transaction.to_wire())
+        await self._prepare("prepare", transaction.to_wire())
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
@@ -212,7 +214,7 @@ class Coordinator:
                 transaction, error, ", ".join(one.for_operators for one in phase.pending.values())
             )
             raise
-        await self._post("submit", transaction.to_wire())
+        phase.ack = await self._post("submit", transaction.to_wire())
 
     async def register(self, branch: Mapping[str, str]) -> None:
         """Register a branch of a TCC or XA transaction. The library normally does this for you.
@@ -225,7 +227,7 @@ class Coordinator:
             RolledBack: The transaction has been rolled back.
             TransactionError: The request failed, as for `submit`.
         """
-        await self._post("registerBranch", branch)
+        await self._prepare("registerBranch", branch)
 
     async def send(self, message: Message, connect: Source, work: Work) -> Json:
         """Run `work` in a local database transaction, and have `message` delivered if that commits.
@@ -247,7 +249,7 @@ class Coordinator:
                 delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
                 open until the coordinator checks back.
         """
-        await self._post("prepare", message.to_wire())
+        await self._prepare("prepare", message.to_wire())
 
         def commit() -> Json:
             return Barrier(message.gid, message.KIND, "00", "msg").call(connect, work)
@@ -265,6 +267,8 @@ class Coordinator:
             answer = await self._use(connect, commit)
         try:
             await self._post("submit", message.to_wire())
+        except PolicyUnmet:
+            pass  # the prepared message has met the policy, so a check-back could replace this request
         except (Unavailable, OutcomeUnknown):
             logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
         return answer
@@ -294,7 +298,16 @@ class Coordinator:
         kind = _FoundStopped if found.get("stopped") else Found
         return kind(found["status"], found.get("rollback_reason", ""))
 
-    async def _post(self, path: str, body: Mapping[str, Any]) -> None:
+    async def _prepare(self, path: str, body: Mapping[str, Any]) -> None:
+        """Post a request that must be safely stored before any work is done. It has no effect by itself."""
+        try:
+            await self._post(path, body)
+        except PolicyUnmet as error:
+            raise Unavailable(
+                body["gid"], "the cluster's ack policy is unmet, so no work was begun"
+            ) from error
+
+    async def _post(self, path: str, body: Mapping[str, Any]) -> Ack:
         try:
             check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
@@ -304,7 +317,7 @@ class Coordinator:
             if '"warnings"' in reply.text:
                 for text in content_of(reply)["warnings"]:
                     warnings.warn(text, stacklevel=2)
-            return
+            return read_ack(ack_field_of(reply), body["gid"])
         content, text = content_of(reply), message_of(reply)
         if reply.status == 409 and not (isinstance(content, dict) and content.get("reason") == "id_taken"):
             if isinstance(content, dict) and "status" in content:
@@ -386,7 +399,7 @@ class SyncCoordinator:
         """Close the connections."""
         run(self._coordinator.close())
 
-    def submit(self, saga: Saga) -> None:
+    def submit(self, saga: Saga) -> Ack:
         """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
 
         Raises:
@@ -394,11 +407,11 @@ class SyncCoordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
-        run_outside_loop(self._coordinator.submit(saga))
+        return run_outside_loop(self._coordinator.submit(saga))
 
-    def run(self, saga: Saga) -> None:
+    def run(self, saga: Saga) -> Ack:
         """Submit `saga`, and wait until all its steps have succeeded.
 
         Raises:
@@ -408,9 +421,9 @@ class SyncCoordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
-        run_outside_loop(self._coordinator.run(saga))
+        return run_outside_loop(self._coordinator.run(saga))
 
     @contextmanager
     def tcc(self, transaction: Tcc | None = None) -> Iterator[SyncTries]:
@@ -431,7 +444,7 @@ class SyncCoordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
         with _blocking(self._coordinator.tcc(transaction)) as tries:
             yield SyncTries(tries)
@@ -455,7 +468,7 @@ class SyncCoordinator:
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`.
+                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
         with _blocking(self._coordinator.xa(transaction)) as branches:
             yield SyncBranches(branches)

@@ -13,6 +13,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from .acks import read_ack
 from .backoff import backoff_s
 from .errors import OutcomeUnknown, Unavailable
 from .http import HttpClient, Reply, merged
@@ -28,6 +29,7 @@ UNKNOWN_PATH_RETRIES_MAX: Final = 5
 """How often to ask all nodes again if none knows a path. Behind a load balancer, another one may."""
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
+DEGRADED_LOG_INTERVAL_S: Final = 60.0
 
 _API: Final = "/api/dtmsvr/"
 _RETRY_STATUSES: Final = (425, 429)
@@ -55,6 +57,12 @@ def message_of(reply: Reply) -> str:
     return str(messages[0]) if messages else reply.text
 
 
+def ack_field_of(reply: Reply) -> Mapping[str, str] | None:
+    """Return what a reply says about the ack policy; None if that is met."""
+    content = content_of(reply) if '"verdict"' in reply.text else None
+    return content.get("ack") if isinstance(content, dict) else None
+
+
 def _is_definite(reply: Reply) -> bool:
     """Return whether a reply is definite, so that the request need not be retried on another node."""
     if reply.status == 404 and _UNKNOWN_PATH in reply.text:  # another node may have a newer version
@@ -80,6 +88,7 @@ class Nodes:
         self._http = HttpClient(io)
         self._is_outage_logged = False
         """Whether an outage has been logged, and no node has responded since."""
+        self._degraded_logged_at = -math.inf
         self._unreachable_since = self._unreachable_at = -math.inf
         """The first and the latest failure in the current series of failed connection attempts."""
 
@@ -141,6 +150,7 @@ class Nodes:
                 self._track_reachability(is_unreachable=reply.is_unreachable)
                 if reply.status == 423:  # until an operator resumes the transactions of a backup
                     raise Unavailable(gid, message_of(reply))
+                self._check_ack(reply, gid)
                 if _is_definite(reply):
                     self._urls = (url, *(other for other in self._urls if other != url))
                     return reply
@@ -165,6 +175,20 @@ class Nodes:
             delay_s = backoff_s(rounds, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
             await self._io.sleep(max(0.0, min(delay_s, deadline - self._io.now())))
             rounds += 1
+
+    def _check_ack(self, reply: Reply, gid: str) -> None:
+        """Raise PolicyUnmet if a request has failed for that reason, and log a degraded ack policy."""
+        field = ack_field_of(reply)
+        if field is None:
+            return
+        if reply.status == 503:
+            read_ack(field, gid)
+        elif (
+            field["verdict"] == "degraded"
+            and self._io.now() > self._degraded_logged_at + DEGRADED_LOG_INTERVAL_S
+        ):
+            self._degraded_logged_at = self._io.now()
+            logger.warning("the cluster's ack policy is degraded: requests are stored on a majority only")
 
     def _track_reachability(self, *, is_unreachable: bool) -> None:
         now = self._io.now()

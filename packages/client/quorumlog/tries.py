@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from itertools import count
 from typing import Any, Final, NamedTuple
 
+from .acks import Ack
 from .answers import verdict
 from .errors import RollingBack
 from .headers import given_headers, redact
@@ -49,6 +50,8 @@ class FirstPhase:
         self._numbers = count(1)
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""
+        self.ack = Ack()
+        """How safely the decision to commit is stored, once the block has ended."""
 
     def _new_branch(self, url: str) -> dict[str, str]:
         """Add a branch whose participant is at `url`, and return its query parameters."""
@@ -153,6 +156,11 @@ class SyncTries:
     def __init__(self, tries: Tries) -> None:
         self._tries = tries
 
+    @property
+    def ack(self) -> Ack:
+        """How safely the decision to commit is stored, once the block has ended."""
+        return self._tries.ack
+
     def call(
         self,
         try_url: str,
@@ -186,6 +194,11 @@ class SyncBranches:
 
     def __init__(self, branches: Branches) -> None:
         self._branches = branches
+
+    @property
+    def ack(self) -> Ack:
+        """How safely the decision to commit is stored, once the block has ended."""
+        return self._branches.ack
 
     def call(self, url: str, payload: Any = None, *, decision_url: str = "", returns: Any = Any) -> Any:
         """Ask a participant to prepare its branch, and return the response: parsed JSON, or else text.

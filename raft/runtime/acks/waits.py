@@ -13,6 +13,10 @@ the deadline of the proposal, when the caller is gone. Under `degrade`, a write 
 waits for the leader's entry that declares the cluster degraded. A leader that has lost its majority cannot
 commit that entry, so it never tells a caller that a majority was enough.
 
+An *ack barrier* waits like a write, for the last committed entry. A member that has an entry has all earlier
+ones, so its verdict holds for everything that its caller has written or read. Once a barrier has timed out,
+later ones do not wait again until the policy is met for its entry: they could not end sooner than it did.
+
 Waiting writes are grouped by what was asked for, in the order of their entries, so that a report costs one
 look at each group and at the writes that end. They count against the limits of proposals. Each has one future
 and no task. A crash ends the waiting; the writes themselves are committed.
@@ -45,8 +49,11 @@ class _Kind(NamedTuple):
     """With its own timeout, if any, replaced by 1 ms."""
     is_free: bool
     """The write is exempt from the cluster's policy."""
+    is_barrier: bool = False
+    """Barriers have a group of their own, since they may be ahead of writes that are not applied yet."""
 
 
+_BARRIER: Final = _Kind(AckRequest(), is_free=False, is_barrier=True)
 _SOME_TIMEOUT: Final = AckRequest(timeout_ms=1)
 
 
@@ -135,6 +142,8 @@ class AckWaits:
         no write comes here."""
         self._policy_begin_index: LogIndex = 0
         """Entries up to here were written while no policy was on, and do not wait for one."""
+        self._late_index: LogIndex = 0
+        """The entry of the last barrier that has timed out."""
         self.view: AckView | None = None
         self.seen_s: dict[NodeId, float] = {}
         """When each member last made progress, as seen here."""
@@ -195,14 +204,30 @@ class AckWaits:
             future.set_result(self._reply_without_policy(command, result, request))
             return
         kind = _kind(request, is_free=is_free)
-        waiter = _Waiter(sequence, future, command, result, request, size, self._clock(), due_s, kind)
-        self._waiters[sequence] = waiter
-        self._groups.setdefault(kind, {})[sequence] = waiter
+        self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, kind))
+
+    def begin_barrier(
+        self, sequence: int, future: asyncio.Future[object], committed: Command, due_s: float
+    ) -> None:
+        """Start the wait of an ack barrier. `committed` has the index and the term of the last committed
+        entry."""
+        waiter = _Waiter(
+            sequence, future, committed, None, _BARRIER.request, 0, self._clock(), due_s, _BARRIER
+        )
+        self._add(waiter)
+        ruling = self._rule(_BARRIER)
+        if ruling.view is not None and ruling.met_index < self._late_index:
+            waiter.is_overdue = True
+            self._overdue[sequence] = waiter
+
+    def _add(self, waiter: _Waiter) -> None:
+        self._waiters[waiter.sequence] = waiter
+        self._groups.setdefault(waiter.kind, {})[waiter.sequence] = waiter
         self._fresh.append(waiter)
         self.count += 1
-        self.bytes += size
-        if request is not None:
-            self._count_request(request, 1)
+        self.bytes += waiter.size
+        if waiter.request is not None:
+            self._count_request(waiter.request, 1)
         self.needs_judging = True
 
     def _reply_without_policy(self, command: Command, result: object, request: AckRequest | None) -> object:
@@ -252,6 +277,8 @@ class AckWaits:
         if settings.policy.is_on and not self.is_on:
             # The leader does not watch older writes either, so it would never degrade because of them.
             self._policy_begin_index = index
+        if settings.policy != before.policy:
+            self._late_index = 0
         self.is_on = settings.policy.is_on
         self.is_needed |= self.is_on
         timeout_ms = settings.policy.wait_timeout_ms
@@ -328,7 +355,7 @@ class AckWaits:
                 continue
             waiter.is_overdue = True
             self._overdue[sequence] = waiter
-            self.counters.wait_timeouts += 1
+            self._timed_out(waiter)
             self._judge_one(waiter)
 
     def expired(self, sequence: int) -> None:
@@ -337,7 +364,7 @@ class AckWaits:
         if waiter is None:
             return
         if not waiter.is_overdue:
-            self.counters.wait_timeouts += 1
+            self._timed_out(waiter)
         ruling = self._rule(waiter.kind)
         verdict = ruling.of(waiter.index, waiter.term, is_overdue=True) or Verdict.UNMET
         self._end_all(ruling, [(waiter, verdict)])
@@ -349,6 +376,11 @@ class AckWaits:
             self._end(waiter, Verdict.UNKNOWN, self._rule(waiter.kind), 0)
 
     # Internals
+
+    def _timed_out(self, waiter: _Waiter) -> None:
+        self.counters.wait_timeouts += 1
+        if waiter.kind.is_barrier:
+            self._late_index = waiter.index
 
     def _count_request(self, request: AckRequest, count: int) -> None:
         if request.asks:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import time
 
+from coordinator.acks import no_policy
 from coordinator.coordinator import State
 from coordinator.errors import Conflict, NotFound
 from coordinator.participants import Participant
@@ -35,6 +36,7 @@ class FakeCoordinator:
         self.waits_s: list[float] = []
         self.repairs: list[tuple[str, ...]] = []
         self.is_paused = True
+        self.ack_barrier = no_policy
         self.workflows: Workflows | None = None
         self.held_up: set[str] = set()
         """Transactions that wait for a participant."""

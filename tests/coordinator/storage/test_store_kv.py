@@ -23,7 +23,7 @@ from coordinator.storage.store_kv import (
 from kvstore import CommandKind, Store, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest, TxnResponse
 from quorumlog.testing.virtual_loop import run_virtually
-from raft import AckState, OutcomeUnknown, Overloaded, PolicyUnmet
+from raft import OutcomeUnknown, Overloaded
 from tests.kvstore.replicas import LocalReplica
 
 DONE = TxnResponse(succeeded=True)
@@ -40,7 +40,9 @@ class Log:
         self.faults: list[Exception] = []
         self.came_at: list[float] = []
 
-    def propose_nowait(self, command: bytes, *, timeout_s: float, patience_s: float) -> asyncio.Future:
+    def propose_nowait(
+        self, command: bytes, *, timeout_s: float, patience_s: float, waits_for_acks: bool
+    ) -> asyncio.Future:
         self.patience_s = patience_s
         self.came_at.append(round(asyncio.get_running_loop().time(), 3))
         if self.faults:
@@ -171,14 +173,10 @@ class Replica(LocalReplica):
         super().__init__(store)
         self.command_kinds = (CommandKind.TXNS,)
         self.entries: list[bytes] = []
-        self.is_policy_unmet = False
 
     async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
         self.entries.append(command)
-        result = await super().propose(command, timeout_s=timeout_s)
-        if self.is_policy_unmet:
-            raise PolicyUnmet(result, 1, acked=0, needed=1, state=AckState.SYNC)
-        return result
+        return await super().propose(command, timeout_s=timeout_s)
 
     @property
     def kinds(self) -> list[int]:
@@ -241,11 +239,6 @@ async def test_each_is_told_whether_its_write_may_be_applied(replica: Replica) -
         errors = await together(replica, [put("a"), put("b")])
         assert [error.may_be_applied for error in errors] == [may_be_applied] * 2  # type: ignore[attr-defined]
         assert errors[0] is not errors[1]
-
-
-async def test_a_write_that_a_majority_has_is_done_whatever_the_ack_policy(replica: Replica) -> None:
-    replica.is_policy_unmet = True
-    assert await together(replica, [put("a"), put("a"), put("b")]) == [2, None, 3]
 
 
 async def test_a_caller_that_leaves_takes_nobody_along(replica: Replica) -> None:

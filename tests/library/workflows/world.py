@@ -28,7 +28,9 @@ from coordinator.errors import CoordinatorError
 from coordinator.storage import encoding, keys, workflows
 from coordinator.testing.cluster import UNIX_MS
 from quorumlog import OutcomeUnknown, RolledBack, Unavailable, Workflows
+from quorumlog.acks import read_ack
 from quorumlog.http import Reply
+from quorumlog.nodes import ack_field_of
 from quorumlog.workflows.blocking import _as_coroutine
 from tests.coordinator import world as coordinator_world
 from tests.library.workflows.diary import Diary
@@ -229,6 +231,8 @@ class Process:
         else:
             await self._hook(route)
             reply = await self._world.request(route, body)
+        if reply.status == 503:
+            read_ack(ack_field_of(reply), gid)
         if self.is_cut_off or reply.status in (423, 503):
             raise OutcomeUnknown(gid, reply.text)
         return reply

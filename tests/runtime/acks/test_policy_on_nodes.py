@@ -509,3 +509,45 @@ async def test_members_report_what_they_apply_without_waiting_for_a_tick(
     assert cluster.network is not None
     cluster.network.fault = lambda message: DROP if isinstance(message, m.Acks) else 0.0
     assert (await put(leader)).is_met
+
+
+# The ack barrier ------------------------------------------------------------------------------------
+
+
+async def put_without_waiting(node: Node) -> None:
+    await node.propose_nowait(b"add x 1", timeout_s=TIMEOUT_S, waits_for_acks=False)
+
+
+async def test_a_barrier_covers_the_writes_of_other_members(cluster: GrowingCluster) -> None:
+    assert (await cluster.nodes[await cluster.leader()].ack_barrier()).state is None
+    leader, first, second = await with_policy(cluster, policy(wait_timeout_ms=60_000))
+    silence(cluster, second)
+    await put_without_waiting(leader)
+    await first.read_barrier(timeout_s=TIMEOUT_S)
+    barrier = asyncio.ensure_future(first.ack_barrier(timeout_s=TIMEOUT_S))
+    await until(lambda: first.ack_stats.counters.tx_waits == 1, "the barrier waits")
+    assert not barrier.done()
+    heal(cluster)
+    assert ((await barrier).is_met, (await barrier).acked) == (True, 2)
+
+
+async def test_barriers_fail_fast_until_the_missing_member_has_caught_up(cluster: GrowingCluster) -> None:
+    leader, _, second = await with_policy(cluster, policy(wait_timeout_ms=60_000))
+    silence(cluster, second)
+    for timeout_s in (0.05, TIMEOUT_S):
+        await put_without_waiting(leader)
+        with pytest.raises(PolicyUnmet, match="acked 1 of 2"):
+            await leader.ack_barrier(timeout_s=timeout_s)
+    assert leader.ack_stats.counters.wait_timeouts == leader.ack_stats.counters.tx_waits == 1
+    heal(cluster)
+    assert (await put(leader)).is_met
+    await put_without_waiting(leader)
+    assert (await leader.ack_barrier(timeout_s=TIMEOUT_S)).is_met
+
+
+async def test_a_barrier_reports_a_degraded_policy(cluster: GrowingCluster) -> None:
+    _, first, second = await with_policy(cluster, policy(on_timeout=OnTimeout.DEGRADE, wait_timeout_ms=100))
+    silence(cluster, second)
+    await put_without_waiting(first)
+    acked = await first.ack_barrier(timeout_s=TIMEOUT_S)
+    assert (acked.is_met, acked.state) == (False, AckState.DEGRADED)

@@ -146,7 +146,7 @@ class Connection:
         head = json.dumps({"service": self._service, "process": self._worker, "cluster": self._cluster})
         body = f'{head[:-1]}, "commands": [{", ".join(command.text for command in batch)}]}}'
         try:
-            answers = (await self._post("batch", body, ""))["answers"]
+            response = await self._post("batch", body, "")
         except TransactionError as error:
             for command in batch:
                 if not command.answer.done():
@@ -156,7 +156,9 @@ class Connection:
                 command.answer.cancel()
             raise
         else:
-            for command, answer in zip(batch, answers, strict=True):
+            for command, answer in zip(batch, response["answers"], strict=True):
+                if "ack" in response:  # the ack policy is not met
+                    answer["ack"] = response["ack"]
                 if answer["is"] == "again":  # the response had no room for it
                     self._queue.appendleft(command)
                 elif not command.answer.done():

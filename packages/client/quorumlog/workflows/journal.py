@@ -34,10 +34,12 @@ class Ended(NamedTuple):
     """The result as JSON, or the reason for the rollback."""
     is_stopped: bool = False
     """Whether an operator stopped it without compensation."""
+    ack: Mapping[str, str] | None = None
+    """What the coordinator has said about the ack policy, if that was not met."""
 
     @classmethod
     def of(cls, answer: Answer) -> Ended:
-        return cls(answer["status"] == "succeed", answer["text"], answer["stopped"])
+        return cls(answer["status"] == "succeed", answer["text"], answer["stopped"], answer.get("ack"))
 
 
 class Reader(Protocol):

@@ -9,11 +9,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, overload
 
+from ..acks import Ack, read_ack
 from ..errors import Rejected, RolledBack, Stopped
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..values import result_type, signature_of, to_json
 from .arguments import HasFunction, decode_result, encode_arguments
+from .children import current_caller
 from .connection import HttpTransport, Transport
 from .options import Limits, Schedule
 from .run import Run
@@ -34,6 +36,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
     Its methods work only inside the `async with` block of its `Workflows`, and raise RuntimeError elsewhere.
     They raise `Unavailable` or `OutcomeUnknown` if the coordinator does not answer, and are safe to retry.
+    `PolicyUnmet`, a subclass of the latter, means that the request is stored, but the ack policy is unmet.
 
     Attributes:
         name: The name of the function, which identifies it across workers.
@@ -84,10 +87,11 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         ended = await self._flows.worker.result(self._call(gid, args, kwargs))
         if not ended.succeeded:
             raise (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
+        _ack(ended.ack, gid)
         result: Result = decode_result(ended.text, result_type(self.function))
         return result
 
-    async def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> None:
+    async def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
 
         To get its result later, call `run` with the same id and arguments.
@@ -99,7 +103,8 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.
         """
-        await self._flows.worker.start(self._call(gid, args, kwargs))
+        answer = await self._flows.worker.start(self._call(gid, args, kwargs))
+        return _ack(answer.get("ack"), gid)
 
     async def schedule(
         self, name: str, when: Schedule, /, *args: Parameters.args, **kwargs: Parameters.kwargs
@@ -130,7 +135,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         """Remove the schedule called `name`. Workflows that it has already started keep running."""
         await self._flows.worker.connection.request("unschedule", {"schedule": name})
 
-    async def send(self, gid: str, event: str, value: Any = None) -> None:
+    async def send(self, gid: str, event: str, value: Any = None) -> Ack:
         """Send an event to a workflow, which receives it with `Run.event`, now or later. This is idempotent.
 
         Args:
@@ -143,13 +148,9 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
                 name with a different value; or the value has over 400,000 bytes.
             ValueError: The value is not JSON.
         """
-        worker = self._flows.worker
-        await worker.connection.request(
-            "send", {"gid": gid, "event": event, "data": to_json(value, "an event", Any)}
-        )
-        worker.refresh(gid)
+        return await self._tell(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
 
-    async def cancel(self, gid: str, reason: str = "") -> None:
+    async def cancel(self, gid: str, reason: str = "") -> Ack:
         """Request the rollback of a workflow, on whichever worker it runs. This does not wait for it.
 
         A step that runs in a thread finishes, an async one is cancelled, and so are the child workflows that
@@ -162,9 +163,18 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Raises:
             Rejected: The workflow does not exist, or has already succeeded.
         """
+        return await self._tell(gid, "cancel", {"data": reason})
+
+    async def _tell(self, gid: str, route: str, body: Mapping[str, str]) -> Ack:
         worker = self._flows.worker
-        await worker.connection.request("cancel", {"gid": gid, "data": reason})
+        answer = await worker.connection.request(route, {"gid": gid, **body})
         worker.refresh(gid)
+        return _ack(answer.get("ack"), gid)
+
+
+def _ack(field: Mapping[str, str] | None, gid: str) -> Ack:
+    """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
+    return read_ack(field, gid) if current_caller() is None else Ack()
 
 
 class _Decorator:

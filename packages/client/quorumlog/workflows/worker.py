@@ -15,6 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
+from ..acks import read_ack
 from ..backoff import backoff_s
 from ..errors import NeedsAttention, OutcomeUnknown, Rejected, TransactionError, Unavailable
 from ..initiator import TIMEOUT_S
@@ -346,6 +347,8 @@ class Worker:
         """Return the outcome that follows from the answer to a start. None means: ask again."""
         if answer["is"] == "ended":
             return Ended.of(answer)
+        if caller is None:
+            read_ack(answer.get("ack"), gid)
         if answer.get("trouble"):
             raise NeedsAttention(gid, answer["trouble"])
         return await (caller.wait_for_child(self._wait(gid)) if caller else self._wait(gid))

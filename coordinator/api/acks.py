@@ -1,0 +1,86 @@
+"""Holds responses back until the ack policy is met, and reports it in them (`coordinator.acks`).
+
+This applies to every route that can change something, also to a new one, unless it is listed here.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from coordinator.acks import Ack, AckBarrier, Verdict
+from coordinator.api.access import Role
+from coordinator.api.answers import Ongoing, answer_error
+from coordinator.api.messages import Request, Response
+from coordinator.api.routes import Route
+from coordinator.errors import AlreadyDecided, PolicyUnmet
+
+JSON_RPC: Final = "/api/json-rpc"
+
+_WITHOUT_BARRIER: Final = frozenset(
+    (
+        "/api/dtmsvr/newGid",  # stores nothing
+        *(f"/v1/workflows/{name}" for name in ("poll", "renew", "leave")),  # heartbeats only bring hints
+        JSON_RPC,  # has its errors in the body, and passes the barrier itself
+    )
+)
+_OF_WORKERS: Final = frozenset(
+    f"/v1/workflows/{name}" for name in ("batch", "claim", "step", "end", "report", "event")
+)
+"""Their responses let a worker execute steps, so they fail only if the coordinator would call nobody either.
+A worker finds the verdict on its starts in the response to a batch."""
+_MET: Final = {Verdict.MET: "yes", Verdict.DEGRADED: "no", Verdict.UNMET: "no", Verdict.UNKNOWN: "unknown"}
+
+
+def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
+    """Return a route whose responses wait for the ack policy, if it can change something."""
+    if route.role in (None, Role.READ) or route.path in _WITHOUT_BARRIER:
+        return route
+    handler, is_of_workers = route.handler, route.path in _OF_WORKERS
+
+    async def handle(request: Request) -> Response:
+        is_refused = False
+        try:
+            response = await handler(request)
+        except (Ongoing, AlreadyDecided) as error:  # the only errors that tell the state of a transaction
+            response, is_refused = answer_error(error, request.path), isinstance(error, AlreadyDecided)
+        ack = await barrier()
+        if ack is None:
+            return response
+        if not (is_refused or (ack.allows_calls if is_of_workers else ack.allows_success)):
+            response = answer_error(unmet(ack), request.path)
+        return with_ack(response, ack)
+
+    return route._replace(handler=handle)
+
+
+def unmet(ack: Ack) -> PolicyUnmet:
+    return PolicyUnmet(f"stored, ack policy {ack.verdict} ({ack.detail}). Repeat the request to check again")
+
+
+def describe(ack: Ack | None) -> dict[str, object]:
+    """Return the field of a response which says that the policy was not met; nothing if it was."""
+    if ack is None or ack.verdict is Verdict.MET:
+        return {}
+    return {"ack": {"verdict": ack.verdict, "detail": ack.detail}}
+
+
+def headers(ack: Ack) -> dict[str, str]:
+    """Return the same names and values as the trailers of a write to the store have."""
+    return {
+        "quorumlog-ack-met": _MET[ack.verdict],
+        "quorumlog-acked": str(ack.acked),
+        "quorumlog-ack-needed": str(ack.needed),
+        "quorumlog-ack-state": ack.state,
+    }
+
+
+def with_ack(response: Response, ack: Ack) -> Response:
+    """Add the verdict to a response whose body is a JSON object."""
+    body = response.body
+    if field := describe(ack):
+        assert isinstance(body, bytes)
+        # The body may be large, and encoding it again would undo the escapes that DTM's clients need.
+        separator = b"" if body == b"{}" else b", "
+        body = body[:-1] + separator + json.dumps(field).encode()[1:]
+    return Response(body, response.status, response.media_type, {**response.headers, **headers(ack)})

@@ -1,0 +1,179 @@
+"""What responses say about the ack policy, and what the library makes of it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sqlite3
+from collections.abc import AsyncIterator
+
+import pytest
+from aiohttp.test_utils import TestClient
+
+from coordinator.api.acks import behind_barrier
+from coordinator.api.app import api_routes
+from coordinator.api.messages import Request, Response
+from coordinator.transaction import Result
+from quorumlog import Ack, Coordinator, Message, PolicyUnmet, RolledBack, Saga, Unavailable
+from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
+from tests.coordinator.api.conftest import SETTINGS
+from tests.coordinator.api.serving import ApiServer
+from tests.coordinator.world import World
+
+SUBMIT = "/api/dtmsvr/submit"
+SAGA = {"gid": "g", "trans_type": "saga", "steps": [{"action": "http://a.example/do"}], "payloads": ["{}"]}
+WITHOUT_REPORT = {
+    "/api/dtmsvr/newGid",
+    "/api/json-rpc",  # it has its own test
+    *(f"/v1/workflows/{name}" for name in ("poll", "renew", "leave")),
+}
+
+
+@pytest.fixture
+async def world() -> AsyncIterator[World]:
+    async with World() as world:
+        yield world
+
+
+@pytest.fixture
+def coordinator(world: World):
+    return world.living.coordinator
+
+
+@pytest.fixture
+async def client(coordinator) -> AsyncIterator[Coordinator]:
+    async with ApiServer(coordinator, SETTINGS) as api, Coordinator(str(api.make_url(""))) as client:
+        yield client
+
+
+def a_saga() -> Saga:
+    saga = Saga(gid="g")
+    saga.step("http://a.example/do", compensate="http://a.example/undo")
+    return saga
+
+
+def headers_of(response) -> list[str | None]:
+    names = ("ack-met", "acked", "ack-needed", "ack-state")
+    return [response.headers.get(f"quorumlog-{name}") for name in names]
+
+
+@pytest.mark.parametrize(
+    ("ack", "status", "headers", "verdict"),
+    [
+        (None, 200, [None] * 4, None),
+        (MET, 200, ["yes", "2", "2", "sync"], None),
+        (DEGRADED, 200, ["no", "1", "2", "degraded"], "degraded"),
+        (UNMET, 503, ["no", "1", "2", "sync"], "unmet"),
+        (UNKNOWN, 503, ["unknown", "0", "2", "sync"], "unknown"),
+    ],
+)
+async def test_a_submit_and_its_retry_report_the_policy(
+    world: World, api: TestClient, ack, status, headers, verdict
+) -> None:
+    world.ack = ack
+    for _ in range(2):
+        response = await api.post(SUBMIT, json=SAGA)
+        body = await response.json()
+        assert (response.status, headers_of(response)) == (status, headers)
+        assert body.get("ack", {}).get("verdict") == verdict
+        assert body.get("dtm_result") == ("SUCCESS" if status == 200 else None)
+    assert await world.client.get("g") is not None
+
+
+async def test_every_route_that_changes_something_reports_the_policy(world: World, coordinator) -> None:
+    async def succeed(_: Request) -> Response:
+        return Response(b"{}")
+
+    world.ack = UNMET_BEFORE_APPLY
+    routes = [route for route in api_routes(coordinator, SETTINGS) if route.role not in (None, "read")]
+    silent = set()
+    for route in routes:
+        guarded = behind_barrier(route._replace(handler=succeed), coordinator.ack_barrier)
+        response = await guarded.handler(Request(route.method, route.path))
+        if (response.status, "ack" in json.loads(response.body)) != (503, True):
+            silent.add(route.path)
+    assert silent == WITHOUT_REPORT
+
+
+async def test_an_operator_learns_that_the_action_was_applied(world: World, api: TestClient) -> None:
+    world.participants.answers["action"] = [Result.ONGOING]
+    await api.post(SUBMIT, json=SAGA)
+    world.ack = UNMET
+    response = await api.post("/v1/transactions/g/stop")
+    assert (response.status, (await response.json())["applied"]) == (503, "yes")
+    assert (await world.client.get("g")).is_stopped
+
+
+async def test_a_refused_request_is_not_called_stored(world: World, api: TestClient) -> None:
+    world.ack = UNMET
+    response = await api.post(SUBMIT, json=SAGA | {"steps": "none"})
+    assert (response.status, headers_of(response)) == (400, [None] * 4)
+
+
+async def test_json_rpc_reports_the_policy(world: World, api: TestClient) -> None:
+    async def ask(params: dict) -> dict:
+        call = {"jsonrpc": "2.0", "id": "1", "method": "submit", "params": params}
+        return await (await api.post("/api/json-rpc", json=call)).json()
+
+    world.ack = UNMET
+    assert "stored, ack policy unmet" in (await ask(SAGA))["error"]["message"]
+    assert "stored" not in (await ask(SAGA | {"steps": "none"}))["error"]["message"]
+    world.ack = DEGRADED
+    assert (await ask(SAGA))["result"]["ack"]["verdict"] == "degraded"
+    world.ack = MET
+    assert await ask(SAGA) == {"jsonrpc": "2.0", "id": "1", "error": None, "result": None}
+
+
+@pytest.mark.parametrize("method", ["submit", "run"])
+async def test_the_library_tells_the_three_cases_apart(world: World, client, method: str, caplog) -> None:
+    send = getattr(client, method)
+    world.ack = UNMET
+    with pytest.raises(PolicyUnmet, match=r"transaction g: stored on a majority, .* \(acked 1 of 2\)"):
+        await send(a_saga())
+    world.ack = DEGRADED
+    assert await send(a_saga()) == await send(a_saga()) == Ack(is_degraded=True)
+    assert caplog.text.count("ack policy is degraded") == 1
+    world.ack = MET
+    assert await send(a_saga()) == Ack(is_degraded=False)
+
+
+async def test_the_library_asks_again_after_a_change_of_leader(coordinator) -> None:
+    acks = [UNKNOWN, UNKNOWN, DEGRADED]
+
+    async def barrier():
+        return acks.pop(0)
+
+    coordinator.ack_barrier = barrier
+    async with ApiServer(coordinator, SETTINGS) as api, Coordinator(str(api.make_url(""))) as client:
+        assert (await client.submit(a_saga())).is_degraded
+
+
+async def test_a_rollback_is_never_reported_as_stored_work(world: World, client) -> None:
+    world.ack, world.participants.answers["action"] = UNMET, [Result.REFUSED]
+    with pytest.raises(RolledBack):
+        await client.run(a_saga())
+
+
+async def test_no_try_is_made_for_a_branch_that_is_not_safely_stored(world: World, client) -> None:
+    with pytest.raises(Unavailable, match="no work was begun"):
+        async with client.tcc() as tries:
+            world.ack = UNMET
+            await tries.call("http://127.0.0.1:1/try")
+
+
+async def test_the_decision_of_a_block_reports_the_policy(world: World, client) -> None:
+    async with client.tcc() as tries:
+        world.ack = DEGRADED
+    assert tries.ack.is_degraded
+    with pytest.raises(PolicyUnmet):
+        async with client.xa():
+            world.ack = UNMET
+
+
+async def test_a_sender_commits_only_if_its_message_is_safely_stored(world: World, client, tmp_path) -> None:
+    message = Message(check_back="http://a.example/committed")
+    message.step("http://a.example/do")
+    world.ack, done = UNMET, asyncio.Event()
+    with pytest.raises(Unavailable):
+        await client.send(message, lambda: sqlite3.connect(tmp_path / "db"), lambda _: done.set())
+    assert not done.is_set()
