@@ -23,8 +23,18 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from coordinator import cron
-from coordinator.errors import BadRequest, Conflict, CoordinatorError, NotFound, TooMany, Unavailable
+from coordinator.errors import (
+    BadRequest,
+    Conflict,
+    CoordinatorError,
+    Denied,
+    Forbidden,
+    NotFound,
+    TooMany,
+    Unavailable,
+)
 from coordinator.execution.calls import Tools
+from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, workflows
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
 from coordinator.storage.workflows import Run, Schedule, schedule_key
@@ -39,6 +49,10 @@ STARTING_S_MAX: Final = 0.5
 the worker seem dead, and its workflows would pass to others."""
 
 logger = logging.getLogger(__name__)
+
+
+class NameTaken(Conflict, Denied):
+    """Another service has a schedule of this name."""
 
 
 class _Known(NamedTuple):
@@ -85,7 +99,7 @@ class Schedules:
 
     # --- what services ask for ------------------------------------------------------------------------------
 
-    async def put(self, name: str, schedule: Schedule) -> None:
+    async def put(self, name: str, schedule: Schedule, scope: Scope = UNBOUND) -> None:
         """Create or update a schedule. This is idempotent, since a service does it on every start."""
         try:
             times = cron.parse(schedule.cron, schedule.zone)
@@ -93,13 +107,13 @@ class Schedules:
             raise BadRequest(str(error)) from None
         key = schedule_key(name)
         while True:
-            known, revision = await self._find(name)
+            known, revision = await self._find(name, scope)
             due = times.after(self._now())
             if known is None:
                 if sum(each.service == schedule.service for each in self._known.values()) >= SCHEDULES_MAX:
                     raise TooMany(f"{schedule.service} has reached its limit of {SCHEDULES_MAX} schedules")
             elif known.service != schedule.service:
-                raise Conflict(f"{known.service} has a schedule {name} already. Give this another name")
+                raise NameTaken(f"{known.service} has a schedule {name} already. Give this another name")
             elif (known.cron, known.zone) == (schedule.cron, schedule.zone):
                 # Missed runs stay due. The stored time is later than `due` only if a clock was wrong.
                 due = min(due, known.due)
@@ -107,14 +121,18 @@ class Schedules:
             if wanted == known or await self._write(Write({key: revision}, {key: wanted.encode()})):
                 return
 
-    async def remove(self, name: str, service: str = "") -> None:
+    async def remove(self, name: str, service: str = "", *, scope: Scope = UNBOUND) -> None:
         """Remove a schedule, which must belong to `service` if that is given. Its workflows keep running."""
-        known, _ = await self._find(name)
-        if service and known is not None and known.service != service:
-            raise Conflict(f"the schedule {name} belongs to {known.service}")
-        if known is None and not service:
-            raise NotFound(f"there is no schedule {name}")
-        await self._write(Write(deletes=[schedule_key(name)]))
+        while True:
+            known, revision = await self._find(name, scope)
+            if known is None and service:
+                return
+            if known is None:
+                raise NotFound(f"there is no schedule {name}")
+            if service not in ("", known.service):
+                raise NameTaken(f"the schedule {name} belongs to {known.service}")
+            if await self._write(Write({schedule_key(name): revision}, deletes=[schedule_key(name)])):
+                return
 
     async def begin_due(self, service: str) -> None:
         """Start the due workflows of a service, as far as the limits per heartbeat allow."""
@@ -155,21 +173,22 @@ class Schedules:
 
     # --- what operators ask for -----------------------------------------------------------------------------
 
-    async def all(self) -> dict[str, Schedule]:
-        """Return all schedules by their names."""
+    async def all(self, scope: Scope = UNBOUND) -> dict[str, Schedule]:
+        """Return the schedules by their names."""
         items = await self._tools.kv.range(workflows.SCHEDULES, prefix_end(workflows.SCHEDULES))
         return {
-            keys.unescape(item.key.removeprefix(workflows.SCHEDULES)): workflows.schedule(item.value)
+            keys.unescape(item.key.removeprefix(workflows.SCHEDULES)): schedule
             for item in items
+            if scope.reaches((schedule := workflows.schedule(item.value)).service)
         }
 
-    async def pause(self, name: str, by: str) -> None:
+    async def pause(self, name: str, by: str, scope: Scope = UNBOUND) -> None:
         """Start no workflows until `resume`. `by` names the operator."""
         await self._change(
-            name, lambda schedule: schedule if schedule.paused else replace(schedule, paused=by)
+            name, lambda schedule: schedule if schedule.paused else replace(schedule, paused=by), scope
         )
 
-    async def resume(self, name: str) -> None:
+    async def resume(self, name: str, scope: Scope = UNBOUND) -> None:
         """Resume with the next due time. The times during the pause are skipped, and not caught up."""
 
         def change(schedule: Schedule) -> Schedule:
@@ -178,25 +197,32 @@ class Schedules:
             due = cron.parse(schedule.cron, schedule.zone).after(self._now())
             return replace(schedule, paused="", due=due)
 
-        await self._change(name, change)
+        await self._change(name, change, scope)
 
-    async def _change(self, name: str, change: Callable[[Schedule], Schedule]) -> None:
+    async def _change(
+        self, name: str, change: Callable[[Schedule], Schedule], scope: Scope = UNBOUND
+    ) -> None:
         while True:
-            schedule, revision = await self._find(name)
+            schedule, revision = await self._find(name, scope)
             if schedule is None:
                 raise NotFound(f"there is no schedule {name}")
             key, changed = schedule_key(name), change(schedule)
             if changed == schedule or await self._write(Write({key: revision}, {key: changed.encode()})):
                 return
 
-    async def _find(self, name: str) -> tuple[Schedule | None, int]:
-        """Return a schedule and its revision, with a linearizable read."""
+    async def _find(self, name: str, scope: Scope = UNBOUND) -> tuple[Schedule | None, int]:
+        """Return a schedule and its revision, with a linearizable read. Raises Forbidden."""
         try:
             await self._tools.kv.catch_up()
         except KVUnavailable as error:
             raise Unavailable(str(error), "no") from error
         item = await self._tools.kv.get(schedule_key(name))
-        return (None, 0) if item is None else (workflows.schedule(item.value), item.revision)
+        if item is None:
+            return None, 0
+        schedule = workflows.schedule(item.value)
+        if not scope.reaches(schedule.service):
+            raise Forbidden(f"the schedule {name} does not belong to the service {scope.service}")
+        return schedule, item.revision
 
     def _now(self) -> int:
         return self._tools.unix_ms() // 1000

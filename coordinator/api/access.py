@@ -62,7 +62,7 @@ class Access:
         headers = request.headers
         token = self._token_of(request) if self._needs_token else None
         if token is not None:
-            request.caller, request.scope = token.name, token.scope
+            request.caller, request.scope, request.has_token = token.name, token.scope, True
         if "x-quorumlog-epoch" in headers:
             # This is a call from a coordinator. A transaction that used the API as its participant could
             # bypass the role check, and could start transactions forever.

@@ -71,7 +71,9 @@ def read_body(request: Request) -> Fields:
     compression = request.headers.get("content-encoding", "identity")
     if compression.lower() != "identity":
         raise BadRequest(f"the body is compressed ({plain(compression)}): send it without Content-Encoding")
-    return Fields(parse(request.body, "the body"), "")
+    if request.fields is None:
+        request.fields = Fields(parse(request.body, "the body"), "")
+    return request.fields
 
 
 def read_gid(body: Fields) -> str:

@@ -16,8 +16,10 @@ from coordinator.api.fields import Fields
 from coordinator.api.lint import probable_mistakes
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.routes import Route
+from coordinator.api.rules import Rule
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest
+from coordinator.scope import Scope
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
 
@@ -33,7 +35,7 @@ ERROR_CHARACTERS_MAX: Final = 100
 
 REASON_CHARACTERS_MAX: Final = 1_000
 
-Operation: TypeAlias = Callable[[Fields], Awaitable[Sequence[str]]]
+Operation: TypeAlias = Callable[[Fields, Scope], Awaitable[Sequence[str]]]
 """Carries out a request, and returns warnings."""
 
 
@@ -56,15 +58,15 @@ class Transactions:
     def routes(self) -> list[Route]:
         aliases = {"registerXaBranch": self._register, "registerTccBranch": self._register}
         return [
-            Route("GET", f"{BASE}/newGid", Role.SUBMIT, _new_gid),
-            Route("POST", PREPARE_WORKFLOW, Role.SUBMIT, self._workflows.prepare),
+            Route("GET", f"{BASE}/newGid", Role.SUBMIT, Rule.NO_SERVICE, _new_gid),
+            Route("POST", PREPARE_WORKFLOW, Role.SUBMIT, Rule.IN_HANDLER, self._workflows.prepare),
             *(
-                Route("POST", f"{BASE}/{name}", Role.SUBMIT, _over_http(operation))
+                Route("POST", f"{BASE}/{name}", Role.SUBMIT, Rule.IN_HANDLER, _over_http(operation))
                 for name, operation in {**self.operations, **aliases}.items()
             ),
         ]
 
-    async def _prepare(self, body: Fields) -> Sequence[str]:
+    async def _prepare(self, body: Fields, scope: Scope) -> Sequence[str]:
         transaction = bodies.read_transaction(body, self._check_url)
         if transaction.model == "saga":
             raise BadRequest("trans_type: a saga is submitted without being prepared")
@@ -73,34 +75,34 @@ class Transactions:
                 "query_prepared is missing: the coordinator asks there whether the sender has committed"
             )
         await self._complete(transaction)
-        await self._coordinator.prepare(transaction)
+        await self._coordinator.prepare(transaction, scope)
         return ()
 
-    async def _submit(self, body: Fields) -> Sequence[str]:
+    async def _submit(self, body: Fields, scope: Scope) -> Sequence[str]:
         if body.text("trans_type") == "workflow":
-            return await self._workflows.submit(body)
+            return await self._workflows.submit(body, scope)
         began_s = self._loop.time()
         transaction = bodies.read_transaction(body, self._check_url)
         await self._complete(transaction)
-        await self._coordinator.submit(transaction)
+        await self._coordinator.submit(transaction, scope)
         if transaction.options.wait_result:
             await self._wait(transaction, self._loop.time() - began_s)
         return probable_mistakes(body, transaction)
 
-    async def _abort(self, body: Fields) -> Sequence[str]:
+    async def _abort(self, body: Fields, scope: Scope) -> Sequence[str]:
         gid, model = bodies.read_gid(body), bodies.read_model(body)
         # An overlong reason must not prevent the abort.
         reason = body.text("rollback_reason")[:REASON_CHARACTERS_MAX]
-        await self._coordinator.abort(gid, model, reason)
+        await self._coordinator.abort(gid, model, reason, scope)
         return ()
 
-    async def _register(self, body: Fields) -> Sequence[str]:
+    async def _register(self, body: Fields, scope: Scope) -> Sequence[str]:
         if body.text("trans_type") == "workflow":
-            return await self._workflows.register(body)
+            return await self._workflows.register(body, scope)
         gid, model = bodies.read_gid(body), bodies.read_model(body)
         if model not in TWO_PHASE:
             raise BadRequest(f"trans_type: branches are registered for tcc and xa, not for {model}")
-        await self._coordinator.register(gid, model, bodies.read_branch(body, model, self._check_url))
+        await self._coordinator.register(gid, model, bodies.read_branch(body, model, self._check_url), scope)
         return ()
 
     async def _complete(self, transaction: Transaction) -> None:
@@ -144,7 +146,7 @@ class Transactions:
 
 def _over_http(operation: Operation) -> Handler:
     async def handle(request: Request) -> Response:
-        warnings = await operation(bodies.read_body(request))
+        warnings = await operation(bodies.read_body(request), request.scope)
         return dtm_answer({"dtm_result": "SUCCESS", "warnings": warnings}) if warnings else SUCCESS
 
     return handle

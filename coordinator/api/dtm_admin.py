@@ -13,17 +13,17 @@ from coordinator.api.dtm import BASE
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route
-from coordinator.api.searches import STATUSES, find_all
+from coordinator.api.rules import Rule
+from coordinator.api.searches import STATUSES, find_unfinished
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Conflict
 from coordinator.participants.protocol import check_query
 from coordinator.storage.queries import Query
 from coordinator.storage.topics import Topic
-from coordinator.transaction import Status, Transaction
+from coordinator.transaction import Transaction
 from kvstore.text.words import plain
 
 PAGE_MAX: Final = 1_000
-UNFINISHED_MAX: Final = 10**9
 TIME_MAX: Final = 10**15
 """In ms since 1970: some 30,000 years."""
 DISTANT_S: Final = 105
@@ -42,18 +42,18 @@ class Admin:
     def routes(self) -> list[Route]:
         read, operate = Role.READ, Role.OPERATE
         return [
-            Route("GET", "/api/ping", None, self.ping),
-            Route("GET", f"{BASE}/version", None, self.version),
-            Route("GET", f"{BASE}/query", read, self.query),
-            Route("GET", f"{BASE}/all", read, self.all),
-            Route("POST", f"{BASE}/forceStop", operate, self.force_stop),
-            Route("POST", f"{BASE}/resetNextCronTime", operate, self.reset_next_cron_time),
-            Route("GET", f"{BASE}/resetCronTime", operate, self.reset_cron_time),
-            Route("GET", f"{BASE}/subscribe", operate, self.subscribe),
-            Route("GET", f"{BASE}/unsubscribe", operate, self.unsubscribe),
-            Route("DELETE", f"{BASE}/topic/{{topic}}", operate, self.delete_topic),
-            Route("GET", f"{BASE}/scanKV", read, self.scan_kv),
-            Route("GET", f"{BASE}/queryKV", read, self.query_kv),
+            Route("GET", "/api/ping", None, Rule.NO_SERVICE, self.ping),
+            Route("GET", f"{BASE}/version", None, Rule.NO_SERVICE, self.version),
+            Route("GET", f"{BASE}/query", read, Rule.IN_HANDLER, self.query),
+            Route("GET", f"{BASE}/all", read, Rule.IN_HANDLER, self.all),
+            Route("POST", f"{BASE}/forceStop", operate, Rule.GID_IN_BODY, self.force_stop),
+            Route("POST", f"{BASE}/resetNextCronTime", operate, Rule.GID_IN_BODY, self.reset_next_cron_time),
+            Route("GET", f"{BASE}/resetCronTime", operate, Rule.IN_HANDLER, self.reset_cron_time),
+            Route("GET", f"{BASE}/subscribe", operate, Rule.WHOLE_CLUSTER, self.subscribe),
+            Route("GET", f"{BASE}/unsubscribe", operate, Rule.WHOLE_CLUSTER, self.unsubscribe),
+            Route("DELETE", f"{BASE}/topic/{{topic}}", operate, Rule.WHOLE_CLUSTER, self.delete_topic),
+            Route("GET", f"{BASE}/scanKV", read, Rule.WHOLE_CLUSTER, self.scan_kv),
+            Route("GET", f"{BASE}/queryKV", read, Rule.WHOLE_CLUSTER, self.query_kv),
         ]
 
     async def ping(self, request: Request) -> Response:
@@ -71,6 +71,7 @@ class Admin:
         transaction = await self._coordinator.get(gid)
         if transaction is None:
             return dtm_answer({"transaction": None, "branches": []})
+        request.scope.check(transaction)
         view = self._view(transaction)
         if transaction.model == "workflow":
             result, steps = await self._coordinator.workflows.dtm.progress(transaction)
@@ -90,6 +91,7 @@ class Admin:
             until_unix_ms=params.number("createTimeEnd", 0, largest=TIME_MAX),
             limit=params.limit(100, PAGE_MAX),
             cursor=params.text("position"),
+            scope=request.scope,
         )
         page = await self._coordinator.find(query)
         found = [self._view(transaction) for transaction in page.transactions]
@@ -114,15 +116,14 @@ class Admin:
         limit = params.limit(100, PAGE_MAX)
         latest = time.time_ns() // 1_000_000 + params.number("timeout", DISTANT_S, largest=TIME_MAX) * 1000
         count = 0
-        for status in (Status.PREPARED, Status.SUBMITTED, Status.ABORTING):
-            async for transaction in find_all(self._coordinator, Query(status=status), UNFINISHED_MAX):
-                if self._coordinator.unix_ms(transaction.due) <= latest:
-                    continue
-                if count == limit:
-                    return dtm_answer({"has_remaining": True, "succeed_count": count})
-                with suppress(Conflict):  # it has just finished
-                    await self._coordinator.retry(transaction.gid, request.caller)
-                    count += 1
+        async for transaction in find_unfinished(self._coordinator, request.scope):
+            if self._coordinator.unix_ms(transaction.due) <= latest:
+                continue
+            if count == limit:
+                return dtm_answer({"has_remaining": True, "succeed_count": count})
+            with suppress(Conflict):  # it has just finished
+                await self._coordinator.retry(transaction.gid, request.caller)
+                count += 1
         return dtm_answer({"has_remaining": False, "succeed_count": count})
 
     # --- topics ---------------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from coordinator.api.messages import Request, Response
 from coordinator.coordinator import Coordinator
 from coordinator.errors import AlreadyDecided, BadRequest, NotFound
 from coordinator.models.workflow import CALLED
+from coordinator.scope import Scope
 from coordinator.storage import digests
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import Branch, CallKey, CallStatus, Status, Transaction
@@ -44,7 +45,7 @@ class DtmWorkflows:
     async def prepare(self, request: Request) -> Response:
         transaction = self._read(bodies.read_body(request))
         with suppress(AlreadyDecided):  # the response carries its outcome
-            await self._coordinator.prepare(transaction)
+            await self._coordinator.prepare(transaction, request.scope)
         known = await self._coordinator.get(transaction.gid)
         if known is None:
             raise NotFound(f"there is no transaction {transaction.gid}")
@@ -96,7 +97,7 @@ class DtmWorkflows:
         transaction.digest = digests.digest(same)
         return transaction
 
-    async def register(self, body: Fields) -> Sequence[str]:
+    async def register(self, body: Fields, scope: Scope) -> Sequence[str]:
         key = CallKey(body.text("branch_id"), body.text("op"))
         if (
             not key.op
@@ -106,16 +107,16 @@ class DtmWorkflows:
             raise BadRequest("op and status are needed; status is succeed or failed")
         now = time.time_ns() // 1_000_000
         outcome = Outcome("step", "", _STATUSES[body.text("status")], body.text("data"), now, now)
-        await self._coordinator.workflows.dtm.note(bodies.read_gid(body), key, outcome)
+        await self._coordinator.workflows.dtm.note(bodies.read_gid(body), key, outcome, scope)
         return ()
 
-    async def submit(self, body: Fields) -> Sequence[str]:
+    async def submit(self, body: Fields, scope: Scope) -> Sequence[str]:
         said = Fields(body.mapping("req_extra"), "req_extra")
         if said.text("status") not in _STATUSES:
             raise BadRequest("req_extra.status must be succeed or failed")
         status = Status(said.text("status"))
         text = said.text("result") if status is Status.SUCCEED else said.text("rollback_reason")
-        await self._coordinator.workflows.dtm.submit(bodies.read_gid(body), status, text)
+        await self._coordinator.workflows.dtm.submit(bodies.read_gid(body), status, text, scope)
         return ()
 
 

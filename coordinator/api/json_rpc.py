@@ -14,7 +14,9 @@ from coordinator.api.dtm import Operation, new_gid
 from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
-from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError
+from coordinator.api.rules import Rule
+from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, Denied
+from coordinator.scope import Scope
 
 _NO_JSON: Final = -32700
 _NO_REQUEST: Final = -32600
@@ -30,7 +32,7 @@ class JsonRpc:
         self._operations = operations
 
     def routes(self) -> list[Route]:
-        return [Route("POST", acks.JSON_RPC, Role.SUBMIT, self.handle)]
+        return [Route("POST", acks.JSON_RPC, Role.SUBMIT, Rule.IN_HANDLER, self.handle)]
 
     async def handle(self, request: Request) -> Response:
         try:
@@ -49,15 +51,17 @@ class JsonRpc:
         if method not in self._operations:
             return _failed(call_id, _NO_METHOD, f"there is no method {method!r}")
         try:
-            return await self._carry_out(call_id, self._operations[method], params)
+            return await self._carry_out(call_id, self._operations[method], params, request.scope)
         except CoordinatorError as error:
+            if isinstance(error, Denied):
+                request.denial = error
             return _refused(call_id, error)
 
-    async def _carry_out(self, call_id: str, operation: Operation, params: Fields) -> Response:
+    async def _carry_out(self, call_id: str, operation: Operation, params: Fields, scope: Scope) -> Response:
         result: dict[str, object] = {}
         failure: CoordinatorError | None = None
         try:
-            if warnings := await operation(params):
+            if warnings := await operation(params, scope):
                 result["warnings"] = warnings
         except (Ongoing, AlreadyDecided) as error:
             failure = error

@@ -11,6 +11,7 @@ from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
+from coordinator.api.rules import Rule
 from coordinator.api.views import Json
 from coordinator.api.workflows import (
     PATIENCE_MS_MAX,
@@ -53,7 +54,10 @@ class LegacyWorkers:
             "event": self.event,
             "renew": self.renew,
         }
-        return [Route("POST", f"/v1/workflows/{name}", Role.SUBMIT, each) for name, each in handlers.items()]
+        return [
+            Route("POST", f"/v1/workflows/{name}", Role.SUBMIT, Rule.SERVICE_IN_BODY, each)
+            for name, each in handlers.items()
+        ]
 
     async def begin(self, request: Request) -> Response:
         body = bodies.read_body(request)

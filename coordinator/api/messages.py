@@ -6,6 +6,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from coordinator.api.fields import Fields
+from coordinator.errors import Denied
 from coordinator.scope import UNBOUND, Scope
 
 JSON: Final = "application/json"
@@ -30,6 +32,12 @@ class Request:
     body: bytes = b""
     scope: Scope = UNBOUND
     """What the sender's token is bound to."""
+    has_token: bool = False
+    """Whether `caller` is the name of a token, and not an address."""
+    denial: Denied | None = None
+    """For the audit log: a refusal that the handler reports in the body, under the status 200."""
+    fields: Fields | None = None
+    """The body, once it has been parsed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,17 +8,20 @@ from urllib.parse import unquote
 
 from coordinator.api.access import Role
 from coordinator.api.messages import Handler, Request
+from coordinator.api.rules import Rule
 from coordinator.errors import CoordinatorError, NotFound
 
 
 class Route(NamedTuple):
-    """A request that the API answers, and the role that it requires."""
+    """A request that the API answers, and who may send it."""
 
     method: str
     path: str
     """{NAME} matches any non-empty segment."""
     role: Role | None
     """None if everybody may send it."""
+    rule: Rule
+    """What a token that is bound to a service may do with it."""
     handler: Handler
 
 

@@ -11,6 +11,7 @@ from coordinator.api.answers import answer
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.routes import Route
+from coordinator.api.rules import Rule
 from coordinator.api.views import Json, rfc3339
 from coordinator.api.workflows import read_limits, read_name
 from coordinator.coordinator import Coordinator
@@ -30,10 +31,13 @@ class Schedules:
 
     def routes(self) -> list[Route]:
         return [
-            Route("POST", "/v1/workflows/schedule", Role.SUBMIT, self.put),
-            Route("POST", "/v1/workflows/unschedule", Role.SUBMIT, self.withdraw),
-            Route("GET", "/v1/schedules", Role.READ, self.show),
-            *(Route("POST", f"{ONE}/{how}", Role.OPERATE, self._changing(how)) for how in CHANGES),
+            Route("POST", "/v1/workflows/schedule", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.put),
+            Route("POST", "/v1/workflows/unschedule", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.withdraw),
+            Route("GET", "/v1/schedules", Role.READ, Rule.IN_HANDLER, self.show),
+            *(
+                Route("POST", f"{ONE}/{how}", Role.OPERATE, Rule.IN_HANDLER, self._changing(how))
+                for how in CHANGES
+            ),
         ]
 
     async def put(self, request: Request) -> Response:
@@ -51,27 +55,27 @@ class Schedules:
             missed,  # type: ignore[arg-type]
             *read_limits(body),
         )
-        await self._schedules.put(_name(body), schedule)
+        await self._schedules.put(_name(body), schedule, request.scope)
         return answer({})
 
     async def withdraw(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        await self._schedules.remove(_name(body), read_name(body, "service"))
+        await self._schedules.remove(_name(body), read_name(body, "service"), scope=request.scope)
         return answer({})
 
-    async def show(self, _: Request) -> Response:
-        found = await self._schedules.all()
+    async def show(self, request: Request) -> Response:
+        found = await self._schedules.all(request.scope)
         return answer({"schedules": [view(name, schedule) for name, schedule in found.items()]})
 
     def _changing(self, how: str) -> Handler:
         async def change(request: Request) -> Response:
             name = request.path_params["name"]
             if how == "pause":
-                await self._schedules.pause(name, request.caller)
+                await self._schedules.pause(name, request.caller, request.scope)
             elif how == "resume":
-                await self._schedules.resume(name)
+                await self._schedules.resume(name, request.scope)
             else:
-                await self._schedules.remove(name)
+                await self._schedules.remove(name, scope=request.scope)
             return await self.show(request)
 
         return change

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Final
@@ -9,6 +10,7 @@ from typing import Final
 from coordinator.api.params import Params
 from coordinator.coordinator import Coordinator
 from coordinator.models import MODELS
+from coordinator.scope import Scope
 from coordinator.storage.queries import Query
 from coordinator.transaction import Status, Transaction
 
@@ -33,7 +35,7 @@ _ORDERS: Final = {"": True, "newest": True, "oldest": False}
 _PAGE_SIZE: Final = 100
 
 
-def read_query(params: Params, *, limit: int, limit_max: int) -> Query:
+def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Query:
     """Parse the filters. `limit` is the default for a request that sets none."""
     return Query(
         gids=params.texts("id"),
@@ -47,6 +49,7 @@ def read_query(params: Params, *, limit: int, limit_max: int) -> Query:
         limit=params.limit(limit, limit_max),
         cursor=params.text("cursor"),
         newest_first=params.choice("order", _ORDERS),
+        scope=scope,
     )
 
 
@@ -60,3 +63,9 @@ async def find_all(coordinator: Coordinator, query: Query, limit: int) -> AsyncI
         if not page.next_cursor:
             return
         query = replace(query, cursor=page.next_cursor)
+
+
+async def find_unfinished(coordinator: Coordinator, scope: Scope) -> AsyncIterator[Transaction]:
+    for status in (Status.PREPARED, Status.SUBMITTED, Status.ABORTING):
+        async for transaction in find_all(coordinator, Query(status=status, scope=scope), sys.maxsize):
+            yield transaction

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator
+from dataclasses import replace
 from typing import Final
 
 from coordinator.api import views
@@ -14,11 +15,13 @@ from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route
-from coordinator.api.searches import FILTERS, find_all, read_query
-from coordinator.coordinator import Coordinator
+from coordinator.api.rules import Rule
+from coordinator.api.searches import FILTERS, find_all, find_unfinished, read_query
+from coordinator.coordinator import Coordinator, State
 from coordinator.errors import BadRequest, NotFound
 from coordinator.participants.protocol import check_query
 from coordinator.repairs import REPAIRS
+from coordinator.scope import Scope
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Transaction
 
@@ -38,20 +41,23 @@ class V1:
     def routes(self) -> list[Route]:
         read, operate = Role.READ, Role.OPERATE
         return [
-            Route("GET", "/v1/transactions", read, self.find),
-            Route("GET", ONE, read, self.show),
-            Route("POST", f"{ONE}/retry", operate, self.retry),
-            Route("POST", f"{ONE}/rollback", operate, self.roll_back),
-            Route("POST", f"{ONE}/stop", operate, self.stop),
-            *(Route("POST", f"{ONE}/{how}", operate, self._repairing(how)) for how in REPAIRS),
-            Route("GET", "/v1/export", read, self.export),
-            Route("GET", "/v1/status", read, self.status),
-            Route("POST", "/v1/resume", operate, self.resume),
+            Route("GET", "/v1/transactions", read, Rule.IN_HANDLER, self.find),
+            Route("GET", ONE, read, Rule.GID_IN_PATH, self.show),
+            Route("POST", f"{ONE}/retry", operate, Rule.GID_IN_PATH, self.retry),
+            Route("POST", f"{ONE}/rollback", operate, Rule.GID_IN_PATH, self.roll_back),
+            Route("POST", f"{ONE}/stop", operate, Rule.GID_IN_PATH, self.stop),
+            *(
+                Route("POST", f"{ONE}/{how}", operate, Rule.GID_IN_PATH, self._repairing(how))
+                for how in REPAIRS
+            ),
+            Route("GET", "/v1/export", read, Rule.IN_HANDLER, self.export),
+            Route("GET", "/v1/status", read, Rule.IN_HANDLER, self.status),
+            Route("POST", "/v1/resume", operate, Rule.WHOLE_CLUSTER, self.resume),
         ]
 
     async def find(self, request: Request) -> Response:
         page = await self._coordinator.find(
-            read_query(Params(request, FILTERS), limit=100, limit_max=PAGE_MAX)
+            read_query(Params(request, FILTERS), request.scope, limit=100, limit_max=PAGE_MAX)
         )
         found = [self._summary(transaction) for transaction in page.transactions]
         return answer({"transactions": found, "next_cursor": page.next_cursor})
@@ -98,7 +104,8 @@ class V1:
 
     async def export(self, request: Request) -> Response:
         """Send each transaction as a line of JSON, as soon as it is found."""
-        lines = self._lines(read_query(Params(request, FILTERS), limit=EXPORT_MAX, limit_max=EXPORT_MAX))
+        query = read_query(Params(request, FILTERS), request.scope, limit=EXPORT_MAX, limit_max=EXPORT_MAX)
+        lines = self._lines(query)
         first = await anext(lines, b"")  # an error before the first line still gets its HTTP status
 
         async def export() -> AsyncGenerator[bytes]:
@@ -113,7 +120,20 @@ class V1:
             yield json.dumps(await self._with_timeline(transaction)).encode() + b"\n"
 
     async def status(self, request: Request) -> Response:
-        return answer(views.state(self._coordinator.state(), self._version))
+        state = await self._state_for(request.scope) if request.scope.service else self._coordinator.state()
+        return answer(views.state(state, self._version))
+
+    async def _state_for(self, scope: Scope) -> State:
+        """Return the state with only a service's transactions, and the participants for which they wait."""
+        coordinator, unfinished, attention, awaited = self._coordinator, 0, 0, {}
+        async for transaction in find_unfinished(coordinator, scope):
+            unfinished += 1
+            attention += bool(coordinator.attention(transaction))
+            if participant := coordinator.waits_for(transaction):
+                awaited[participant.address] = participant
+        return replace(
+            coordinator.state(), unfinished=unfinished, attention=attention, participants=(*awaited.values(),)
+        )
 
     async def resume(self, request: Request) -> Response:
         await self._coordinator.resume(request.caller)

@@ -20,6 +20,7 @@ from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
+from coordinator.api.rules import Rule
 from coordinator.api.views import Json
 from coordinator.api.workflows import (
     PATIENCE_MS_MAX,
@@ -31,7 +32,7 @@ from coordinator.api.workflows import (
     read_start,
 )
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, Conflict, CoordinatorError, Paused, Replaced, Unavailable
+from coordinator.errors import BadRequest, Conflict, CoordinatorError, Denied, Paused, Replaced, Unavailable
 from coordinator.storage import encoding, journals, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.journals import Entry
@@ -60,14 +61,14 @@ class Workers:
 
     def routes(self) -> list[Route]:
         handlers = {"batch": self.batch, "poll": self.poll, "leave": self.leave}
-        return [Route("POST", f"/v1/workflows/{name}", Role.SUBMIT, each) for name, each in handlers.items()]
+        return [
+            Route("POST", f"/v1/workflows/{name}", Role.SUBMIT, Rule.SERVICE_IN_BODY, each)
+            for name, each in handlers.items()
+        ]
 
     async def batch(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        batch, commands = (
-            _Batch(self._coordinator, self._worker(body), request.caller),
-            body.items("commands"),
-        )
+        batch, commands = _Batch(self._coordinator, self._worker(body), request), body.items("commands")
         if len(commands) > COMMANDS_MAX:
             raise BadRequest(f"a batch may have {COMMANDS_MAX} commands")
         if len(commands) == 1:
@@ -114,10 +115,10 @@ def _for_all(outage: CoordinatorError) -> CoordinatorError:
 class _Batch:
     """Runs the commands of one request, concurrently and independently."""
 
-    def __init__(self, coordinator: Coordinator, worker: Worker, caller: str) -> None:
+    def __init__(self, coordinator: Coordinator, worker: Worker, request: Request) -> None:
         self._coordinator = coordinator
         self._flows = coordinator.workflows
-        self._caller = caller
+        self._request = request
         self._worker = worker
         self._bytes_left = ANSWER_BYTES_MAX
         self.outage: CoordinatorError | None = None
@@ -133,6 +134,8 @@ class _Batch:
         except CoordinatorError as error:
             if isinstance(error, Unavailable | Paused):
                 self.outage = error
+            elif isinstance(error, Denied):
+                self._request.denial = error
             return {
                 "is": "error",
                 "status": status_of(error),
@@ -148,7 +151,7 @@ class _Batch:
         if fields.text("parent") not in ("", gid):
             parent = bodies.read_gid(Fields({"gid": fields.text("parent")}, "parent"))
             request = request._replace(run=request.run._replace(parent=parent))
-        return await self._describe(await self._flows.start(self._worker, request))
+        return await self._describe(await self._flows.start(self._worker, request, self._request.scope))
 
     async def claim(self, gid: str, fields: Fields) -> Json:
         return await self._describe(
@@ -158,11 +161,11 @@ class _Batch:
     async def cancel_child(self, gid: str, fields: Fields) -> Json:
         """Roll back a child of the workflow `parent`. The answer is `busy` until the child has ended."""
         parent = fields.text("parent")
-        if not parent or not await self._flows.is_child(gid, parent):
+        if not parent or not await self._flows.is_child(gid, parent, self._worker.service):
             return {"is": "over"}
         with suppress(Conflict):  # it has just ended
             await self._coordinator.roll_back(
-                gid, self._caller, f"its parent {parent} is rolled back", cause="cancelled"
+                gid, self._request.caller, f"its parent {parent} is rolled back", cause="cancelled"
             )
         return {"is": "busy", "trouble": ""}
 
@@ -194,7 +197,7 @@ class _Batch:
     async def history(self, gid: str, fields: Fields) -> Json:
         """Return a page of what a workflow stored before it had a journal: its steps, then its mailbox."""
         kv, offset = self._flows.tools.kv, fields.number("offset", TIME_MAX)
-        await kv.catch_up()
+        await self._flows.of_service(gid, self._worker.service)
         items: list[dict[str, Any]] = [*map(describe_step, await workflows.steps(kv, gid))]
         items += [
             {"kind": "sent", "name": name, "data": data}

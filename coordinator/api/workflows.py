@@ -14,9 +14,10 @@ from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
+from coordinator.api.rules import Rule
 from coordinator.api.views import Json
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest
+from coordinator.errors import BadRequest, Forbidden
 from coordinator.storage import workflows
 from coordinator.storage.workflows import Run, Step
 from coordinator.transaction import Status
@@ -37,22 +38,33 @@ class Workflows:
 
     def routes(self) -> list[Route]:
         return [
-            Route("POST", "/v1/workflows/send", Role.SUBMIT, self.send),
-            Route("POST", "/v1/workflows/cancel", Role.SUBMIT, self.cancel),
+            Route("POST", "/v1/workflows/send", Role.SUBMIT, Rule.IN_HANDLER, self.send),
+            Route("POST", "/v1/workflows/cancel", Role.SUBMIT, Rule.IN_HANDLER, self.cancel),
         ]
 
     async def send(self, request: Request) -> Response:
         body = bodies.read_body(request)
         data = body.text("data").removeprefix("\ufeff") or "null"
         parse(data, "data")
-        await self._coordinator.workflows.send(bodies.read_gid(body), read_event_name(body), data)
+        event = read_event_name(body)
+        await self._coordinator.workflows.send(await self._own_gid(request), event, data)
         return answer({})
 
     async def cancel(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        gid, reason = bodies.read_gid(body), body.text("data")[:REASON_CHARACTERS_MAX]
+        reason, gid = body.text("data")[:REASON_CHARACTERS_MAX], await self._own_gid(request)
         await self._coordinator.roll_back(gid, request.caller, reason, cause="cancelled")
         return answer({})
+
+    async def _own_gid(self, request: Request) -> str:
+        """Return the id in a request, once it is known to be a workflow that the sender may reach. The field
+        `service` is optional here."""
+        body = bodies.read_body(request)
+        gid, own = bodies.read_gid(body), request.scope.service
+        if own and body.text("service") not in ("", own):
+            raise Forbidden(f"the token is bound to the service {own}")
+        await self._coordinator.workflows.of_service(gid, own or body.text("service") or None)
+        return gid
 
 
 def read_name(body: Fields, field: str, characters_max: int = NAME_CHARACTERS_MAX) -> str:

@@ -165,7 +165,7 @@ def _option_fields(options: Options) -> dict[str, Any]:
 
 def encode_request(transaction: Transaction) -> bytes:
     request: dict[str, Any] = {"branches": [*map(branch_fields, transaction.branches)], "listed": True}
-    for name in ("query_prepared", "custom_data", "protocol", "digest"):
+    for name in ("query_prepared", "custom_data", "protocol", "digest", "service"):
         if value := getattr(transaction, name):
             request[name] = value
     return encode(request)
@@ -188,6 +188,8 @@ def encode_tombstone(transaction: Transaction, result: str) -> bytes:
         "stopped": transaction.is_stopped,
         "digest": transaction.digest,
     }
+    if transaction.service:
+        fields["service"] = transaction.service
     if result:
         fields["result"] = result
     return encode(fields)
@@ -267,7 +269,17 @@ def transaction_from(
         owner=state.get("owner", 0),
         last_error=state.get("trouble", ""),
         has_journal=state["v"] == V_JOURNAL,
+        service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
     )
+
+
+def _service_in_call(request: Mapping[str, Any]) -> str:
+    """Return the service of a workflow that release 7a785aa has created; "" for one of DTM's clients."""
+    try:
+        call = decode(request["custom_data"].encode())
+        return str(call["service"]) if "arguments" in call else ""
+    except (ValueError, KeyError, TypeError):
+        return ""
 
 
 def _call_from(fields: Mapping[str, Any]) -> Call:
@@ -316,5 +328,6 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         rollback_reason=fields["reason"],
         is_stopped=_is_stopped(fields),
         digest=fields.get("digest", ""),
+        service=fields.get("service", ""),
         results={WORKFLOW: fields["result"]} if "result" in fields else {},
     )

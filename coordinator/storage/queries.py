@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from coordinator.models import MODELS
+from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, records
 from coordinator.storage.index_cursors import IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
@@ -40,6 +41,8 @@ class Query:
     cursor: str = ""
     """The `next_cursor` of the previous page."""
     newest_first: bool = True
+    scope: Scope = UNBOUND
+    """Only those that the caller may reach. This has no index."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +72,8 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
 
     if query.gids:
         known = [await records.read(kv, gid) for gid in query.gids]
-        return Page([stored.transaction for stored in known if stored is not None], "")
+        named = [stored.transaction for stored in known if stored is not None]
+        return Page([each for each in named if query.scope.reaches(each.service)], "")
     until = query.until_unix_ms or keys.NEWEST_MS
     if query.stuck_s:
         until = min(until, now_unix_ms - query.stuck_s * 1000)
@@ -117,6 +121,7 @@ def _matches(transaction: Transaction, query: Query, attention: Attention) -> bo
     """Check the conditions against the transaction itself, since an index entry may be stale."""
     return (
         query.status in (None, transaction.status)
+        and query.scope.reaches(transaction.service)
         and query.model in ("", transaction.model)
         and (not query.tag or query.tag in transaction.tags)
         and not (query.stuck_s and transaction.status.is_final)

@@ -144,6 +144,7 @@ def new(gid: str, service: str, function: str, arguments: str) -> Transaction:
         created_unix_ms=0,
         custom_data=json.dumps(known),
         tags=(function,),
+        service=service,
     )
     transaction.digest = digests.digest(transaction)
     return transaction

@@ -8,13 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from coordinator.errors import Conflict
+from coordinator.errors import Conflict, Denied
 from coordinator.execution.calls import Tools
+from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Write
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Outcome, Step
 from coordinator.transaction import CallKey, Status, Transaction
+
+
+class NotOfDtm(Conflict, Denied):
+    """The id belongs to another model, or to a worker's workflow. Nothing more is revealed."""
 
 
 class DtmRequests:
@@ -38,11 +43,12 @@ class DtmRequests:
         stored = await self._existing(gid)
         return await workflows.result(kv, stored), await workflows.steps(kv, gid)
 
-    async def note(self, gid: str, key: CallKey, outcome: Outcome) -> None:
+    async def note(self, gid: str, key: CallKey, outcome: Outcome, scope: Scope = UNBOUND) -> None:
         """Store how a step has ended, unless that is known. Raises Conflict."""
         place = workflows.outcome_key(gid, key)
         while True:
-            stored = await self._prepared(gid)
+            stored = await self._workflow(gid, scope)
+            _check_prepared(stored.transaction)
             state = {keys.state_key(gid): stored.revision}
             if await self._write(Write({**state, place: 0}, {place: outcome.encode()})) is not None:
                 return
@@ -52,15 +58,14 @@ class DtmRequests:
                         return
                     raise Conflict(f"{key} of workflow {gid} already has a different outcome")
 
-    async def submit(self, gid: str, status: Status, text: str) -> None:
+    async def submit(self, gid: str, status: Status, text: str, scope: Scope = UNBOUND) -> None:
         """Store how a workflow has ended: `text` is its result, or why it has failed. Raises Conflict."""
         while True:
-            stored = await self._existing(gid)
+            stored = await self._workflow(gid, scope)
             transaction = stored.transaction
-            if transaction.model == "workflow" and transaction.status is status:
+            if transaction.status is status:
                 return
-            stored = await self._prepared(gid)
-            transaction = stored.transaction
+            _check_prepared(transaction)
             transaction.status = status
             transaction.finished_unix_ms = transaction.updated_unix_ms = self._tools.unix_ms()
             if status is Status.SUCCEED:
@@ -71,9 +76,20 @@ class DtmRequests:
                 self._tools.counts.end(transaction)
                 return
 
-    async def _prepared(self, gid: str) -> Stored:
+    async def _workflow(self, gid: str, scope: Scope) -> Stored:
+        """Return a workflow that one of DTM's clients runs or has run."""
         stored = await self._existing(gid)
-        transaction = stored.transaction
-        if transaction.model != "workflow" or transaction.status is not Status.PREPARED:
-            raise Conflict(f"transaction {gid} is a {transaction.model} with the status {transaction.status}")
+        known = stored.transaction
+        scope.check(known)
+        # A tombstone does not say who ran it, but that of a worker's workflow has a service.
+        is_of_worker = (
+            known.service not in ("", scope.service) if stored.was_removed else workflows.call_of(known)
+        )
+        if known.model != "workflow" or is_of_worker:
+            raise NotOfDtm(f"transaction {gid} is not a workflow of DTM's clients")
         return stored
+
+
+def _check_prepared(workflow: Transaction) -> None:
+    if workflow.status is not Status.PREPARED:
+        raise Conflict(f"transaction {workflow.gid} is a workflow with the status {workflow.status}")

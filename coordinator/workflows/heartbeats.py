@@ -91,13 +91,8 @@ class Heartbeats:
         running = known.by_worker.get(worker, {})
         changed = [gid for gid in known.unread if gid in running]
         changed += (gid for gid in own if gid not in running)
-        ended = [gid for gid in awaited if self.is_over_for(worker, gid)]
+        ended = [gid for gid in awaited if known.is_over_for(worker, gid)]
         return News(free, [gid for _, gid in sorted(suspects)[:FREE_MAX]], changed[:CHANGED_MAX], ended)
-
-    def is_over_for(self, worker: str, gid: str) -> bool:
-        """Return whether a worker that waits for a workflow can stop: it has ended, or is halted."""
-        found = self._index.find(gid)
-        return found is None or machine.is_halted_for(found[1], worker)
 
     async def _clean_up(self, service: str) -> None:
         """Delete the mailboxes of ended workflows, and the lease of one worker that is gone."""

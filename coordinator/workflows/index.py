@@ -64,6 +64,11 @@ class Service:
     def has_owner(self, gid: str) -> bool:
         return gid in self.runs and bool(self.runs[gid].process)
 
+    def is_over_for(self, worker: str, gid: str) -> bool:
+        """Return whether a worker can stop waiting for a workflow, and should ask about it: it has ended, is
+        halted, or belongs to another service."""
+        return gid not in self.runs or machine.is_halted_for(self.runs[gid], worker)
+
     def free(self, worker: str, now: int, accepts: Callable[[Run], bool]) -> Iterator[tuple[str, int]]:
         """Yield the workflows that a worker can take over, each with the number of workers it has lost."""
         slots: dict[str, float] = {}

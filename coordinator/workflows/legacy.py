@@ -119,7 +119,7 @@ class LegacyRequests:
                 for name, is_received in mailbox.items()
                 if not is_received
             ],
-            [gid for gid in waits if gid in lost or self._workflows.heartbeats.is_over_for(worker, gid)],
+            [gid for gid in waits if gid in lost or known.is_over_for(worker, gid)],
         )
 
 

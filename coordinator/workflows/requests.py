@@ -6,13 +6,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
+from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced
 from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
-from coordinator.storage import encoding, journals, keys, workflows
+from coordinator.scope import UNBOUND, Scope
+from coordinator.storage import encoding, journals, keys, records, workflows
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Queue, Run
+from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Attempt, Status, Transaction
 from coordinator.workflows import machine
 from coordinator.workflows.dtm import DtmRequests
@@ -24,6 +26,10 @@ from coordinator.workflows.store import NOTHING, NotRunning, Workflow, WorkflowS
 
 MAILBOX_EVENTS_MAX: Final = 100
 """Events that a workflow without a journal has not received yet."""
+
+
+class NotOfService(NotFound, Denied):
+    """The id belongs to another model, or to another service. Nothing more is revealed."""
 
 
 class Worker(NamedTuple):
@@ -75,7 +81,9 @@ class Workflows:
 
     # --- requests of workers --------------------------------------------------------------------------------
 
-    async def start(self, worker: Worker, request: Start) -> Claimed | Ended | Busy | Taken:
+    async def start(
+        self, worker: Worker, request: Start, scope: Scope = UNBOUND
+    ) -> Claimed | Ended | Busy | Taken:
         """Create a workflow unless it exists, and claim it if it is free. Raises IdTaken."""
         transaction, gid = request.transaction, request.transaction.gid
         has_journal = worker.reads_journals and not self.tools.outdated_members()
@@ -84,30 +92,47 @@ class Workflows:
             run = run._replace(process=worker.id, starts=1)
         new = replace(transaction, digest=request.digest) if has_journal and request.digest else transaction
         while await self.tools.kv.get(keys.state_key(gid)) is None:
-            condition = await self._while_running(run.parent)
+            condition = await self._while_running(run.parent, scope)
             if condition is None:  # the parent waits until its journal tells it of the rollback
                 return Busy()
             revision = await self.store.create(new, worker.service, run, condition)
             if revision is not None and run.process:
                 return Claimed(run, new, revision)
             await self.store.catch_up()
-        known = (await self._existing(gid)).transaction
+        stored = await self._existing(gid)
+        known = stored.transaction
         is_same = known.digest in (transaction.digest, request.digest or None)
+        if known.model == "workflow" and is_same and stored.was_removed:
+            # A tombstone of release 7a785aa has no service, but the digest covers it.
+            return Ended(known, await workflows.result(self.tools.kv, stored))
         if known.model == "workflow" and (is_same or known.custom_data == transaction.custom_data):
             return await self.claim(worker, gid, parent=run.parent)
         call, wanted = workflows.call_of(known), workflows.call_of(transaction)
-        if worker.reads_journals and call and wanted and call[:2] == wanted[:2]:
+        if (
+            worker.reads_journals
+            and call
+            and wanted
+            and call[:2] == wanted[:2]
+            and known.service == call.service
+        ):
             return Taken(call.arguments)
         raise IdTaken(f"there is another transaction with the id {gid}: another function, or other arguments")
 
-    async def _while_running(self, parent: str) -> Write | None:
+    async def _while_running(self, parent: str, scope: Scope) -> Write | None:
         """Return the condition for creating a child; None once a rollback has begun, which would miss it."""
-        state = await self.tools.kv.get(keys.state_key(parent)) if parent else None
-        if state is None:
-            return Write({keys.state_key(parent): 0}) if parent else NOTHING
-        if encoding.outcome(state.value).status in (Status.ABORTING, Status.FAILED):
+        if not parent:
+            return NOTHING
+        with TRANSLATING_ERRORS:
+            stored = await records.read(self.tools.kv, parent)
+        if stored is None:
+            return Write({keys.state_key(parent): 0})
+        scope.check_join(stored.transaction)
+        if stored.transaction.model != "workflow":
+            raise Forbidden(f"the parent {parent} is not a workflow")
+        if stored.transaction.status in (Status.ABORTING, Status.FAILED):
             return None
-        return Write({state.key: state.revision})
+        # A tombstone never changes.
+        return NOTHING if stored.was_removed else Write({keys.state_key(parent): stored.revision})
 
     async def claim(
         self, worker: Worker, gid: str, *, takes_suspect: bool = False, parent: str = ""
@@ -205,19 +230,33 @@ class Workflows:
 
     async def _outcome(self, worker: Worker, gid: str) -> Ended | Busy:
         """Return the outcome of a workflow that was not running. Raises NotFound."""
-        stored = await self._existing(gid)
+        stored = await self.of_service(gid, worker.service)
         if stored.transaction.status.is_final:
             return Ended(stored.transaction, await workflows.result(self.tools.kv, stored))
-        call = workflows.call_of(stored.transaction)
-        if call is None or call.service != worker.service:
-            raise NotFound(f"transaction {gid} is not a workflow of {worker.service}")
         return Busy()  # it has just been created
 
-    async def is_child(self, gid: str, parent: str) -> bool:
-        """Return whether a workflow is unfinished, and `parent` was the first that waited for it."""
+    async def of_service(self, gid: str, service: str | None) -> Stored:
+        """Return a workflow of a service, or with None of any. It may be running, finished or removed.
+
+        Raises NotFound, also for any other transaction. Every request about a workflow must pass through
+        here, unless it touches only keys of its own service.
+        """
+        stored = await self._existing(gid)
+        known = stored.transaction
+        is_of_worker = (
+            known.model == "workflow" if stored.was_removed else workflows.call_of(known) is not None
+        )
+        if not is_of_worker or service not in (None, known.service):
+            raise NotOfService(f"transaction {gid} is not a workflow of {service or 'any service'}")
+        return stored
+
+    async def is_child(self, gid: str, parent: str, service: str) -> bool:
+        """Return whether a workflow is unfinished, and `parent` of `service` was the first that waited for
+        it. The child may belong to another service."""
         try:
-            call = workflows.call_of((await self._existing(gid)).transaction)
-            return call is not None and (await self.store.read(call.service, gid)).run.parent == parent
+            await self.of_service(parent, service)
+            child = (await self.of_service(gid, None)).transaction
+            return (await self.store.read(child.service, gid)).run.parent == parent
         except NotFound:
             return False
 

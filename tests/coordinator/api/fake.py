@@ -9,6 +9,7 @@ from coordinator.acks import no_policy
 from coordinator.coordinator import State
 from coordinator.errors import Conflict, NotFound
 from coordinator.participants import Participant
+from coordinator.scope import Scope
 from coordinator.storage.queries import Page, Query
 from coordinator.storage.topics import Topic
 from coordinator.transaction import (
@@ -79,13 +80,13 @@ class FakeCoordinator:
         found.status = status
         return found
 
-    async def prepare(self, transaction: Transaction) -> None:
+    async def prepare(self, transaction: Transaction, scope: Scope) -> None:
         if transaction.gid in self.transactions:
             self._move(transaction.gid, set(), Status.PREPARED)
         else:
             self._save(transaction, Status.PREPARED)
 
-    async def submit(self, transaction: Transaction) -> None:
+    async def submit(self, transaction: Transaction, scope: Scope) -> None:
         if transaction.gid in self.transactions or transaction.model in TWO_PHASE:
             if transaction.branches and transaction.branches != self._find(transaction.gid).branches:
                 raise Conflict(f"there is another transaction {transaction.gid}")
@@ -93,10 +94,10 @@ class FakeCoordinator:
         else:
             self._save(transaction, Status.SUBMITTED)
 
-    async def abort(self, gid: str, model: str, reason: str) -> None:
+    async def abort(self, gid: str, model: str, reason: str, scope: Scope) -> None:
         self._move(gid, {Status.PREPARED}, Status.ABORTING).rollback_reason = reason
 
-    async def register(self, gid: str, model: str, branch: Branch) -> None:
+    async def register(self, gid: str, model: str, branch: Branch, scope: Scope) -> None:
         self._move(gid, set(), Status.PREPARED).branches.append(branch)
 
     async def get(self, gid: str) -> Transaction | None:

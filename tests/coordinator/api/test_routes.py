@@ -6,6 +6,7 @@ import pytest
 
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route, Routes, WrongMethod
+from coordinator.api.rules import Rule
 from coordinator.errors import NotFound
 
 
@@ -13,9 +14,9 @@ async def handler(_: Request) -> Response:
     raise AssertionError
 
 
-LIST = Route("GET", "/list", None, handler)
-SHOW = Route("GET", "/list/{gid}", None, handler)
-STOP = Route("POST", "/list/{gid}/stop", None, handler)
+LIST = Route("GET", "/list", None, Rule.NO_SERVICE, handler)
+SHOW = Route("GET", "/list/{gid}", None, Rule.NO_SERVICE, handler)
+STOP = Route("POST", "/list/{gid}/stop", None, Rule.NO_SERVICE, handler)
 ROUTES = Routes([LIST, SHOW, STOP, LIST._replace(method="POST")])
 
 

@@ -56,6 +56,7 @@ FULL = Transaction(
     is_stopped=True,
     owner=7,
     last_error="t",
+    service="shop",
     redirects={CallKey("01", "action"): "http://c/"},
 )
 """A transaction without any default value."""

@@ -1,0 +1,75 @@
+"""The audit log: refused requests and the actions of operators, each with the name of its token.
+
+It has neither tokens, nor URLs of participants, nor payloads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from contextlib import suppress
+from typing import Final
+
+from coordinator.api import bodies
+from coordinator.api.answers import status_of
+from coordinator.api.messages import Request
+from coordinator.api.params import Params
+from coordinator.errors import BadRequest, CoordinatorError
+from kvstore.printable import printable
+
+logger = logging.getLogger("quorumlog.audit")
+
+REFUSALS_MAX: Final = 20
+"""How many refusals with the same token and status are logged in an interval. The rest are only counted. All
+requests without a valid token share one such limit, so they cannot hide the refusals of a known token."""
+INTERVAL_S: Final = 60.0
+TEXT_CHARACTERS_MAX: Final = 300
+_SUBJECTS: Final = ("topic", "step", "reason")
+"""The parameters of an operator's request that are logged."""
+
+
+class AuditLog:
+    def __init__(self) -> None:
+        self._refusals: Counter[tuple[str, int]] = Counter()
+        """Those of the current interval, by token and status."""
+
+    def refusal(self, request: Request, error: CoordinatorError) -> None:
+        if not self._refusals:
+            asyncio.get_running_loop().call_later(INTERVAL_S, self._end_interval)
+        kind = _token(request), status_of(error)
+        self._refusals[kind] += 1
+        if self._refusals[kind] <= REFUSALS_MAX:
+            logger.warning("refused %s: %d %s", _describe(request), kind[1], _text(str(error)))
+
+    def _end_interval(self) -> None:
+        for (token, status), count in self._refusals.items():
+            if (more := count - REFUSALS_MAX) > 0:
+                logger.warning(
+                    "refused %d more requests with %s in %d s: %d", more, token, INTERVAL_S, status
+                )
+        self._refusals.clear()
+
+    def action(self, request: Request, status: int) -> None:
+        """Log a request that needs the role `operate`, with the status of its response."""
+        params = Params(request)
+        subjects = {name: params.text(name) for name in _SUBJECTS}
+        with suppress(BadRequest):  # most have no body
+            subjects["gid"] = bodies.read_body(request).text("gid")
+        details = "".join(
+            f" {name}={text[:TEXT_CHARACTERS_MAX]!r}" for name, text in subjects.items() if text
+        )
+        logger.warning("operator's request %s: %d%s", _describe(request), status, details)
+
+
+def _describe(request: Request) -> str:
+    sender = request.remote or "this machine"
+    return f"{request.method} {_text(request.path)} from {sender} with {_token(request)}"
+
+
+def _token(request: Request) -> str:
+    return f"the token of {_text(request.caller)}" if request.has_token else "no valid token"
+
+
+def _text(text: str) -> str:
+    return printable(text[:TEXT_CHARACTERS_MAX])
