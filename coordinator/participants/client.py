@@ -16,6 +16,7 @@ from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Target, parse_url
 from coordinator.timeouts import Timeout, Timeouts
 from coordinator.transaction import Result
+from quorumlog.signing import Keys
 
 ANSWER_BYTES_MAX: Final = 64 << 10
 DETAIL_CHARACTERS_MAX: Final = 300
@@ -38,12 +39,15 @@ class Participants:
         find_service: Find = find_none,
         tls: ssl.SSLContext | None = None,
         now: Callable[[], float] = time.monotonic,
+        signing_keys: Callable[[], Keys] = tuple,
     ) -> None:
-        """`tls` replaces the system's certificates for https. `now` measures the duration of calls."""
+        """`tls` replaces the system's certificates for https. `now` measures the duration of calls.
+        `signing_keys` returns the current keys with which they are signed."""
         self._allowed = allowed
         self._services = Services(find_service)
         self._tls = tls
         self._now = now
+        self._signing_keys = signing_keys
         self._connections: Connections | None = None
 
     async def start(self) -> None:
@@ -114,7 +118,7 @@ class Participants:
         """Send the request, follow safe redirects, and return the last response."""
         assert self._connections is not None, "start() was not called"
         for _ in range(REDIRECTS_MAX + 1):
-            message = compose(request, target)
+            message = compose(request, target, self._signing_keys())
             try:
                 addresses = await self._allowed.resolve(target.host, target.port)
             except OSError as error:

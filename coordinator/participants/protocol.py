@@ -21,6 +21,8 @@ from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
 from quorumlog.answers import result_in
 from quorumlog.headers import check_headers
+from quorumlog.http import merged
+from quorumlog.signing import Keys, signature_headers
 
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 """Text that needs no percent-encoding. Most ids match, and matching is cheaper than quoting."""
@@ -100,25 +102,26 @@ def check_query(url: str, call: Mapping[str, str]) -> None:
             )
 
 
-def compose(request: Request, target: Target) -> bytes:
-    """Return the HTTP request for a call. `target` is the parsed URL of the call. Raises ValueError."""
-    path = target.path
-    if is_json_rpc(request.protocol, request.url):
-        body = _json_rpc_call(request, target)
-    else:
-        body = request.payload.encode("utf-8", "surrogateescape")
+def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
+    """Return the HTTP request for a call to `target`, signed with `keys`. Raises ValueError."""
+    path, headers = target.path, request.headers
+    is_rpc = is_json_rpc(request.protocol, request.url)
+    body = _json_rpc_call(request, target) if is_rpc else request.payload.encode("utf-8", "surrogateescape")
+    if keys or not is_rpc:  # JSON-RPC has the ids in its body, but `webhook-id` is made from the query
         call = f"gid={_quote(request.gid)}&"
         call += _call_parameters(request.trans_type, request.branch_id, request.op)
         if not target.query.endswith(call):  # after a redirect, it may be there
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")
+    if keys:
+        headers = merged(headers, signature_headers(keys, method, f"//{target.authority}{path}", {}, body))
     head = (
         f"{method} {path} HTTP/1.1\r\n"
         f"Host: {target.authority}\r\n"
         "Accept-Encoding: identity\r\n"
         f"x-quorumlog-epoch: {request.epoch}\r\n"
         f"x-quorumlog-attempt: {request.attempt}\r\n"
-        f"{_header_lines(request.headers)}{length}\r\n"
+        f"{_header_lines(headers)}{length}\r\n"
     )
     return head.encode() + body
 

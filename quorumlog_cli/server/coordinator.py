@@ -27,6 +27,7 @@ from coordinator.storage.store_kv import StoreKV
 from kvstore import Store
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
+from quorumlog.signing import Keys
 from quorumlog_cli.release import release
 from quorumlog_cli.server import notices
 from quorumlog_cli.server.descriptors import reserved_descriptors
@@ -50,6 +51,7 @@ async def coordinating(
     node: Node,
     store: Store,
     has_space: Callable[[], bool],
+    signing_keys: Callable[[], Keys],
     own_urls: Collection[str],
 ) -> AsyncIterator[Coordinator]:
     """Take part in distributed transactions inside the `async with` block.
@@ -76,7 +78,7 @@ async def coordinating(
         tokens=tokens,
         names=[_host_and_port(url)[0] for url in config.listen_urls],
     )
-    participants = Participants(allowed, find_service=partial(addresses_of, store))
+    participants = Participants(allowed, find_service=partial(addresses_of, store), signing_keys=signing_keys)
     await participants.start()
     tools = Tools(
         kv=StoreKV(store, node),

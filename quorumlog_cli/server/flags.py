@@ -337,6 +337,14 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             is_verbatim=True,
         ),
         Option(
+            "coordinator-signing-secret-file",
+            "",
+            "file with the secret (whsec_...) that signs calls to participants, or with two during a "
+            "rotation. Changes take effect without a restart",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
             "coordinator-notify-file",
             "",
             "file with a line `DURATION TARGET` for each webhook, command or mail address to notify once "
@@ -368,6 +376,7 @@ class CoordinatorConfig:
     listen_urls: tuple[str, ...]
     participant_rules: tuple[str, ...]
     token_file: str
+    signing_secret_file: str
     notify_file: str
     retention_s: int
 
@@ -714,6 +723,7 @@ class _Check:
             listen_urls=urls,
             participant_rules=tuple(split_list(values["participant-allow"])),
             token_file=token_file,
+            signing_secret_file=values["coordinator-signing-secret-file"],
             notify_file=values["coordinator-notify-file"],
             retention_s=self._duration("coordinator-retention"),
         )

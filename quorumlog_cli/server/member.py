@@ -512,6 +512,7 @@ class Member:
     ) -> None:
         """Take part in distributed transactions."""
         from quorumlog_cli.server.coordinator import coordinating  # imported late: it takes 150 ms
+        from quorumlog_cli.server.signing_secrets import signing_keys
 
         config, context = self._config, monitor.context
         running = coordinating(
@@ -520,6 +521,7 @@ class Member:
             node,
             store,
             has_space=lambda: not context.shortages,
+            signing_keys=await stack.enter_async_context(signing_keys(settings.signing_secret_file)),
             own_urls=(
                 *config.listen_client_urls,
                 *config.advertise_client_urls,

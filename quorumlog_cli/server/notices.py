@@ -13,12 +13,10 @@ Webhooks are signed as Standard Webhooks says (version 1.0.0). A command gets th
 from __future__ import annotations
 
 import asyncio
-import hmac
 import json
 import logging
 import shlex
 import time
-from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from email.message import EmailMessage
@@ -31,6 +29,7 @@ from coordinator.alerts import Notice, Recipient
 from kvstore.printable import printable
 from kvstore.text.durations import duration_s
 from kvstore.text.files import decoded
+from quorumlog import webhooks
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -38,7 +37,6 @@ TIMEOUT_S: Final = 10.0
 SENDMAIL: Final = "/usr/sbin/sendmail"
 _GONE: Final = 410
 """The status with which the receiver of a webhook asks not to get this notice again."""
-_SECRET: Final = "whsec_"  # noqa: S105 - how each secret begins
 
 
 def read(path: str) -> list[Recipient]:
@@ -71,14 +69,7 @@ def _check(target: str, secret: str, words: int) -> None:
     if words > 2 + is_webhook:
         raise ValueError("there is something after the recipient; only a webhook has a secret there")
     if secret:
-        _key(secret)
-
-
-def _key(secret: str) -> bytes:
-    try:
-        return b64decode(secret.removeprefix(_SECRET), validate=True)
-    except ValueError:
-        raise ValueError(f"a secret is {_SECRET} and base64") from None
+        webhooks.key_of(secret)
 
 
 async def deliver(recipient: Recipient, notice: Notice) -> bool:
@@ -107,16 +98,9 @@ async def deliver(recipient: Recipient, notice: Notice) -> bool:
 
 async def _post(recipient: Recipient, notice: Notice) -> str:
     """Deliver the notice. Return the error, or "" on success."""
-    body, now = _content(notice), str(int(time.time()))
-    headers = {
-        "Content-Type": "application/json",
-        "webhook-id": notice.notice_id,
-        "webhook-timestamp": now,
-    }
-    if recipient.secret:
-        signed = f"{notice.notice_id}.{now}.{body}".encode()
-        signature = hmac.digest(_key(recipient.secret), signed, "sha256")
-        headers["webhook-signature"] = f"v1,{b64encode(signature).decode()}"
+    body = _content(notice).encode()
+    keys = [webhooks.key_of(recipient.secret)] if recipient.secret else []
+    headers = {"Content-Type": "application/json"} | webhooks.sign(keys, notice.notice_id, body, time.time())
     async with (
         aiohttp.ClientSession() as session,
         session.post(recipient.target, data=body, headers=headers, allow_redirects=False) as answer,

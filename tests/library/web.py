@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, unquote
 
 import django
 from aiohttp import web
@@ -26,6 +26,7 @@ class Request(NamedTuple):
     path: str
     query: str
     body: bytes = b""
+    headers: dict[str, str] | None = None
 
 
 Reply: TypeAlias = tuple[int, str]
@@ -39,7 +40,9 @@ def ask_aiohttp(app: Any, request: Request) -> Reply:
             fresh.router.add_route(route.method, route.resource.canonical, route.handler)
         async with TestClient(TestServer(fresh, port=free_port())) as client:
             url = f"{request.path}?{request.query}"
-            async with client.request(request.method, url, data=request.body) as response:
+            async with client.request(
+                request.method, url, data=request.body, headers=request.headers
+            ) as response:
                 return response.status, await response.text()
 
     return asyncio.run(ask())
@@ -54,8 +57,8 @@ def ask_asgi(app: Any, request: Request, headers: dict[str, str] | None = None) 
     async def send(message: dict[str, Any]) -> None:
         sent.append(message)
 
-    lines = [(name.encode(), value.encode()) for name, value in (headers or {}).items()]
-    scope = {"type": "http", "method": request.method, "path": request.path, "headers": lines}
+    lines = [(name.encode(), value.encode()) for name, value in (headers or request.headers or {}).items()]
+    scope = {"type": "http", "method": request.method, "path": unquote(request.path), "headers": lines}
     try:
         asyncio.run(app(scope | {"query_string": request.query.encode()}, receive, send))
     except Exception:  # which comes after a 500, for the server's log
@@ -66,7 +69,7 @@ def ask_asgi(app: Any, request: Request, headers: dict[str, str] | None = None) 
 
 def ask_flask(app: Any, request: Request) -> Reply:
     url = f"{request.path}?{request.query}"
-    response = app.test_client().open(url, method=request.method, data=request.body)
+    response = app.test_client().open(url, method=request.method, data=request.body, headers=request.headers)
     return response.status_code, response.text
 
 
@@ -93,7 +96,9 @@ def ask_django(urls: Any, request: Request) -> Reply:
     ):
         client = Client(enforce_csrf_checks=True, raise_request_exception=False)
         url = f"{request.path}?{request.query}"
-        response = client.generic(request.method, url, request.body, "application/json")
+        response = client.generic(
+            request.method, url, request.body, "application/json", headers=request.headers
+        )
     return response.status_code, response.text
 
 
@@ -135,12 +140,13 @@ def with_flask(connect: Any, work: Any, request: Request) -> Reply:
 
 
 def without_framework(connect: Any, work: Any, request: Request) -> Reply:
-    query = parse_qs(request.query)
+    query = parse_qs(request.query, keep_blank_values=True)
+    head: Any = {"method": request.method, "path": request.path, "headers": request.headers or {}}
     try:
         if request.path == "/check":
-            response = quorumlog.answer_check_back(connect, query)
+            response = quorumlog.answer_check_back(connect, query, **head)
         else:
-            response = quorumlog.answer_call(connect, work, query, request.body)
+            response = quorumlog.answer_call(connect, work, query, request.body, **head)
     except ZeroDivisionError:
         return 500, ""
     return response.status, response.body

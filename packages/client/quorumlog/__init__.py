@@ -3,6 +3,8 @@
 * To begin one, pass a `Saga`, a `Tcc`, an `Xa` or a `Message` to a `Coordinator`.
 * To take part, decorate a request handler with `flask_participant`, or the same for aiohttp, Django or
   FastAPI. It runs behind a `Barrier`, which makes it idempotent. It raises `Refused` to reject the work.
+* With a secret in QUORUMLOG_SIGNING_SECRET, the library signs its calls and verifies those that it gets.
+  `sign_call` and `verify_call` do the same for your own code.
 * `Workflows` runs durable functions, which resume after a crash.
 * `quorumlog.outbox` is a transactional outbox, and `quorumlog.reservations` has ready-made TCC participants.
 * `quorumlog.tables` has the DDL of the library's tables, for your migrations.
@@ -20,6 +22,7 @@ from .acks import Ack
 from .barrier import Barrier, create_table, forget
 from .errors import (
     NeedsAttention,
+    NotVerified,
     OutcomeUnknown,
     PolicyUnmet,
     Refused,
@@ -47,6 +50,7 @@ from .frameworks import (
 from .initiator import Coordinator, Found, SyncCoordinator, run_sync
 from .outcomes import Outcome, outcomes
 from .responses import Response, answer_call, answer_check_back
+from .signing import sign_call, verify_call
 from .transactions import Message, Saga, Tcc, Xa
 from .values import from_json
 from .workflows import Run, Schedule, SyncRun, SyncWorkflow, SyncWorkflows, Workflow, Workflows
@@ -59,6 +63,7 @@ __all__ = [
     "Found",
     "Message",
     "NeedsAttention",
+    "NotVerified",
     "Outcome",
     "OutcomeUnknown",
     "PolicyUnmet",
@@ -102,7 +107,9 @@ __all__ = [
     "outcomes",
     "reservations",
     "run_sync",
+    "sign_call",
     "tables",
+    "verify_call",
     "xa_branch",
 ]
 

@@ -1,6 +1,7 @@
 """The exceptions of this library. All can be pickled, so they pass through process pools and task queues.
 
-A participant raises `Refused`. Whoever begins a transaction gets a `TransactionError`:
+A participant raises `Refused`, and gets `NotVerified` for a call without a valid signature. Whoever begins a
+transaction gets a `TransactionError`:
 
     TransactionError      will the work be done?   what to do
       Rejected            no                       correct the request: a retry is rejected again
@@ -24,6 +25,13 @@ class Refused(Exception):
     Raise it with the reason, such as `Refused("not enough money")`. The local database transaction is rolled
     back, the coordinator gets status 409 with the reason, and it rolls the distributed transaction back. Any
     other exception counts as transient, and the call is retried.
+    """
+
+
+class NotVerified(Exception):
+    """A participant could not verify the signature of a call. The message says why, and contains no secret.
+
+    Respond with 401 and the message. The call has had no effect, and the coordinator retries it.
     """
 
 

@@ -32,6 +32,7 @@ from .errors import (
 from .headers import check_headers, given_headers
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, ack_field_of, content_of, message_of
+from .signing import Secrets, configured_keys
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
 
@@ -96,6 +97,7 @@ class Coordinator:
         *,
         token: str | None = None,
         timeout_s: float = TIMEOUT_S,
+        signing_secret: Secrets = None,
     ) -> None:
         """Create a client. It connects on first use.
 
@@ -106,10 +108,13 @@ class Coordinator:
                 is set.
             timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
                 node accepts connections, requests fail after five seconds, and later ones fail at once.
+            signing_secret: One or more secrets that sign the calls of `tcc` and `xa` blocks. Defaults to the
+                environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
         Raises:
-            ValueError: A URL is malformed, or `timeout_s` is not positive.
+            ValueError: A URL or a secret is malformed, or `timeout_s` is not positive.
         """
+        self._keys = configured_keys(signing_secret)
         self._nodes = nodes_at(self._io, urls, token, timeout_s)
 
     async def __aenter__(self) -> Self:
@@ -173,7 +178,8 @@ class Coordinator:
                 `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
         transaction = transaction or Tcc()
-        async with self._decided(transaction, Tries(transaction, self._nodes, self.register)) as tries:
+        tries = Tries(transaction, self._nodes, self._keys, self.register)
+        async with self._decided(transaction, tries):
             yield tries
 
     @asynccontextmanager
@@ -198,7 +204,7 @@ class Coordinator:
                 `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
         """
         transaction = transaction or Xa()
-        async with self._decided(transaction, Branches(transaction, self._nodes)) as branches:
+        async with self._decided(transaction, Branches(transaction, self._nodes, self._keys)) as branches:
             yield branches
 
     @asynccontextmanager
@@ -373,6 +379,7 @@ class SyncCoordinator:
         *,
         token: str | None = None,
         timeout_s: float = TIMEOUT_S,
+        signing_secret: Secrets = None,
     ) -> None:
         """Create a client. It connects on first use.
 
@@ -383,11 +390,15 @@ class SyncCoordinator:
                 is set.
             timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
                 node accepts connections, requests fail after five seconds, and later ones fail at once.
+            signing_secret: One or more secrets that sign the calls of `tcc` and `xa` blocks. Defaults to the
+                environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
         Raises:
-            ValueError: A URL is malformed, or `timeout_s` is not positive.
+            ValueError: A URL or a secret is malformed, or `timeout_s` is not positive.
         """
-        self._coordinator = BlockingCoordinator(urls, token=token, timeout_s=timeout_s)
+        self._coordinator = BlockingCoordinator(
+            urls, token=token, timeout_s=timeout_s, signing_secret=signing_secret
+        )
 
     def __enter__(self) -> Self:
         return self

@@ -18,6 +18,7 @@ from .backoff import backoff_s
 from .errors import OutcomeUnknown, Unavailable
 from .http import HttpClient, Reply, merged
 from .io import Io
+from .signing import Keys, signature_headers
 
 ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout of one attempt. A node that waits for a result responds before this that the transaction is
@@ -118,15 +119,17 @@ class Nodes:
         params: Mapping[str, str],
         payload: str,
         timeout_s: float,
+        keys: Keys,
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Call a participant once, without retries. It gets `headers`, and never the coordinator's token."""
+        signature = signature_headers(keys, "POST", url, params, payload.encode())
         return await self._http.request(
             "POST",
             url,
             timeout_s=timeout_s,
             params=params,
-            headers=merged(_JSON, headers or {}),
+            headers=merged(merged(_JSON, headers or {}), signature),
             body=payload,
         )
 

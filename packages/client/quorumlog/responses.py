@@ -9,17 +9,18 @@ The decorators in `quorumlog.frameworks` are thin adapters around these function
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from typing import Annotated, Any, NamedTuple, TypeAlias, get_args, get_origin, overload
 
 from .answers import NEVER_CAME
 from .barrier import Barrier, Json, parameter
 from .databases import AsyncSource, Database, Source, UnstorableText, Work, transact, use
 from .databases.prepared import Unsupported
-from .errors import Refused
+from .errors import NotVerified, Refused
 from .io import run
 from .outcomes import state
 from .reservations import Column
+from .signing import Secrets, needs_verification, verify_call
 from .values import InvalidValue, from_json, is_converted, parameter_types
 from .xa import Branch
 
@@ -44,6 +45,17 @@ class Response(NamedTuple):
     content_type: str = "application/json"
 
 
+class _Unauthorized(Response):
+    """The response to a call that was not verified.
+
+    Awaiting it is optional: only opening the database would show whether the caller expects a coroutine.
+    """
+
+    def __await__(self) -> Generator[None, None, Response]:
+        yield from ()
+        return Response(*self)
+
+
 @overload
 def answer_call(
     connect: AsyncSource,
@@ -52,13 +64,35 @@ def answer_call(
     body: bytes,
     *,
     on_commit: OnCommit = None,
+    method: str = "POST",
+    path: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    signing_secret: Secrets = None,
 ) -> Awaitable[Response]: ...
 @overload
 def answer_call(
-    connect: Source, work: Participant, query: Mapping[str, Any], body: bytes, *, on_commit: OnCommit = None
+    connect: Source,
+    work: Participant,
+    query: Mapping[str, Any],
+    body: bytes,
+    *,
+    on_commit: OnCommit = None,
+    method: str = "POST",
+    path: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    signing_secret: Secrets = None,
 ) -> Response: ...
 def answer_call(
-    connect: Source, work: Participant, query: Mapping[str, Any], body: bytes, *, on_commit: OnCommit = None
+    connect: Source,
+    work: Participant,
+    query: Mapping[str, Any],
+    body: bytes,
+    *,
+    on_commit: OnCommit = None,
+    method: str = "POST",
+    path: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    signing_secret: Secrets = None,
 ) -> Response | Awaitable[Response]:
     """Handle one call to a participant, in a framework for which there is no decorator.
 
@@ -77,15 +111,26 @@ def answer_call(
         body: The body of the request.
         on_commit: Called once this call has committed `work`: not for a duplicate, a refusal or a null
             compensation, and never in an XA transaction. By default there is none.
+        method: The HTTP method of the request, for its signature. Defaults to POST.
+        path: Its percent-decoded path, for its signature. Required if there is a secret.
+        headers: Its headers. Required if there is a secret.
+        signing_secret: One or more secrets with which the call must be signed. Defaults to the environment
+            variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Returns:
         The response to send: 200 with the result of `work`; 409 if the call is refused or the body is not
-        JSON; 400 if the query is invalid, or if the database does not support XA.
+        JSON; 400 if the query is invalid, or if the database does not support XA; 401 if the signature is
+        missing or wrong.
 
     Raises:
         Exception: Anything else that `work` or the database raises. Respond with 500, as frameworks do by
             default, and the coordinator retries.
     """
+    if needs_verification(query, signing_secret):
+        try:
+            query = _verified(method, path, query, headers, body, signing_secret)
+        except NotVerified as error:
+            return unauthorized(error)
 
     def run_work(database: Database) -> Coroutine[Any, Any, Response]:
         return _answer(
@@ -97,10 +142,34 @@ def answer_call(
 
 
 @overload
-def answer_check_back(connect: AsyncSource, query: Mapping[str, Any]) -> Awaitable[Response]: ...
+def answer_check_back(
+    connect: AsyncSource,
+    query: Mapping[str, Any],
+    *,
+    method: str = "GET",
+    path: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    signing_secret: Secrets = None,
+) -> Awaitable[Response]: ...
 @overload
-def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response: ...
-def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | Awaitable[Response]:
+def answer_check_back(
+    connect: Source,
+    query: Mapping[str, Any],
+    *,
+    method: str = "GET",
+    path: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    signing_secret: Secrets = None,
+) -> Response: ...
+def answer_check_back(
+    connect: Source,
+    query: Mapping[str, Any],
+    *,
+    method: str = "GET",
+    path: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    signing_secret: Secrets = None,
+) -> Response | Awaitable[Response]:
     """Handle a check-back: a query for the outcome of a message's local transaction, or of an earlier call.
 
     Args:
@@ -108,12 +177,23 @@ def answer_check_back(connect: Source, query: Mapping[str, Any]) -> Response | A
             sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
             await the result.
         query: The query parameters of the request.
+        method: The HTTP method of the request, for its signature. Defaults to GET.
+        path: Its percent-decoded path, for its signature. Required if there is a secret.
+        headers: Its headers. Required if there is a secret.
+        signing_secret: One or more secrets with which the call must be signed. Defaults to the environment
+            variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Returns:
         The response to send. For a message: 200 if its local transaction committed, and otherwise 409, after
         which it can no longer commit. For another call: 200 with its result if it succeeded, 409 if it was
-        refused or has been compensated, and 404 if it never arrived. 400 if the query is invalid.
+        refused or has been compensated, and 404 if it never arrived. 400 if the query is invalid, and 401 if
+        the signature is missing or wrong.
     """
+    if needs_verification(query, signing_secret):
+        try:
+            query = _verified(method, path, query, headers, b"", signing_secret)
+        except NotVerified as error:
+            return unauthorized(error)
 
     async def answer(database: Database) -> Response:
         try:
@@ -163,6 +243,24 @@ def answer_reservation(
 
     response: Response | Awaitable[Response] = use(connect, answer)
     return response
+
+
+def unauthorized(error: NotVerified) -> Response:
+    """Return the response to a call that was not verified. The coordinator shows its message, and retries."""
+    return _Unauthorized(*_respond(401, {"message": str(error)}))
+
+
+def _verified(
+    method: str,
+    path: str | None,
+    query: Mapping[str, Any],
+    headers: Mapping[str, str] | None,
+    body: bytes,
+    secrets: Secrets,
+) -> Mapping[str, Any]:
+    if path is None or headers is None:
+        raise NotVerified("this service has a signing secret, but its handler does not pass path and headers")
+    return verify_call(method, path, query, headers, body, signing_secret=secrets)
 
 
 async def _answer(

@@ -16,6 +16,7 @@ from .errors import RollingBack
 from .headers import given_headers, redact
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
+from .signing import Keys
 from .transactions import Tcc, Xa, to_payload
 from .values import InvalidValue, from_json
 
@@ -43,9 +44,10 @@ class PendingBranch(NamedTuple):
 class FirstPhase:
     """Numbers the branches of one transaction, and tracks their votes."""
 
-    def __init__(self, transaction: Tcc | Xa, nodes: Nodes) -> None:
+    def __init__(self, transaction: Tcc | Xa, nodes: Nodes, keys: Keys) -> None:
         self._transaction = transaction
         self._nodes = nodes
+        self._keys = keys
         self._headers = given_headers(transaction.branch_headers)
         self._numbers = count(1)
         self.pending: dict[str, PendingBranch] = {}
@@ -63,7 +65,7 @@ class FirstPhase:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
         timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
-        reply = await self._nodes.call(url, params, content, timeout_s, self._headers)
+        reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
         result = verdict(reply.status, reply.text)
         if result != "SUCCESS":
             text = message_of(reply) or f"HTTP {reply.status}"
@@ -85,10 +87,14 @@ class Tries(FirstPhase):
     """The try phase of a TCC transaction. `Coordinator.tcc` yields it."""
 
     def __init__(
-        self, transaction: Tcc, nodes: Nodes, register: Callable[[dict[str, Any]], Awaitable[None]]
+        self,
+        transaction: Tcc,
+        nodes: Nodes,
+        keys: Keys,
+        register: Callable[[dict[str, Any]], Awaitable[None]],
     ) -> None:
         """`register` registers a branch with the coordinator, before its try: that may need a cancel."""
-        super().__init__(transaction, nodes)
+        super().__init__(transaction, nodes, keys)
         self._register = register
 
     async def call(

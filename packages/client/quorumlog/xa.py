@@ -210,13 +210,14 @@ def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None
         connect: The service's database: a function that opens a connection, such as `lambda:
             sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
-        query: The query parameters of the request.
+        query: The query parameters of the request. With signed calls, the result of `verify_call`.
         urls: The base URLs of the coordinator's nodes, separated by commas, for registering the branch.
             Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog
             cluster start`.
 
     Raises:
         ValueError: The query is invalid, or the database could not prepare or finish the transaction.
+        NotVerified: QUORUMLOG_SIGNING_SECRET is set, and `query` is not the result of `verify_call`.
         Refused: On entering the block, if the transaction has been decided already.
         TransactionError: On entering the block, if the branch could not be registered.
     """

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
+from ..signing import Secrets
 from .calls import Answer, Call, check_back, participant, reservations
 from .parameters import Function
 
@@ -17,7 +18,9 @@ if TYPE_CHECKING:
 AiohttpView: TypeAlias = Callable[["aiohttp.web.Request"], Awaitable["aiohttp.web.Response"]]
 
 
-def aiohttp_participant(connect: Source) -> Callable[[Participant], AiohttpView]:
+def aiohttp_participant(
+    connect: Source, *, signing_secret: Secrets = None
+) -> Callable[[Participant], AiohttpView]:
     """Return a decorator that turns a function into the aiohttp handler of a participant.
 
         @routes.post("/take")
@@ -36,15 +39,18 @@ def aiohttp_participant(connect: Source) -> Callable[[Participant], AiohttpView]
             sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`. With an asynchronous one, define the function with `async def`; otherwise
             it runs in a thread.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
             views is written below this decorator instead of above it.
+        ValueError: A secret is empty or malformed.
     """
-    return participant(connect, _view)
+    return participant(connect, signing_secret, _view)
 
 
-def aiohttp_check_back(connect: Source) -> AiohttpView:
+def aiohttp_check_back(connect: Source, *, signing_secret: Secrets = None) -> AiohttpView:
     """Return an aiohttp handler that answers check-backs.
 
     Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
@@ -54,15 +60,24 @@ def aiohttp_check_back(connect: Source) -> AiohttpView:
         connect: The service's database: a function that opens a connection, such as `lambda:
             sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
+        ValueError: A secret is empty or malformed.
     """
-    return check_back(connect, _view)
+    return check_back(connect, signing_secret, _view)
 
 
 def aiohttp_reservations(
-    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+    connect: Source,
+    table: str,
+    *,
+    key: str,
+    column: str,
+    reserved_s: int = RESERVED_S,
+    signing_secret: Secrets = None,
 ) -> AiohttpView:
     """Return an aiohttp handler: a ready-made participant that reserves amounts from a column.
 
@@ -79,15 +94,20 @@ def aiohttp_reservations(
         key: The name of the unique column that identifies a row.
         column: The name of the integer column that holds the available amount.
         reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
-        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+        ValueError: A name is not a plain SQL identifier, `reserved_s` is less than 1, or a secret is empty or
+            malformed.
     """
-    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+    return reservations(
+        connect, Column(table, key=key, column=column, reserved_s=reserved_s), signing_secret, _view
+    )
 
 
-def _view(answer: Answer, connect: Source, function: Function | None = None) -> AiohttpView:
+def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> AiohttpView:
     from aiohttp import web
 
     def read_exception(error: Exception) -> tuple[int, str] | None:
@@ -97,10 +117,11 @@ def _view(answer: Answer, connect: Source, function: Function | None = None) -> 
         call = Call(
             request.query,
             await request.read(),
+            lambda: (request.method, request.path, request.headers),
             lambda function: function.bind({**request.match_info, **named}, unnamed, request),
             read_exception,
         )
-        status, text, content_type = await call.respond_on_loop(answer, connect)
+        status, text, content_type = await call.respond_on_loop(answer, connect, secrets)
         return web.Response(status=status, text=text, content_type=content_type)
 
     return view

@@ -11,10 +11,18 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
 from ..databases import Source, check_source
-from ..errors import Refused
+from ..errors import NotVerified, Refused
 from ..io import BlockingIo, LoopIo, run
 from ..reservations import Column
-from ..responses import Participant, Response, answer_call, answer_check_back, answer_reservation
+from ..responses import (
+    Participant,
+    Response,
+    answer_call,
+    answer_check_back,
+    answer_reservation,
+    unauthorized,
+)
+from ..signing import Secrets, configured_keys, needs_verification, verify_call
 from ..values import result_type
 from .order import check_order
 from .parameters import Function, Roles
@@ -31,6 +39,8 @@ class Call:
 
     query: Mapping[str, Any]
     body: bytes
+    head: Callable[[], tuple[str, str, Mapping[str, str]]]
+    """Returns the method, the decoded path and the headers. Only a service with a secret needs them."""
     bind: Callable[[Function], tuple[Roles, dict[str, Any]]]
     """Returns the roles of a function's parameters, and the values that the framework supplies."""
     read_exception: Callable[[Exception], tuple[int, str] | None] = lambda error: None
@@ -41,15 +51,19 @@ class Call:
     """Whether this call has run the function and committed its changes."""
     _refusal: Exception | None = field(default=None, init=False)
 
-    def respond(self, answer: Answer, connect: Source) -> Response:
+    def respond(self, answer: Answer, connect: Source, secrets: Secrets) -> Response:
         """Answer the call in this thread."""
+        if rejection := self._verify(secrets):
+            return rejection
         return self._checked(run(BlockingIo().call(lambda: answer(self, connect))))
 
-    async def respond_on_loop(self, answer: Answer, connect: Source) -> Response:
+    async def respond_on_loop(self, answer: Answer, connect: Source, secrets: Secrets) -> Response:
         """Answer the call in a thread, so that the event loop does not block.
 
         An XA decision gets its own thread, because all pooled ones may wait for the locks that it releases.
         """
+        if rejection := self._verify(secrets):
+            return rejection
         threads = ThreadPoolExecutor(1) if self.query.get("op") in ("commit", "rollback") else None
         return self._checked(await LoopIo().call(lambda: answer(self, connect), threads))
 
@@ -71,6 +85,16 @@ class Call:
         payload_type = Any if roles.payload is None else function.type_of(roles.payload)
         work.__annotations__ = {"payload": payload_type, "return": result_type(function.work)}
         return answer_call(connect, work, self.query, self.body, on_commit=self._note_commit)
+
+    def _verify(self, secrets: Secrets) -> Response | None:
+        """Verify the call if this service has a secret. Return the response if that fails."""
+        if needs_verification(self.query, secrets):
+            method, path, headers = self.head()
+            try:
+                self.query = verify_call(method, path, self.query, headers, self.body, signing_secret=secrets)
+            except NotVerified as error:
+                return unauthorized(error)
+        return None
 
     @contextmanager
     def _working(self) -> Iterator[None]:
@@ -101,16 +125,16 @@ class Call:
 
 
 def participant(
-    connect: Source, adapt: Callable[[Answer, Source, Function], View]
+    connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets, Function], View]
 ) -> Callable[[Participant], View]:
     """Return the decorator of a participant. `adapt` makes the view of a framework."""
-    check_source(connect)
+    _check(connect, secrets)
 
     def decorate(work: Participant) -> View:
         caller = sys._getframe(1)
         check_order(work, {**caller.f_globals, **caller.f_locals})
         function = Function(work, caller.f_locals)
-        view = adapt(lambda call, connect: call.run(function, connect), connect, function)
+        view = adapt(lambda call, connect: call.run(function, connect), connect, secrets, function)
         # Frameworks need these. `functools.wraps` would also show them the parameters of the function.
         for name in ("__module__", "__name__", "__qualname__", "__doc__"):
             setattr(view, name, getattr(work, name, None) or getattr(view, name))
@@ -122,17 +146,27 @@ def participant(
     return decorate
 
 
-def check_back(connect: Source, adapt: Callable[[Answer, Source], View]) -> View:
+def check_back(connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]) -> View:
     """Return the view that answers check-backs."""
-    check_source(connect)
-    view = adapt(lambda call, connect: answer_check_back(connect, call.query), connect)
+    _check(connect, secrets)
+    view = adapt(lambda call, connect: answer_check_back(connect, call.query), connect, secrets)
     view.__name__ = view.__qualname__ = "check_back"
     return view
 
 
-def reservations(connect: Source, column: Column, adapt: Callable[[Answer, Source], View]) -> View:
+def reservations(
+    connect: Source, column: Column, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]
+) -> View:
     """Return the view that reserves amounts from a column."""
-    check_source(connect)
-    view = adapt(lambda call, connect: answer_reservation(connect, column, call.query, call.body), connect)
+    _check(connect, secrets)
+    view = adapt(
+        lambda call, connect: answer_reservation(connect, column, call.query, call.body), connect, secrets
+    )
     view.__name__ = view.__qualname__ = column.name  # Flask needs a different one for each view
     return view
+
+
+def _check(connect: Source, secrets: Secrets) -> None:
+    """Report a wrong database or a malformed secret when the service starts, and not at its first call."""
+    check_source(connect)
+    configured_keys(secrets)

@@ -57,13 +57,16 @@ class Dependencies:
         self.names = {key: f"_{key}" if key in taken else key for key in _CONTEXT}
         """For each part of the context, the name of the endpoint's parameter."""
 
-    def signature(self) -> inspect.Signature:
-        """Return the signature that FastAPI is to see."""
+    def signature(self, guard: Callable[..., Any] | None) -> inspect.Signature:
+        """Return the signature that FastAPI is to see. If it has dependencies, `guard` is the first."""
         kinds = _CONTEXT | {"request": Request}
         parameters = [
             Parameter(self.names[key], Parameter.KEYWORD_ONLY, annotation=kinds[key]) for key in kinds
         ]
         parameters[0] = parameters[0].replace(kind=Parameter.POSITIONAL_OR_KEYWORD)  # as Starlette passes it
+        if guard is not None and any(_marker(each, "Depends") for each in self._marked):
+            depends = _fastapi("params", "Depends")[0](guard)
+            parameters.append(Parameter("_signature", Parameter.KEYWORD_ONLY, default=depends))
         for each in (*self._marked, *(each.replace(default=None) for each in self._plain)):
             annotation = Any if isinstance(each.annotation, str) else each.annotation
             parameters.append(each.replace(kind=Parameter.KEYWORD_ONLY, annotation=annotation))

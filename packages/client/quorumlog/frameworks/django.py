@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
+from ..signing import Secrets
 from .calls import Answer, Call, check_back, participant, reservations
 from .parameters import Function
 
@@ -17,7 +18,9 @@ if TYPE_CHECKING:
 DjangoView: TypeAlias = Callable[..., "django.http.HttpResponse"]
 
 
-def django_participant(connect: Source) -> Callable[[Participant], DjangoView]:
+def django_participant(
+    connect: Source, *, signing_secret: Secrets = None
+) -> Callable[[Participant], DjangoView]:
     """Return a decorator that turns a function into the Django view of a participant.
 
         @django_participant(django.db.connection)
@@ -35,15 +38,18 @@ def django_participant(connect: Source) -> Callable[[Participant], DjangoView]:
         connect: The service's database, which must be synchronous: `django.db.connection`, or
             `connections[alias]`; a function that opens a connection; or a SQLAlchemy engine or sessionmaker.
             With one of Django's, the function can use models and `transaction.on_commit`.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
             views is written below this decorator instead of above it.
+        ValueError: A secret is empty or malformed.
     """
-    return participant(connect, _view)
+    return participant(connect, signing_secret, _view)
 
 
-def django_check_back(connect: Source) -> DjangoView:
+def django_check_back(connect: Source, *, signing_secret: Secrets = None) -> DjangoView:
     """Return a Django view that answers check-backs.
 
     Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
@@ -52,15 +58,24 @@ def django_check_back(connect: Source) -> DjangoView:
     Args:
         connect: The service's database, which must be synchronous: `django.db.connection`, or
             `connections[alias]`; a function that opens a connection; or a SQLAlchemy engine or sessionmaker.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
+        ValueError: A secret is empty or malformed.
     """
-    return check_back(connect, _view)
+    return check_back(connect, signing_secret, _view)
 
 
 def django_reservations(
-    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+    connect: Source,
+    table: str,
+    *,
+    key: str,
+    column: str,
+    reserved_s: int = RESERVED_S,
+    signing_secret: Secrets = None,
 ) -> DjangoView:
     """Return a Django view: a ready-made participant that reserves amounts from a column.
 
@@ -76,12 +91,17 @@ def django_reservations(
         key: The name of the unique column that identifies a row.
         column: The name of the integer column that holds the available amount.
         reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
-        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+        ValueError: A name is not a plain SQL identifier, `reserved_s` is less than 1, or a secret is empty or
+            malformed.
     """
-    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+    return reservations(
+        connect, Column(table, key=key, column=column, reserved_s=reserved_s), signing_secret, _view
+    )
 
 
 class _AllAliases(set[str]):
@@ -91,7 +111,7 @@ class _AllAliases(set[str]):
         return True
 
 
-def _view(answer: Answer, connect: Source, function: Function | None = None) -> DjangoView:
+def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> DjangoView:
     from django.http import HttpRequest, HttpResponse
     from django.views.decorators.csrf import csrf_exempt
 
@@ -104,8 +124,13 @@ def _view(answer: Answer, connect: Source, function: Function | None = None) -> 
         exempt.update(getattr(function.work, "_non_atomic_requests", ()))
 
     def view(request: HttpRequest, /, *unnamed: Any, **path: Any) -> HttpResponse:
-        call = Call(request.GET, request.body, lambda function: function.bind(path, unnamed, request))
-        status, text, content_type = call.respond(answer, connect)
+        call = Call(
+            request.GET,
+            request.body,
+            lambda: (str(request.method), request.path, request.headers),
+            lambda function: function.bind(path, unnamed, request),
+        )
+        status, text, content_type = call.respond(answer, connect, secrets)
         if status != 200 and request.resolver_match is not None:
             _roll_back_request(exempt)
         return HttpResponse(text, status=status, content_type=content_type)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeAlias
 from urllib.parse import unquote, urlsplit
 
 from ..databases import Source
 from ..databases.prepared import Unsupported
+from ..errors import NotVerified
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
+from ..signing import Secrets, configured_keys, verify_call
 from .calls import Answer, Call, check_back, participant, reservations
 from .parameters import Function
 
@@ -21,7 +23,9 @@ if TYPE_CHECKING:
 FastapiView: TypeAlias = Callable[..., Awaitable["starlette.responses.Response"]]
 
 
-def fastapi_participant(connect: Source) -> Callable[[Participant], FastapiView]:
+def fastapi_participant(
+    connect: Source, *, signing_secret: Secrets = None
+) -> Callable[[Participant], FastapiView]:
     """Return a decorator that turns a function into the FastAPI or Starlette endpoint of a participant.
 
         @app.post("/take")
@@ -42,15 +46,18 @@ def fastapi_participant(connect: Source) -> Callable[[Participant], FastapiView]
             sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`. A dependency that yields a session works too. With an asynchronous one,
             define the function with `async def`; otherwise it runs in a thread.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
             views is written below this decorator instead of above it.
+        ValueError: A secret is empty or malformed.
     """
-    return participant(connect, _view)
+    return participant(connect, signing_secret, _view)
 
 
-def fastapi_check_back(connect: Source) -> FastapiView:
+def fastapi_check_back(connect: Source, *, signing_secret: Secrets = None) -> FastapiView:
     """Return a FastAPI or Starlette endpoint that answers check-backs.
 
     Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
@@ -60,15 +67,24 @@ def fastapi_check_back(connect: Source) -> FastapiView:
         connect: The service's database: a function that opens a connection, such as `lambda:
             sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
             `django.db.connection`.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
+        ValueError: A secret is empty or malformed.
     """
-    return check_back(connect, _view)
+    return check_back(connect, signing_secret, _view)
 
 
 def fastapi_reservations(
-    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+    connect: Source,
+    table: str,
+    *,
+    key: str,
+    column: str,
+    reserved_s: int = RESERVED_S,
+    signing_secret: Secrets = None,
 ) -> FastapiView:
     """Return a FastAPI or Starlette endpoint: a ready-made participant that reserves amounts from a column.
 
@@ -85,15 +101,20 @@ def fastapi_reservations(
         key: The name of the unique column that identifies a row.
         column: The name of the integer column that holds the available amount.
         reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
-        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+        ValueError: A name is not a plain SQL identifier, `reserved_s` is less than 1, or a secret is empty or
+            malformed.
     """
-    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+    return reservations(
+        connect, Column(table, key=key, column=column, reserved_s=reserved_s), signing_secret, _view
+    )
 
 
-def _view(answer: Answer, connect: Source, function: Function | None = None) -> FastapiView:
+def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> FastapiView:
     from starlette.background import BackgroundTasks
     from starlette.responses import Response
 
@@ -120,9 +141,17 @@ def _view(answer: Answer, connect: Source, function: Function | None = None) -> 
                 )
 
         body = await request.body()
-        call = Call(request.query_params, body, lambda _: dependencies.bind(context, solved), _read, attempt)
+        call = Call(
+            request.query_params,
+            body,
+            lambda: _head(request),
+            lambda _: dependencies.bind(context, solved),
+            _read,
+            attempt,
+        )
+        source = _overridden(connect, request)
         try:
-            status, text, content_type = await call.respond_on_loop(answer, _overridden(connect, request))
+            status, text, content_type = await call.respond_on_loop(answer, source, secrets)
         finally:
             if not call.is_committed:
                 del tasks.tasks[earlier:]
@@ -130,8 +159,32 @@ def _view(answer: Answer, connect: Source, function: Function | None = None) -> 
         response.raw_headers += (each for each in prototype.headers.raw if each[0] != b"content-length")
         return response
 
-    view.__signature__ = dependencies.signature()  # type: ignore[attr-defined]
+    guard = _guard(secrets) if configured_keys(secrets) else None
+    view.__signature__ = dependencies.signature(guard)  # type: ignore[attr-defined]
     return view
+
+
+def _head(request: starlette.requests.Request) -> tuple[str, str, Mapping[str, str]]:
+    """The path is the one that was routed. `request.url` is built from the header Host, too."""
+    return request.method, request.scope["path"], request.headers
+
+
+def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
+    """Return a dependency that verifies a call, so that no other one runs for a forged call."""
+    from starlette.exceptions import HTTPException
+    from starlette.requests import Request
+
+    async def verify(request: Request) -> None:
+        method, path, headers = _head(request)
+        try:
+            verify_call(
+                method, path, request.query_params, headers, await request.body(), signing_secret=secrets
+            )
+        except NotVerified as error:
+            raise HTTPException(401, str(error)) from None
+
+    verify.__annotations__["request"] = Request  # FastAPI cannot resolve the name of a local import
+    return verify
 
 
 def _read(error: Exception) -> tuple[int, str] | None:

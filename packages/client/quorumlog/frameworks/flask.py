@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
+from ..signing import Secrets
 from .calls import Answer, Call, check_back, participant, reservations
 from .order import warn_of_guards
 from .parameters import Function
@@ -18,7 +19,9 @@ if TYPE_CHECKING:
 FlaskView: TypeAlias = Callable[..., "flask.Response"]
 
 
-def flask_participant(connect: Source) -> Callable[[Participant], FlaskView]:
+def flask_participant(
+    connect: Source, *, signing_secret: Secrets = None
+) -> Callable[[Participant], FlaskView]:
     """Return a decorator that turns a function into the Flask view of a participant.
 
         @app.post("/take")
@@ -36,15 +39,18 @@ def flask_participant(connect: Source) -> Callable[[Participant], FlaskView]:
         connect: The service's database, which must be synchronous: a function that opens a connection, such
             as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
             `django.db.connection`.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
             views is written below this decorator instead of above it.
+        ValueError: A secret is empty or malformed.
     """
-    return participant(connect, _view)
+    return participant(connect, signing_secret, _view)
 
 
-def flask_check_back(connect: Source) -> FlaskView:
+def flask_check_back(connect: Source, *, signing_secret: Secrets = None) -> FlaskView:
     """Return a Flask view that answers check-backs.
 
     Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
@@ -54,15 +60,24 @@ def flask_check_back(connect: Source) -> FlaskView:
         connect: The service's database, which must be synchronous: a function that opens a connection, such
             as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
             `django.db.connection`.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
+        ValueError: A secret is empty or malformed.
     """
-    return check_back(connect, _view)
+    return check_back(connect, signing_secret, _view)
 
 
 def flask_reservations(
-    connect: Source, table: str, *, key: str, column: str, reserved_s: int = RESERVED_S
+    connect: Source,
+    table: str,
+    *,
+    key: str,
+    column: str,
+    reserved_s: int = RESERVED_S,
+    signing_secret: Secrets = None,
 ) -> FlaskView:
     """Return a Flask view: a ready-made participant that reserves amounts from a column.
 
@@ -79,15 +94,20 @@ def flask_reservations(
         key: The name of the unique column that identifies a row.
         column: The name of the integer column that holds the available amount.
         reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
+        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
-        ValueError: A name is not a plain SQL identifier, or `reserved_s` is less than 1.
+        ValueError: A name is not a plain SQL identifier, `reserved_s` is less than 1, or a secret is empty or
+            malformed.
     """
-    return reservations(connect, Column(table, key=key, column=column, reserved_s=reserved_s), _view)
+    return reservations(
+        connect, Column(table, key=key, column=column, reserved_s=reserved_s), signing_secret, _view
+    )
 
 
-def _view(answer: Answer, connect: Source, function: Function | None = None) -> FlaskView:
+def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> FlaskView:
     import flask
     from werkzeug.exceptions import HTTPException
 
@@ -101,10 +121,14 @@ def _view(answer: Answer, connect: Source, function: Function | None = None) -> 
             return error.response.status_code, error.response.get_data().decode(errors="replace")
         return error.get_response().status_code, str(error.description)
 
+    def head() -> tuple[str, str, dict[str, str]]:
+        request = flask.request
+        return request.method, request.root_path + request.path, dict(request.headers)
+
     def view(*unnamed: Any, **path: Any) -> flask.Response:
         query, body = flask.request.args, flask.request.get_data()
-        call = Call(query, body, lambda function: function.bind(path, unnamed), read_exception)
-        status, text, content_type = call.respond(answer, connect)
+        call = Call(query, body, head, lambda function: function.bind(path, unnamed), read_exception)
+        status, text, content_type = call.respond(answer, connect, secrets)
         return flask.Response(text, status, content_type=content_type)
 
     return view

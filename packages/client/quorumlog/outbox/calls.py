@@ -7,6 +7,7 @@ from typing import Final
 from ..answers import verdict
 from ..http import HttpClient, merged
 from ..nodes import message_of
+from ..signing import signature_headers
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
 from .resolving import ResolvingIo
@@ -28,13 +29,16 @@ class Calls:
 
     async def deliver(self, message: Message) -> AttemptResult:
         method, url, branch_id, op = _call(message)
+        params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
+        body = "" if method == "GET" else message.payload
+        signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
         reply = await self._http.request(
             method,
             url,
             timeout_s=self._timeout_s,
-            params={"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op},
-            headers=merged(_JSON, self._credentials.headers_for(url)),
-            body="" if method == "GET" else message.payload,
+            params=params,
+            headers=merged(merged(_JSON, self._credentials.headers_for(url)), signature),
+            body=body,
         )
         result = verdict(reply.status, reply.text)
         if result == "SUCCESS":

@@ -35,6 +35,7 @@ examples:
 
 A relay takes its settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and QUORUMLOG_RABBITMQ
 name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers for consumers: {"URL": {"NAME": "VALUE"}}.
+QUORUMLOG_SIGNING_SECRET signs its HTTP calls.
 """
 
 

@@ -1,4 +1,4 @@
-"""The headers, such as `Authorization`, that a relay sends to particular HTTP destinations."""
+"""How a relay authenticates: with signatures, and with headers such as `Authorization` for some URLs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 from ..headers import check_headers, redact
 from ..http import split_url
+from ..signing import Secrets, configured_keys
 
 VARIABLE: Final = "QUORUMLOG_OUTBOX_HEADERS"
 
@@ -23,8 +24,9 @@ _DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")
 class Credentials:
     """Chooses the headers for a URL, and keeps their values out of error texts."""
 
-    def __init__(self, headers: Headers | None) -> None:
+    def __init__(self, headers: Headers | None, signing_secret: Secrets = None) -> None:
         """None reads them from the environment. Raises ValueError, whose text quotes none of them."""
+        self.signing_keys = configured_keys(signing_secret)
         given = _from_environment() if headers is None else headers
         if not _is_mapping_of(given, Mapping) or not all(
             _is_mapping_of(each, str) for each in given.values()

@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 from ..databases import Source, check_source, use
 from ..io import DaemonThread, LoopIo
 from ..loops import start_loop
+from ..signing import Secrets
 from .credentials import Credentials, Headers
 from .delivery import Brokers, Delivery
 from .poller import Poller
@@ -42,6 +43,7 @@ class Relay:
         kafka: str | Mapping[str, Any] | None = None,
         rabbitmq: str | None = None,
         headers: Headers | None = None,
+        signing_secret: Secrets = None,
         timeout_s: float = 10.0,
         poll_s: float = 1.0,
         keep_s: float = KEEP_S,
@@ -60,21 +62,23 @@ class Relay:
             headers: HTTP headers by URL prefix, such as `{"https://stock.example": {"Authorization": ...}}`.
                 Deliveries, check-backs and compensations get those of the longest prefix that matches. They
                 are never stored or logged. Defaults to the same as JSON in QUORUMLOG_OUTBOX_HEADERS.
+            signing_secret: One or more secrets that sign all HTTP calls. Defaults to the environment variable
+                QUORUMLOG_SIGNING_SECRET, if it is set.
             timeout_s: The timeout of one attempt in seconds. Defaults to 10.
             poll_s: Seconds between polls for new messages. Defaults to 1.
             keep_s: Seconds for which finished messages stay in the table. Defaults to a week.
 
         Raises:
             TypeError: `connect` is not a database, or is a single open connection.
-            ValueError: `timeout_s` or `poll_s` is not positive, `keep_s` is negative, or `headers` is
-                malformed.
+            ValueError: `timeout_s` or `poll_s` is not positive, `keep_s` is negative, or `headers` or a
+                secret is malformed.
         """
         check_source(connect)
         if timeout_s <= 0 or poll_s <= 0 or keep_s < 0:
             raise ValueError("timeout_s and poll_s must be more than 0, and keep_s at least 0")
         self._connect = connect
         self._brokers = Brokers(coordinator, kafka, rabbitmq)
-        self._credentials = Credentials(headers)
+        self._credentials = Credentials(headers, signing_secret)
         self._timeout_s = timeout_s
         self._poll_s = poll_s
         self._keep_s = keep_s

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from ..http import Reply
 from ..responses import Response
+from ..signing import VerifiedQuery
 from ..workflows.branches import Branch
 from ..workflows.children import CALLER
 from .io_loop import IoLoop
@@ -21,7 +22,8 @@ from .io_loop import IoLoop
 Result = TypeVar("Result")
 
 Service: TypeAlias = Callable[[Mapping[str, str], bytes], Response | Awaitable[Response]]
-"""Takes the query and the body of a call, such as `functools.partial(answer_call, connect, work)`."""
+"""Takes the query and the body of a call, such as `functools.partial(answer_call, connect, work)`. The query
+counts as verified, since the call never leaves this process."""
 
 BEGAN_UNIX_S: Final = 1_700_000_000.0
 
@@ -115,7 +117,7 @@ class SimulatedWorld:
     async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
         if url not in self._services:
             self._give_up(f"nobody answers at {url}: name it in `services`")
-        answer = self._services[url](params, payload.encode())
+        answer = self._services[url](VerifiedQuery(params), payload.encode())
         response = await answer if inspect.isawaitable(answer) else answer
         return Reply(response.status, response.body)
 

@@ -318,9 +318,11 @@ class SyncWorkflows:
                 take its workflows over. Defaults to 5, and must be at least 2.
             attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
+            signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
+                variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
         Raises:
-            ValueError: `patience_s` is less than 2.
+            ValueError: `patience_s` is less than 2, or a secret is malformed.
         """
         self._flows = Workflows(*args, **kwargs)
         """Holds the registered functions, and is never started: each process runs a copy."""

@@ -13,6 +13,7 @@ from ..acks import Ack, read_ack
 from ..errors import Rejected, RolledBack, Stopped
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
+from ..signing import Secrets, configured_keys
 from ..values import result_type, signature_of, to_json
 from .arguments import HasFunction, decode_result, encode_arguments
 from .children import current_caller
@@ -215,6 +216,7 @@ class Workflows:
         token: str | None = None,
         patience_s: float = PATIENCE_S,
         attempts_max: int = ATTEMPTS_MAX,
+        signing_secret: Secrets = None,
     ) -> None:
         """Configure a worker. It connects when its `async with` block is entered.
 
@@ -229,9 +231,11 @@ class Workflows:
                 take its workflows over. Defaults to 5, and must be at least 2.
             attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
+            signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
+                variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
         Raises:
-            ValueError: `patience_s` is less than 2.
+            ValueError: `patience_s` is less than 2, or a secret is malformed.
         """
         if patience_s < 2 * HEARTBEAT_INTERVAL_S:
             raise ValueError(
@@ -240,6 +244,8 @@ class Workflows:
         self._functions: dict[str, Callable[..., Awaitable[Any]]] = {}
         self._settings = Settings(name, self._functions, patience_s, attempts_max, home=urls)
         self._urls, self._token = urls, token
+        configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
+        self._secrets = signing_secret
         self._worker: Worker | None = None
         self._transport: Transport | None = None
         self._end = asyncio.Lock()
@@ -291,7 +297,7 @@ class Workflows:
 
     def anew(self, running_max: int) -> Workflows:
         """Internal: return a new worker with the same functions, which runs up to `running_max` at a time."""
-        flows = Workflows(self._settings.service, self._urls, token=self._token)
+        flows = Workflows(self._settings.service, self._urls, token=self._token, signing_secret=self._secrets)
         flows._functions, flows._settings = self._functions, self._settings._replace(running_max=running_max)
         return flows
 
@@ -303,8 +309,9 @@ class Workflows:
         return self._worker
 
     async def __aenter__(self) -> Self:
+        keys = configured_keys(self._secrets)
         transport = HttpTransport(self._urls, self._token, self._settings.patience_s)
-        await self.open(transport, RealWorld(nodes_at(LoopIo(), self._urls, self._token, TIMEOUT_S)))
+        await self.open(transport, RealWorld(nodes_at(LoopIo(), self._urls, self._token, TIMEOUT_S), keys))
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from ..http import Reply
 from ..nodes import Nodes
+from ..signing import Keys
 from .steps import StepThreads
 
 Result = TypeVar("Result")
@@ -44,8 +45,9 @@ class World(Protocol):
 class RealWorld:
     """The `World` of a worker on this process's event loop."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: Nodes, keys: Keys = ()) -> None:
         self._nodes = nodes
+        self._keys = keys
         self.threads = StepThreads()
 
     def unix_ms(self) -> int:
@@ -68,7 +70,7 @@ class RealWorld:
         return await asyncio.shield(asyncio.wrap_future(thread))
 
     async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
-        return await self._nodes.call(url, params, payload, POST_TIMEOUT_S)
+        return await self._nodes.call(url, params, payload, POST_TIMEOUT_S, self._keys)
 
     def stop_steps(self) -> None:
         self.threads.close()

@@ -1,0 +1,214 @@
+"""Signs calls to participants, and verifies them. docs/signed-calls.md is the specification.
+
+Standard Webhooks signs an id, a timestamp and the body. But what a call means is in its URL: the transaction,
+the branch and the operation are query parameters, and the path selects the work. So the id is made of two
+digests, which the receiver computes again from the request:
+
+    call_<digest of the method and all query parameters>_<digest of the path>
+
+The path has its own digest because a proxy may rewrite it. All attempts of a call have the same id.
+
+Whatever acts on a query asks `needs_verification` first. So a service that has a secret in its environment
+cannot skip the verification by mistake.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from hashlib import sha256
+from typing import Any, Final, TypeAlias
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from . import webhooks
+from .errors import NotVerified
+
+SECRET_VARIABLE: Final = "QUORUMLOG_SIGNING_SECRET"  # noqa: S105 - the name of the variable
+MODE_VARIABLE: Final = "QUORUMLOG_SIGNING_MODE"
+PREFIX_VARIABLE: Final = "QUORUMLOG_SIGNING_PATH_PREFIX"
+
+KEY_BYTES_MIN: Final = 24
+"""The minimum of Standard Webhooks. Whoever sees one call can try to guess the key offline."""
+SECRETS_MAX: Final = 8
+"""A rotation needs two. Each adds a signature to every call."""
+
+Secrets: TypeAlias = str | Sequence[str] | None
+"""One or more secrets, as a list or separated by commas or white space. None stands for those in the
+environment variable, if it is set."""
+
+Keys: TypeAlias = tuple[bytes, ...]
+"""Decoded secrets. If there are none, calls are neither signed nor verified."""
+
+logger = logging.getLogger("quorumlog.signing")
+
+
+class VerifiedQuery(dict[str, Any]):
+    """The query parameters of a call that has passed verification. A repeated one has a list of values."""
+
+
+# Secrets ----------------------------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=16)
+def parse_secrets(text: str) -> Keys:
+    """Decode at least one secret, and skip comments. Raises ValueError, whose message quotes no secret."""
+    secrets = re.sub(r"#.*|,", " ", text).split()
+    if not 1 <= len(secrets) <= SECRETS_MAX:
+        raise ValueError(f"it must have 1 to {SECRETS_MAX} secrets, and has {len(secrets)}")
+    keys = tuple(map(webhooks.key_of, secrets))
+    if min(map(len, keys)) < KEY_BYTES_MIN:
+        raise ValueError(f"a secret must have at least {KEY_BYTES_MIN} random bytes")
+    return keys
+
+
+def configured_keys(secrets: Secrets) -> Keys:
+    """Return the keys of an argument `signing_secret`. Raises ValueError, also for an empty secret."""
+    source = "signing_secret"
+    if secrets is None:
+        source, secrets = SECRET_VARIABLE, os.environ.get(SECRET_VARIABLE)
+        if secrets is None:
+            return ()
+    try:
+        return parse_secrets(secrets if isinstance(secrets, str) else "\n".join(secrets))
+    except TypeError:
+        raise ValueError(f"{source} must be a string, or a list of strings") from None
+    except ValueError as error:
+        raise ValueError(f"{source} is invalid: {error}") from None
+
+
+def _required_keys(secrets: Secrets) -> Keys:
+    if keys := configured_keys(secrets):
+        return keys
+    raise ValueError(f"there is no signing secret: pass signing_secret, or set {SECRET_VARIABLE}")
+
+
+# Sending ----------------------------------------------------------------------------------------------------
+
+
+def sign_call(method: str, url: str, body: bytes, *, signing_secret: Secrets = None) -> dict[str, str]:
+    """Return the headers that sign a call to a participant, for a request that you send yourself.
+
+    They are valid for five minutes, so sign each attempt anew.
+
+    Args:
+        method: The HTTP method, such as "POST".
+        url: The URL as it is sent, with all query parameters. Its scheme and host may be left out.
+        body: The body, exactly as it is sent.
+        signing_secret: One or more secrets. Defaults to the environment variable QUORUMLOG_SIGNING_SECRET.
+
+    Raises:
+        ValueError: There is no secret, or one is malformed.
+    """
+    return signature_headers(_required_keys(signing_secret), method, url, {}, body)
+
+
+def signature_headers(
+    keys: Keys, method: str, url: str, params: Mapping[str, str], body: bytes
+) -> dict[str, str]:
+    """Return the headers that sign a request to `url`, with `params` added to it; none without keys."""
+    if not keys:
+        return {}
+    parts = urlsplit(url)
+    pairs = [*parse_qsl(parts.query, keep_blank_values=True), *params.items()]
+    call_id = f"call_{_query_digest(method, pairs)}_{_path_digest(unquote(parts.path))}"
+    return webhooks.sign(keys, call_id, body, time.time())
+
+
+def _query_digest(method: str, pairs: Iterable[tuple[str, str]]) -> str:
+    """The values of a repeated name keep their order, because frameworks take the first or the last."""
+    ordered = sorted(pairs, key=lambda pair: pair[0])
+    return _digest([method.upper(), *(text for pair in ordered for text in pair)])
+
+
+def _path_digest(path: str) -> str:
+    """Extra slashes do not count, because frameworks and proxies add and remove them."""
+    return _digest(filter(None, path.split("/")))
+
+
+def _digest(texts: Iterable[str]) -> str:
+    """Hash the texts as netstrings, so that no other list has the same digest."""
+    fields = (text.encode(errors="surrogatepass") for text in texts)
+    return sha256(b"".join(b"%d:%b," % (len(field), field) for field in fields)).hexdigest()
+
+
+# Receiving --------------------------------------------------------------------------------------------------
+
+
+def verify_call(
+    method: str,
+    path: str,
+    query: Mapping[str, Any],
+    headers: Mapping[str, str],
+    body: bytes,
+    *,
+    signing_secret: Secrets = None,
+) -> Mapping[str, Any]:
+    """Verify the signature of a call, in a request handler that has none of this library's decorators.
+
+        query = verify_call(request.method, request.path, request.args, request.headers, request.get_data())
+        Barrier.from_query(query).call(connect, work)
+
+    Args:
+        method: The HTTP method of the request.
+        path: Its percent-decoded path, without the query.
+        query: All its query parameters: your framework's mapping, or the result of `urllib.parse.parse_qs`
+            with `keep_blank_values=True`.
+        headers: Its headers.
+        body: Its body, exactly as it arrived.
+        signing_secret: One or more secrets. Defaults to the environment variable QUORUMLOG_SIGNING_SECRET.
+
+    Returns:
+        The query, marked as verified. While QUORUMLOG_SIGNING_SECRET is set, `Barrier.from_query` and
+        `xa_branch` accept no other.
+
+    Raises:
+        NotVerified: The signature is missing, wrong or too old, or this service has no valid secret. Respond
+            with 401 and the message.
+    """
+    try:
+        keys = _required_keys(signing_secret)
+    except ValueError as error:
+        raise NotVerified(f"this service cannot verify calls: {error}") from None
+    if isinstance(query, VerifiedQuery):
+        return query
+    values = {name: query_values(query, name) for name in query}
+    try:
+        call_id = webhooks.verify(keys, headers, body, time.time())
+        _check_id(call_id, method, path, [(name, each) for name in values for each in values[name]])
+    except NotVerified as error:
+        if os.environ.get(MODE_VARIABLE, "").strip() != "warn":
+            raise
+        logger.warning("accepted a call only because %s is warn: %s", MODE_VARIABLE, error)
+    return VerifiedQuery({name: each[0] if len(each) == 1 else each for name, each in values.items()})
+
+
+def _check_id(call_id: str, method: str, path: str, pairs: Iterable[tuple[str, str]]) -> None:
+    """Raise NotVerified unless a signed id belongs to this request."""
+    signed_query, _, signed_path = call_id.rpartition("_")
+    if signed_query != f"call_{_query_digest(method, pairs)}":
+        raise NotVerified("the call was signed for another method or other query parameters")
+    prefix = os.environ.get(PREFIX_VARIABLE, "").strip()
+    if prefix != "*" and signed_path not in map(_path_digest, (path, f"{prefix}/{path}")):
+        raise NotVerified(
+            f"the call was signed for another path. If a proxy rewrites paths, set {PREFIX_VARIABLE} in this"
+            " service"
+        )
+
+
+def needs_verification(query: Mapping[str, Any], secrets: Secrets = None) -> bool:
+    """Return whether this service has a secret, valid or not, and has not verified `query`.
+
+    The environment is read for each call, since a service may load it after its views are defined.
+    """
+    return (secrets is not None or SECRET_VARIABLE in os.environ) and not isinstance(query, VerifiedQuery)
+
+
+def query_values(query: Mapping[str, Any], name: str) -> list[str]:
+    """Return all values of a parameter, from the query mapping of any framework."""
+    get_all = getattr(query, "getall", None) or getattr(query, "getlist", None)
+    found = get_all(name) if get_all is not None and name in query else query.get(name, ())
+    return [found] if isinstance(found, str) else [*found]
