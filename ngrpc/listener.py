@@ -19,7 +19,10 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
+
+from ngrpc.handshake import Handshake, is_plaintext, turn_away
 
 logger = logging.getLogger(__name__)
 
@@ -52,8 +55,15 @@ class Listener:
         make_room: Callable[[], None] = lambda: None,
         tls: ssl.SSLContext | None = None,
         handshake_timeout_s: float | None = None,
+        handshakes_max: float = math.inf,
+        plaintext_reply: bytes = b"",
     ) -> None:
-        """`make_room` is called for each new connection when most descriptors are in use."""
+        """`make_room` is called for each new connection when most descriptors are in use.
+
+        With `handshakes_max` TLS handshakes in progress, a new one ends the oldest, so that silent clients
+        cannot lock others out. With `plaintext_reply`, refused clients are told why: by this reply if they
+        speak no TLS, and otherwise by a TLS alert.
+        """
         self._loop = asyncio.get_running_loop()
         self._listening = listening
         self._make_protocol = make_protocol
@@ -62,9 +72,12 @@ class Listener:
         self._make_room = make_room
         self._tls = tls
         self._handshake_timeout_s = handshake_timeout_s if tls else None
+        self._handshakes_max = handshakes_max if tls else math.inf
+        self._plaintext_reply = plaintext_reply if tls else b""
         name = listening.getsockname()
         self._name = name if isinstance(name, str) else f"{name[0]}:{name[1]}"
-        self._beginning: set[asyncio.Task[None]] = set()
+        self._beginning: dict[asyncio.Task[None], None] = {}
+        """The tasks that set connections up, the oldest first."""
         self._resuming: asyncio.TimerHandle | None = None
         self._warned_s: dict[str, float] = {}
         listening.setblocking(False)
@@ -81,6 +94,9 @@ class Listener:
             self._resuming.cancel()
         self._loop.remove_reader(self._listening)
         self._listening.close()
+        if self._plaintext_reply:  # refused clients may linger
+            for task in self._beginning:
+                self._loop.call_soon(task.cancel)
 
     def _listen(self) -> None:
         self._resuming = None
@@ -117,23 +133,37 @@ class Listener:
             )
         accepted.setblocking(False)
         task = self._loop.create_task(self._begin(accepted))
-        self._beginning.add(task)
-        task.add_done_callback(self._beginning.discard)
+        self._beginning[task] = None
+        task.add_done_callback(lambda _: self._beginning.pop(task, None))
+        if len(self._beginning) > self._handshakes_max:
+            oldest = next(iter(self._beginning))
+            del self._beginning[oldest]
+            self._loop.call_soon(oldest.cancel)  # once it has started, so that it closes its socket
+            if self._should_log("handshakes"):
+                logger.warning("too many TLS handshakes are in progress on %s: ending the oldest", self._name)
 
     async def _begin(self, accepted: socket.socket) -> None:
-        with contextlib.suppress(OSError):  # clients may disconnect at any time
-            name = accepted.getpeername()
+        with contextlib.suppress(OSError):  # clients may disconnect at any time, or time out
+            with contextlib.ExitStack() as unless_passed_on:
+                unless_passed_on.callback(accepted.close)
+                refused = partial(self._warn_of_refusal, accepted.getpeername())
+                tls = self._tls
+                if tls and self._plaintext_reply:
+                    async with asyncio.timeout(self._handshake_timeout_s):
+                        if await is_plaintext(accepted):
+                            refused("it does not speak TLS, but this port is https")
+                            await turn_away(accepted, self._plaintext_reply)
+                            return
+                    tls = Handshake.of(tls, lambda error: refused(_reason_of(error)))
+                unless_passed_on.pop_all()
             try:
                 await self._loop.connect_accepted_socket(
-                    self._make_protocol,
-                    accepted,
-                    ssl=self._tls,
-                    ssl_handshake_timeout=self._handshake_timeout_s,
+                    self._make_protocol, accepted, ssl=tls, ssl_handshake_timeout=self._handshake_timeout_s
                 )
             except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
                 pass
             except ssl.SSLError as error:
-                self._warn_of_refusal(name, _reason_of(error))
+                refused(_reason_of(error))
 
     def _warn_of_shortage(self, text: str) -> None:
         if self._should_log(text):

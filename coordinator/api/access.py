@@ -73,12 +73,13 @@ class Access:
             raise Forbidden("a page of another site may not change anything here")
         if self._needs_token:
             _check_role(token, role)
-        elif self._is_own(headers.get("host", "")):
+        elif request.is_tls or self._is_own(headers.get("host", "")):
             request.caller = request.remote or "this machine"
         else:
             # A page can give its own host name the address 127.0.0.1 (DNS rebinding). The browser then
             # treats this server as the site of the page, which may read all answers. The name in this
             # header reveals that. If tokens are required it does not matter: the page has none.
+            # Nor does it with TLS: the certificate is not valid for the page's name.
             raise Forbidden("the Host header has neither an address nor a name that this server was given")
         return request.caller
 

@@ -38,6 +38,7 @@ class Request:
     """For the audit log: a refusal that the handler reports in the body, under the status 200."""
     fields: Fields | None = None
     """The body, once it has been parsed."""
+    is_tls: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ A request is admitted or refused by its headers alone. The body of a refused req
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
@@ -42,6 +43,11 @@ BODY_S_MAX: Final = 10.0
 REFUSED_BODY_S_MAX: Final = 10.0
 """How long to keep discarding the body of a refused request. Closing at once would reset the connection, and
 the client could lose the response."""
+
+HANDSHAKE_S_MAX: Final = 10.0
+"""How long a client may take to begin a TLS handshake, and again to finish it."""
+HANDSHAKES_MAX: Final = 1_024
+"""The most TLS handshakes in progress on a port. Each holds a descriptor and buffers."""
 
 _CHUNK_BYTES_MAX: Final = 8
 """The overhead of a chunk with a single byte."""
@@ -87,6 +93,7 @@ class _Connection(asyncio.Protocol):
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
         self._remote = ""
+        self._is_tls = False
         self._deadline: tuple[float, Callable[[], None]] | None = None
         """The deadline for the client's next data, and what to call when it passes."""
         self._timer: asyncio.TimerHandle | None = None
@@ -150,6 +157,7 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._remote = (transport.get_extra_info("peername") or ("",))[0]
+        self._is_tls = transport.get_extra_info("ssl_object") is not None
         self._server.connections.add(self)
         self._set_deadline(IDLE_CONNECTION_S_MAX, self._abort)
 
@@ -225,6 +233,7 @@ class _Connection(asyncio.Protocol):
         url = httptools.parse_url(self._url)
         path, query = (url.path or b"/").decode(), (url.query or b"").decode()
         request = Request(parser.get_method().decode(), path, query, headers, self._remote, version)
+        request.is_tls = self._is_tls
         self._request, self._deadline = request, None
         try:
             self._handler = self._server.begin(request)
@@ -351,6 +360,14 @@ class _Connection(asyncio.Protocol):
             return
         if is_chunked and self._transport is not None:
             self._transport.write(b"0\r\n\r\n")
+
+
+def plaintext_refusal() -> bytes:
+    """Return the response to plain HTTP on a TLS port. It has the fields of both APIs' errors."""
+    text = "this port speaks TLS: use https:// instead of http://"
+    body = json.dumps({"message": text, "error": text, "applied": "no", "retry": False})
+    head = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nConnection: close"
+    return f"HTTP/1.1 400 Bad Request\r\n{head}\r\n\r\n{body}".encode()
 
 
 async def _respond(request: Request, handler: Handler) -> Response:

@@ -36,14 +36,10 @@ class Addresses:
         """Holds True if a peer URL is https, and False if one is http."""
         self.warnings: list[str] = []
 
-    def plain(self, what: str, text: str) -> tuple[str, ...]:
-        """Parse URLs that can only be http."""
-        return self._parsed(what, text, may_be_https=False)
-
     # For clients and monitors --------------------------------------------------------------------------
 
     def client_listen(self) -> tuple[str, ...]:
-        urls = self._listen("listen-client-urls", self._client_urls)
+        urls = self._listen("listen-client-urls", self._parsed)
         asks_clients = bool(self._values["trusted-ca-file"])
         self._check_loopback(
             "listen-client-urls",
@@ -53,11 +49,11 @@ class Addresses:
         return urls
 
     def client_advertised(self, listen: tuple[str, ...]) -> tuple[str, ...]:
-        return self._advertised("advertise-client-urls", "listen-client-urls", listen, self._client_urls)
+        return self._advertised("advertise-client-urls", "listen-client-urls", listen, self._parsed)
 
     def metrics_listen(self) -> tuple[str, ...]:
         """These may be beyond loopback: they give no access to data."""
-        return self._client_urls("--listen-metrics-urls", self._values["listen-metrics-urls"])
+        return self._parsed("--listen-metrics-urls", self._values["listen-metrics-urls"])
 
     def client_tls(self, urls: Sequence[str], *, asks_clients: bool) -> TlsFiles | None:
         """Return the files for https URLs; None if there are no such URLs.
@@ -76,6 +72,34 @@ class Addresses:
             plain = ", ".join(url for url in urls if not is_https(url))
             self.warnings.append(f"no TLS at {plain}: certificates apply only to https URLs")
         return files if secure else None
+
+    def coordinator_listen(self, text: str) -> tuple[tuple[str, ...], TlsFiles | None]:
+        """Return the coordinator's URLs, and the files for those with https; None if there are no such URLs.
+
+        Beyond loopback, clients must authenticate: with a token or with a certificate.
+        """
+        values, urls = self._values, self._parsed("--listen-coordinator-urls", text)
+        authorities = values["coordinator-trusted-ca-file"] or values["trusted-ca-file"]
+        files = TlsFiles(
+            values["cert-file"], values["key-file"], "" if authorities == "none" else authorities
+        )
+        secure = [url for url in urls if is_https(url)]
+        if secure and not (files.certificate and files.key):
+            self._faults.append(f"{secure[0]} needs --cert-file and --key-file")
+        if not secure and values["coordinator-trusted-ca-file"] not in ("", "none"):
+            self._faults.append("--coordinator-trusted-ca-file needs https in --listen-coordinator-urls")
+        for url in urls:
+            if self._is_insecure or is_loopback(url) or (url in secure and files.authorities):
+                continue
+            if not values["coordinator-token-file"]:
+                self._faults.append(
+                    f"--listen-coordinator-urls {url} is not on loopback: without --coordinator-token-file, "
+                    "or https with client certificates, whoever reaches this address could start and stop "
+                    "transactions (--insecure allows that)"
+                )
+            elif url not in secure:
+                self.warnings.append(f"no TLS at {url}: the coordinator's tokens travel unencrypted")
+        return urls, files if secure else None
 
     # For members. Their URLs are kept as http: TLS must change neither ids nor comparisons --------------
 
@@ -145,23 +169,20 @@ class Addresses:
 
     # Parts ---------------------------------------------------------------------------------------------
 
-    def _parsed(self, what: str, text: str, *, may_be_https: bool) -> tuple[str, ...]:
+    def _parsed(self, what: str, text: str) -> tuple[str, ...]:
         """Return URLs in the form SCHEME://host:port, which ids and comparisons use."""
         urls = []
         for part in split_list(text):
             try:
-                address = address_of(part, may_be_https=may_be_https)
+                address = address_of(part, may_be_https=True)
             except ValueError as error:
                 self._faults.append(f"{what}: {error}")
             else:
                 urls.append(f"{'https' if is_https(part) else 'http'}://{address}")
         return tuple(urls)
 
-    def _client_urls(self, what: str, text: str) -> tuple[str, ...]:
-        return self._parsed(what, text, may_be_https=True)
-
     def _peer_urls(self, what: str, text: str) -> tuple[str, ...]:
-        urls = self._parsed(what, text, may_be_https=True)
+        urls = self._parsed(what, text)
         self._is_peer_https.update(map(is_https, urls))
         return tuple(f"http://{address_of(url, may_be_https=True)}" for url in urls)
 

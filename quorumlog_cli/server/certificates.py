@@ -12,6 +12,8 @@ def check_certificates(config: ServeConfig) -> None:
     try:
         if config.client_tls is not None:
             ngrpc.server_credentials(*config.client_tls)
+        if config.coordinator is not None and config.coordinator.tls is not None:
+            ngrpc.server_credentials(*config.coordinator.tls)
         transport_options(config)
     except OSError as error:
         raise ConfigError([f"{error.filename}: {error.strerror}"]) from error

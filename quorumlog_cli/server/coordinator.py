@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
@@ -16,7 +17,7 @@ from urllib.parse import urlsplit
 from coordinator.alerts import Alerts
 from coordinator.api import Settings, build_server, read_tokens
 from coordinator.api.access import Token
-from coordinator.api.server import Server
+from coordinator.api.server import HANDSHAKE_S_MAX, HANDSHAKES_MAX, Server, plaintext_refusal
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
@@ -27,9 +28,11 @@ from coordinator.storage.store_kv import StoreKV
 from kvstore import Store
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
+from ngrpc.tls import server_credentials
 from quorumlog.signing import Keys
 from quorumlog_cli.release import release
 from quorumlog_cli.server import notices
+from quorumlog_cli.server.addresses import is_https
 from quorumlog_cli.server.descriptors import reserved_descriptors
 from quorumlog_cli.server.flags import CoordinatorConfig
 from quorumlog_cli.server.reloading import ReloadedFile
@@ -107,7 +110,7 @@ async def coordinating(
         alerts = Alerts(tools.kv, coordinator, recipients, notices.deliver, tools.unix_ms)
         background.append(asyncio.create_task(alerts.run()))
     try:
-        async with coordinator.running(), _listening(config.listen_urls, build_server(coordinator, settings)):
+        async with coordinator.running(), _listening(config, build_server(coordinator, settings)):
             yield coordinator
     finally:
         for task in background:
@@ -172,8 +175,12 @@ def _host_and_port(url: str) -> tuple[str, int]:
 
 
 @asynccontextmanager
-async def _listening(urls: Iterable[str], server: Server) -> AsyncIterator[None]:
-    listening = [asyncio.create_task(_listen(server, url)) for url in urls]
+async def _listening(config: CoordinatorConfig, server: Server) -> AsyncIterator[None]:
+    tls = None if config.tls is None else server_credentials(*config.tls)
+    listening = [
+        asyncio.create_task(_listen(server, url, tls if is_https(url) else None))
+        for url in config.listen_urls
+    ]
     try:
         yield
     finally:
@@ -183,7 +190,7 @@ async def _listening(urls: Iterable[str], server: Server) -> AsyncIterator[None]
         await server.close(SHUTDOWN_S)
 
 
-async def _listen(server: Server, url: str) -> None:
+async def _listen(server: Server, url: str, tls: ssl.SSLContext | None) -> None:
     """Listen on a port until cancelled. If it is taken, wait until it is free.
 
     Linux also uses DTM's port for outgoing connections. One of them may occupy it for a while, which must
@@ -192,7 +199,7 @@ async def _listen(server: Server, url: str) -> None:
     is_logged = False
     while True:
         try:
-            sockets = listening_sockets(address_of(url), reuses_port=False)
+            sockets = listening_sockets(address_of(url, may_be_https=True), reuses_port=False)
             break
         except OSError as error:
             if not is_logged:
@@ -202,7 +209,16 @@ async def _listen(server: Server, url: str) -> None:
             is_logged = True
             await asyncio.sleep(LISTEN_RETRY_S)
     listeners = [
-        Listener(listening, server, spare_descriptors=reserved_descriptors()) for listening in sockets
+        Listener(
+            listening,
+            server,
+            spare_descriptors=reserved_descriptors(),
+            tls=tls,
+            handshake_timeout_s=HANDSHAKE_S_MAX,
+            handshakes_max=HANDSHAKES_MAX,
+            plaintext_reply=plaintext_refusal(),
+        )
+        for listening in sockets
     ]
     logger.info("takes requests for transactions on %s", url)
     try:

@@ -24,7 +24,7 @@ from kvstore.text.words import plain, split_list, split_pair
 from quorumlog_cli.commands.typos import did_you_mean
 from quorumlog_cli.environment import ENV_PREFIX, given, plain_setting, stray_part, unknown_variables
 from quorumlog_cli.ids import cluster_id
-from quorumlog_cli.server.addresses import Addresses, TlsFiles, is_loopback
+from quorumlog_cli.server.addresses import Addresses, TlsFiles
 from raft import NO_NODE, ConfigError, DataDirectory, InitialMember, NodeId
 
 CLIENT_PORT: Final = 2379
@@ -318,9 +318,17 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "listen-coordinator-urls",
             "",
             "where this member serves the coordinator's HTTP API, which is compatible with the transaction "
-            "manager DTM; `none` disables the coordinator (default: http://localhost:36789 if clients are "
-            "served at port 2379, otherwise none)",
+            "manager DTM. https URLs use --cert-file and --key-file; `none` disables the coordinator "
+            "(default: http://localhost:36789 if clients are served at port 2379, otherwise none)",
             "URLS",
+        ),
+        Option(
+            "coordinator-trusted-ca-file",
+            "",
+            "CA certificates: at the coordinator's https URLs, accept only clients with a certificate signed "
+            "by one of them; `none` asks for no certificate (default: --trusted-ca-file)",
+            "PATH",
+            is_verbatim=True,
         ),
         Option(
             "participant-allow",
@@ -374,6 +382,8 @@ class CoordinatorConfig:
     """Settings of distributed transactions."""
 
     listen_urls: tuple[str, ...]
+    tls: TlsFiles | None
+    """None if no URL is https."""
     participant_rules: tuple[str, ...]
     token_file: str
     signing_secret_file: str
@@ -658,7 +668,7 @@ class _Check:
             unreplicated_bytes_max=unreplicated_bytes,
             unreplicated_ms_max=unreplicated_ms,
             is_fault_injection_enabled=self._switch("enable-fault-injection"),
-            coordinator=self._coordinator(addresses, listen_client, is_insecure),
+            coordinator=self._coordinator(addresses, listen_client),
             log_level=self._choice("log-level", LOG_LEVELS),
             warnings=tuple(addresses.warnings),
         )
@@ -697,9 +707,7 @@ class _Check:
             self._faults.append(f"--{name} {self._values[name]!r}: {wanted}")
         return choice
 
-    def _coordinator(
-        self, addresses: Addresses, listen_client: tuple[str, ...], is_insecure: bool
-    ) -> CoordinatorConfig | None:
+    def _coordinator(self, addresses: Addresses, listen_client: tuple[str, ...]) -> CoordinatorConfig | None:
         values = self._values
         given = values["listen-coordinator-urls"]
         if not given and not any(url.endswith(f":{CLIENT_PORT}") for url in listen_client):
@@ -712,15 +720,10 @@ class _Check:
         if given.lower() == "none":
             return None
         token_file = values["coordinator-token-file"]
-        urls = addresses.plain("--listen-coordinator-urls", given or f"http://localhost:{COORDINATOR_PORT}")
-        for url in urls:
-            if not token_file and not is_insecure and not is_loopback(url):
-                self._faults.append(
-                    f"--listen-coordinator-urls {url} is not on loopback: without --coordinator-token-file "
-                    "whoever reaches this address could start and stop transactions (--insecure allows that)"
-                )
+        urls, tls = addresses.coordinator_listen(given or f"http://localhost:{COORDINATOR_PORT}")
         return CoordinatorConfig(
             listen_urls=urls,
+            tls=tls,
             participant_rules=tuple(split_list(values["participant-allow"])),
             token_file=token_file,
             signing_secret_file=values["coordinator-signing-secret-file"],

@@ -327,7 +327,7 @@ def test_mistakes_are_explained(run: Run, fake: FakeCoordinator) -> None:
     assert_one_line(run("show", "", at=fake), 2, "not a valid transaction id")
     assert_one_line(run("list", "--since", "yesterday", at=fake), 2, "give e.g. 2h (ago)")
     assert_one_line(run("list", "--stuck", "5", at=fake), 2, "has no unit")
-    for bad in ("https://127.0.0.1", "http://a:b", "http://u:p@h", "http://h/path", ",", "ftp://h"):
+    for bad in ("http://a:b", "http://u:p%0A@h", "http://h/path", ",", "ftp://h"):
         assert_one_line(run("list", at=bad), 2)
     with refusing_endpoint() as dead:
         assert_one_line(

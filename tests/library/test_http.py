@@ -166,7 +166,7 @@ async def test_https_needs_a_certificate_that_the_system_trusts(
     tls.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
     async with Server(OK).running(tls) as url:
         refused = await send(url)
-        assert (refused.status, refused.was_sent, "certificate verify failed" in refused.text) == (
+        assert (refused.status, refused.was_sent, "certificate is not trusted" in refused.text) == (
             0,
             False,
             True,

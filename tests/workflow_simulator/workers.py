@@ -7,6 +7,7 @@ from contextvars import copy_context
 from coordinator.testing.cluster import UNIX_MS
 from quorumlog import OutcomeUnknown, Unavailable
 from quorumlog.http import Reply
+from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
 from quorumlog.workflows.connection import HttpTransport
 from quorumlog.workflows.execution import Execution
@@ -54,7 +55,7 @@ class WorkerProcess(Process):
         simulation = self.simulation
         while not self.is_open:
             urls = [f"http://{name}" for name in simulation.node_names]
-            transport = HttpTransport(simulation.random.sample(urls, len(urls)), "", PATIENCE_S)
+            transport = HttpTransport(simulation.random.sample(urls, len(urls)), "", PATIENCE_S, TlsFiles())
             for nodes in (transport._requests, transport._heartbeats):
                 nodes._http = nodes._io = Network(self)
             try:

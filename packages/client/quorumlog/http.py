@@ -12,6 +12,7 @@ from urllib.parse import SplitResult, quote, urlencode, urlsplit
 import h11
 
 from .io import Io, Stream
+from .tls import ClientTls, handshake_failure
 
 CONNECT_TIMEOUT_S: Final = 2.0
 ANSWER_BYTES_MAX: Final = 16 << 20
@@ -33,6 +34,8 @@ class Reply(NamedTuple):
     """Whether the request may have had an effect."""
     is_unreachable: bool = False
     """Whether no connection to the server could be established."""
+    is_tls_failure: bool = False
+    """Whether that is because TLS is misconfigured, so that a retry would fail as well."""
 
 
 class _Connection:
@@ -77,8 +80,10 @@ class _Connection:
 class HttpClient:
     """A pool of connections to any number of servers. It does not follow redirects. Close it after use."""
 
-    def __init__(self, io: Io) -> None:
+    def __init__(self, io: Io, tls: ClientTls | None = None) -> None:
+        """Without `tls`, it trusts the system's certificate authorities, and presents no certificate."""
         self._io = io
+        self._tls = tls
         self._idle: dict[tuple[str, str, int], list[_Connection]] = {}
 
     async def close(self) -> None:
@@ -116,7 +121,7 @@ class HttpClient:
         self, server: tuple[str, str, int], message: h11.Request, body: bytes, deadline: float
     ) -> Reply:
         """Send a request on a pooled or new connection, and return the response or the error."""
-        was_sent = False
+        was_sent = is_retry = False
         try:
             while True:
                 connection, is_new = await self._take(server, deadline)
@@ -128,6 +133,7 @@ class HttpClient:
                     # Retry only if the server had closed an idle connection without reading the request.
                     if is_new or connection.has_answered or isinstance(error, TimeoutError):
                         raise
+                    is_retry = True
                     continue
                 except BaseException:
                     await connection.stream.close()
@@ -137,6 +143,8 @@ class HttpClient:
         except TimeoutError:
             return Reply(0, "no answer in time", was_sent, is_unreachable=not was_sent)
         except (OSError, h11.RemoteProtocolError) as error:
+            if failure := handshake_failure(error):
+                return Reply(0, failure, is_retry, is_unreachable=not is_retry, is_tls_failure=True)
             return Reply(0, str(error) or type(error).__name__, was_sent, is_unreachable=not was_sent)
 
     async def _take(self, server: tuple[str, str, int], deadline: float) -> tuple[_Connection, bool]:
@@ -151,7 +159,9 @@ class HttpClient:
                 await connection.stream.close()
         scheme, host, port = server
         until = min(deadline, self._io.now() + CONNECT_TIMEOUT_S)
-        tls = _trusted() if scheme == "https" else None
+        tls = None
+        if scheme == "https":
+            tls = _trusted() if self._tls is None else self._tls.context()
         return _Connection(await self._io.connect(host, port, tls, until), owner), True
 
     async def _keep(self, server: tuple[str, str, int], connection: _Connection) -> None:

@@ -33,6 +33,7 @@ from .headers import check_headers, given_headers
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, ack_field_of, content_of, message_of
 from .signing import Secrets, configured_keys
+from .tls import ClientTls, File, TlsFiles
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
 
@@ -47,6 +48,7 @@ TIMEOUT_S: Final = 30.0
 _DECISION: Final = re.compile(r"current status '(\w+)'(?: \((.*)\))?, transaction \S+ cannot be", re.S)
 """How older nodes respond to a request for a transaction that has been rolled back. Newer ones also send the
 fields `status` and `rollback_reason`."""
+_BASE_URL: Final = re.compile(r"https?://(\[[^\]/@]+\]|[^\s\[\]/:@?#]+)(:\d*)?", re.I)
 _GOES_BACK: Final = {"aborting": RollingBack, "failed": RolledBack}
 
 logger = logging.getLogger("quorumlog.client")
@@ -96,6 +98,9 @@ class Coordinator:
         urls: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
+        cacert: File = None,
+        cert: File = None,
+        key: File = None,
         timeout_s: float = TIMEOUT_S,
         signing_secret: Secrets = None,
     ) -> None:
@@ -106,16 +111,21 @@ class Coordinator:
                 environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
             token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
                 is set.
+            cacert: For https: a PEM file with the CA of the nodes' certificates. Defaults to the system's CAs
+                or those of SSL_CERT_FILE, and the file in the environment variable QUORUMLOG_CACERT.
+            cert, key: PEM files with a client certificate and its private key, if the nodes require one.
+                Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
             timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
                 node accepts connections, requests fail after five seconds, and later ones fail at once.
             signing_secret: One or more secrets that sign the calls of `tcc` and `xa` blocks. Defaults to the
                 environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
         Raises:
-            ValueError: A URL or a secret is malformed, or `timeout_s` is not positive.
+            ValueError: A URL, the token, a secret or a certificate file is invalid, or `timeout_s` is not
+                positive.
         """
         self._keys = configured_keys(signing_secret)
-        self._nodes = nodes_at(self._io, urls, token, timeout_s)
+        self._nodes = nodes_at(self._io, urls, token, timeout_s, TlsFiles(cacert, cert, key))
 
     async def __aenter__(self) -> Self:
         return self
@@ -378,6 +388,9 @@ class SyncCoordinator:
         urls: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
+        cacert: File = None,
+        cert: File = None,
+        key: File = None,
         timeout_s: float = TIMEOUT_S,
         signing_secret: Secrets = None,
     ) -> None:
@@ -388,16 +401,27 @@ class SyncCoordinator:
                 environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
             token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
                 is set.
+            cacert: For https: a PEM file with the CA of the nodes' certificates. Defaults to the system's CAs
+                or those of SSL_CERT_FILE, and the file in the environment variable QUORUMLOG_CACERT.
+            cert, key: PEM files with a client certificate and its private key, if the nodes require one.
+                Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
             timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
                 node accepts connections, requests fail after five seconds, and later ones fail at once.
             signing_secret: One or more secrets that sign the calls of `tcc` and `xa` blocks. Defaults to the
                 environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
         Raises:
-            ValueError: A URL or a secret is malformed, or `timeout_s` is not positive.
+            ValueError: A URL, the token, a secret or a certificate file is invalid, or `timeout_s` is not
+                positive.
         """
         self._coordinator = BlockingCoordinator(
-            urls, token=token, timeout_s=timeout_s, signing_secret=signing_secret
+            urls,
+            token=token,
+            cacert=cacert,
+            cert=cert,
+            key=key,
+            timeout_s=timeout_s,
+            signing_secret=signing_secret,
         )
 
     def __enter__(self) -> Self:
@@ -535,7 +559,7 @@ def run_sync(saga: Saga, urls: str | Sequence[str] | None = None, *, timeout_s: 
         saga: The saga to run.
         urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
             environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`. The
-            token, if any, comes from QUORUMLOG_COORDINATOR_TOKEN.
+            token and the certificates, if any, come from the environment, as for `SyncCoordinator`.
         timeout_s: How long to wait in seconds, including retries. Defaults to 30.
 
     Raises:
@@ -548,13 +572,18 @@ def run_sync(saga: Saga, urls: str | Sequence[str] | None = None, *, timeout_s: 
         coordinator.run(saga)
 
 
-def nodes_at(io: Io, urls: str | Sequence[str] | None, token: str | None, timeout_s: float) -> Nodes:
+def nodes_at(
+    io: Io, urls: str | Sequence[str] | None, token: str | None, timeout_s: float, files: TlsFiles
+) -> Nodes:
     """Return the nodes for these settings, with defaults from the environment. Raises ValueError."""
     if timeout_s <= 0:
         raise ValueError("timeout_s must be more than 0")
     found = parse_urls(urls or os.environ.get(URLS_VARIABLE, "").strip() or DEFAULT_URLS)
     token = (os.environ.get(TOKEN_VARIABLE, "") if token is None else token).strip()
-    return Nodes(io, found, token, timeout_s)
+    if not token.isprintable():
+        raise ValueError(f"the token, or {TOKEN_VARIABLE}, must be one line of printable characters")
+    tls = ClientTls(files) if any(urlsplit(url).scheme == "https" for url in found) else None
+    return Nodes(io, found, token, timeout_s, tls)
 
 
 def parse_urls(given: str | Sequence[str]) -> list[str]:
@@ -564,8 +593,7 @@ def parse_urls(given: str | Sequence[str]) -> list[str]:
     if not urls:
         raise ValueError("no address of the coordinator is given")
     for number, url in enumerate(urls, 1):
-        parts = urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname or url.count("/") != 2 or "@" in url:
+        if not _BASE_URL.fullmatch(url):
             # Do not show it: it may have a password.
             raise ValueError(f"address {number} of the coordinator is not like http://127.0.0.1:36789")
     return urls

@@ -228,7 +228,7 @@ class _Streams:
 
     async def close(self) -> None:
         with suppress(OSError, RuntimeError):  # its event loop may have ended before
-            self._writer.close()
+            self._writer.transport.abort()  # with TLS, `close` would wait for a server that hangs
             await self._writer.wait_closed()
 
 

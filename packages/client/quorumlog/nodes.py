@@ -2,7 +2,8 @@
 
 Every node accepts every request, and requests are idempotent. So after a missing or indefinite response, the
 client tries the next node. After each unsuccessful round it backs off exponentially, until its timeout. If no
-node accepts connections, it gives up sooner, and later requests fail fast.
+node accepts connections, it gives up sooner, and later requests fail fast. If TLS is misconfigured, it
+gives up after one round.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from .errors import OutcomeUnknown, Unavailable
 from .http import HttpClient, Reply, merged
 from .io import Io
 from .signing import Keys, signature_headers
+from .tls import ClientTls
 
 ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout of one attempt. A node that waits for a result responds before this that the transaction is
@@ -78,7 +80,9 @@ class Nodes:
     """The nodes of one coordinator. Close it after use: it owns the connections to them and to
     participants."""
 
-    def __init__(self, io: Io, urls: Sequence[str], token: str, timeout_s: float) -> None:
+    def __init__(
+        self, io: Io, urls: Sequence[str], token: str, timeout_s: float, tls: ClientTls | None = None
+    ) -> None:
         """`timeout_s` limits each request to the coordinator, including its retries."""
         self._io = io
         self._urls = tuple(urls)
@@ -86,7 +90,11 @@ class Nodes:
         self._headers = _JSON | ({"Authorization": f"Bearer {token}"} if token else {})
         self._timeout_s = timeout_s
         self.attempt_timeout_s = ANSWER_TIMEOUT_S
-        self._http = HttpClient(io)
+        self._http = HttpClient(io, tls)
+        self._participants = HttpClient(io)
+        """Participants are not verified by the coordinator's CA, and do not see the client certificate."""
+        self._tls_failures: dict[str, str] = {}
+        """Why the latest handshake failed, by URL, for nodes whose TLS does not match this client's."""
         self._is_outage_logged = False
         """Whether an outage has been logged, and no node has responded since."""
         self._degraded_logged_at = -math.inf
@@ -95,6 +103,7 @@ class Nodes:
 
     async def close(self) -> None:
         await self._http.close()
+        await self._participants.close()
 
     @property
     def api(self) -> str:
@@ -124,7 +133,7 @@ class Nodes:
     ) -> Reply:
         """Call a participant once, without retries. It gets `headers`, and never the coordinator's token."""
         signature = signature_headers(keys, "POST", url, params, payload.encode())
-        return await self._http.request(
+        return await self._participants.request(
             "POST",
             url,
             timeout_s=timeout_s,
@@ -151,6 +160,7 @@ class Nodes:
                 )
                 self._is_outage_logged &= not reply.status
                 self._track_reachability(is_unreachable=reply.is_unreachable)
+                self._track_tls(url, reply)
                 if reply.status == 423:  # until an operator resumes the transactions of a backup
                     raise Unavailable(gid, message_of(reply))
                 self._check_ack(reply, gid)
@@ -167,6 +177,10 @@ class Nodes:
                     if reply.status == 404:
                         problem += ". Upgrade the nodes before the library"
                     is_answered = reply.status > 0
+            if self._tls_failures and (is_unreachable or len(self._tls_failures) == len(set(self._urls))):
+                failures = "; ".join(f"{url}: {text}" for url, text in [*self._tls_failures.items()])
+                kind = OutcomeUnknown if was_sent else Unavailable
+                raise kind(gid, f"TLS failed. Check the URLs, and cacert, cert and key. {failures}")
             if not is_answered and not self._is_outage_logged:
                 self._is_outage_logged = True
                 logger.warning("no node of the coordinator answers, and requests wait for one. %s", problem)
@@ -192,6 +206,14 @@ class Nodes:
         ):
             self._degraded_logged_at = self._io.now()
             logger.warning("the cluster's ack policy is degraded: requests are stored on a majority only")
+
+    def _track_tls(self, url: str, reply: Reply) -> None:
+        """Log a failed handshake once, even if another node answers."""
+        if not reply.is_tls_failure:
+            self._tls_failures.pop(url, None)
+        elif self._tls_failures.get(url) != reply.text:
+            self._tls_failures[url] = reply.text
+            logger.warning("TLS with the coordinator at %s failed: %s", url, reply.text)
 
     def _track_reachability(self, *, is_unreachable: bool) -> None:
         now = self._io.now()

@@ -36,6 +36,7 @@ from .databases.prepared import NotPrepared, Prepared, prepared
 from .errors import Refused, RolledBack
 from .initiator import BlockingCoordinator, Coordinator
 from .io import run_outside_loop
+from .tls import File, TlsFiles
 from .values import to_json
 
 REGISTRATION_TIMEOUT_S: Final = 5.0
@@ -150,10 +151,11 @@ async def _savepoint(database: Database) -> AsyncIterator[None]:
 class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextManager[Any, bool | None]):
     """The context manager that `xa_branch` returns. It supports both `with` and `async with`."""
 
-    def __init__(self, connect: Source, query: Mapping[str, Any], urls: str | None) -> None:
+    def __init__(self, connect: Source, query: Mapping[str, Any], urls: str | None, tls: TlsFiles) -> None:
         self._connect = connect
         self._branch = Branch(query)
         self._urls = urls
+        self._tls = tls
         self._block: AbstractAsyncContextManager[Any]
 
     async def __aenter__(self) -> Any:
@@ -187,13 +189,21 @@ class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextMan
             raise TypeError("this database is asynchronous: write `async with xa_branch(...)`")
         async with (
             opening as database,
-            kind(self._urls, timeout_s=REGISTRATION_TIMEOUT_S) as coordinator,
+            kind(self._urls, timeout_s=REGISTRATION_TIMEOUT_S, **self._tls._asdict()) as coordinator,
             self._branch.work(database, coordinator) as handle,
         ):
             yield handle
 
 
-def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None) -> XaBranch:
+def xa_branch(
+    connect: Source,
+    query: Mapping[str, Any],
+    urls: str | None = None,
+    *,
+    cacert: File = None,
+    cert: File = None,
+    key: File = None,
+) -> XaBranch:
     """Return a context manager that runs its block as one branch of an XA transaction.
 
         with xa_branch(connect, request.args) as cursor:
@@ -214,6 +224,7 @@ def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None
         urls: The base URLs of the coordinator's nodes, separated by commas, for registering the branch.
             Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog
             cluster start`.
+        cacert, cert, key: For https: the CA, the client certificate and its key, as for `Coordinator`.
 
     Raises:
         ValueError: The query is invalid, or the database could not prepare or finish the transaction.
@@ -221,4 +232,4 @@ def xa_branch(connect: Source, query: Mapping[str, Any], urls: str | None = None
         Refused: On entering the block, if the transaction has been decided already.
         TransactionError: On entering the block, if the branch could not be registered.
     """
-    return XaBranch(connect, query, urls)
+    return XaBranch(connect, query, urls, TlsFiles(cacert, cert, key))

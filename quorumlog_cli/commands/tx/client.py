@@ -4,18 +4,30 @@ client."""
 from __future__ import annotations
 
 import json
+import ssl
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, RemoteDisconnected
-from typing import Any, Final, TypeAlias
-from urllib.parse import quote, urlencode, urlsplit
+from http.client import (
+    BadStatusLine,
+    HTTPConnection,
+    HTTPException,
+    HTTPResponse,
+    HTTPSConnection,
+    RemoteDisconnected,
+)
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from kvstore.text.words import split_list
 from quorumlog_cli.commands.exits import Exit, UsageError
 from quorumlog_cli.commands.tx.format import duration, short
 from quorumlog_cli.commands.tx.options import DEFAULT_PORT
+
+if TYPE_CHECKING:
+    from quorumlog.tls import ClientTls
 
 Json: TypeAlias = Mapping[str, Any]
 Query: TypeAlias = Iterable[tuple[str, str]]
@@ -45,16 +57,33 @@ class _NoAnswer(Exception):
         self.was_sent = was_sent
 
 
+class _TlsFailure(_NoAnswer):
+    """A certificate was rejected, or the address speaks no TLS."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Address:
+    host: str
+    port: int
+    is_tls: bool
+    token: str = field(repr=False)
+    """The password of the URL, where DTM's clients take the token."""
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
 class CoordinatorClient:
     """Asks the nodes in turn. Any node answers any request, so the first answer is enough. Threads may share
     it."""
 
-    def __init__(self, urls: str, *, token: str, timeout_s: float) -> None:
-        """Raises UsageError."""
-        self._addresses = [_address(url) for url in split_list(urls)]
+    def __init__(self, urls: str, *, token: str, timeout_s: float, tls_files: Sequence[str] = ()) -> None:
+        """`token` is for URLs without one. `tls_files`: --cacert, --cert and --key. Raises UsageError."""
+        self._addresses = [_address(number, url) for number, url in enumerate(split_list(urls), 1)]
         if not self._addresses:
             raise UsageError("no address of a coordinator is given")
-        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._token = token
+        self._tls = _client_tls(tls_files) if any(each.is_tls for each in self._addresses) else None
         self._timeout_s = timeout_s
         self.now = datetime.now().astimezone()
         """The coordinator's time in its last response. Ages computed from it are right even if the local
@@ -63,7 +92,7 @@ class CoordinatorClient:
     @property
     def address(self) -> str:
         """The address that answered last."""
-        return _text(self._addresses[0])
+        return str(self._addresses[0])
 
     def transaction(self, gid: str, *, with_payloads: bool = False) -> Json:
         """Raises AskError."""
@@ -116,14 +145,17 @@ class CoordinatorClient:
         deadline = time.monotonic() + self._timeout_s
         failures = []
         refusal = None
+        hint = "is a coordinator running there? (--coordinator names another)"
         for tried, address in enumerate(self._addresses):
             left_s = max(deadline - time.monotonic(), 0.001)
             try:
                 response = self._send(address, method, path, left_s / (len(self._addresses) - tried), left_s)
             except _NoAnswer as error:
                 if error.was_sent and method != "GET":
-                    raise _outcome_unknown(f"{_text(address)}: {error}") from None
-                failures.append(f"{_text(address)}: {error}")
+                    raise _outcome_unknown(f"{address}: {error}") from None
+                failures.append(f"{address}: {error}")
+                if isinstance(error, _TlsFailure):
+                    hint = "nothing was changed (--cacert names the CA, --cert and --key your certificate)"
                 continue
             self._addresses = [address, *(other for other in self._addresses if other != address)]
             if response.status == 200:
@@ -134,28 +166,31 @@ class CoordinatorClient:
                 raise refusal
         if refusal is not None:
             raise refusal
-        hint = "is a coordinator running there? (--coordinator names another)"
         raise AskError(f"no answer from {'; '.join(failures)}; {hint}", Exit.UNAVAILABLE)
 
-    def _send(
-        self, address: tuple[str, int], method: str, path: str, share_s: float, left_s: float
-    ) -> HTTPResponse:
-        connection = HTTPConnection(*address, timeout=share_s)
+    def _send(self, address: _Address, method: str, path: str, share_s: float, left_s: float) -> HTTPResponse:
+        connection = HTTPConnection(address.host, address.port, timeout=share_s)
+        if self._tls and address.is_tls:
+            connection = HTTPSConnection(
+                address.host, address.port, timeout=share_s, context=self._tls.context()
+            )
+        token = address.token or self._token
+        headers = {"Connection": "close"} | ({"Authorization": f"Bearer {token}"} if token else {})
         try:
             connection.connect()
         except OSError as error:
-            raise _NoAnswer(_reason(error, share_s), was_sent=False) from None
+            raise _no_answer(error, share_s, was_sent=False) from None
         # A request that changes something goes to one address only, which may use all the time that is left.
         answer_s = share_s if method == "GET" else left_s
         with closing(connection.sock) as sock:  # the response keeps the socket open until it is closed
             sock.settimeout(answer_s)
             try:
-                connection.request(method, path, headers={**self._headers, "Connection": "close"})
+                connection.request(method, path, headers=headers)
                 response = connection.getresponse()
             except (OSError, HTTPException) as error:
                 if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
                     raise _no_coordinator(address) from None
-                raise _NoAnswer(_reason(error, answer_s), was_sent=True) from None
+                raise _no_answer(error, answer_s, was_sent=True) from None
         self.now = _date(response)
         return response
 
@@ -210,24 +245,27 @@ def _path(gid: str) -> str:
     return f"/v1/transactions/{quote(gid, safe='')}"
 
 
-def _address(url: str) -> tuple[str, int]:
-    """Parse http://HOST[:PORT] or HOST[:PORT]. Raises UsageError."""
-    if url.lower().startswith("https://"):
-        raise UsageError(f"{url!r}: a coordinator speaks only plain HTTP")
-    try:
+def _address(number: int, url: str) -> _Address:
+    """Parse [http[s]://][USER:TOKEN@]HOST[:PORT]. Raises UsageError, which does not quote the token."""
+    with suppress(ValueError):
         parts = urlsplit(url if "://" in url else f"http://{url}")
-        port = parts.port or DEFAULT_PORT
-    except ValueError:
-        raise UsageError(f"{url!r} is not the address of a coordinator: give e.g. {_EXAMPLE}") from None
-    is_plain = parts.scheme == "http" and parts.path in ("", "/") and "@" not in parts.netloc
-    if not is_plain or not parts.hostname or parts.query or parts.fragment or not url.isprintable():
-        raise UsageError(f"{url!r} is not the address of a coordinator: give e.g. {_EXAMPLE}")
-    return parts.hostname, port
+        token, has_more = (
+            unquote(parts.password or ""),
+            parts.path.strip("/") or parts.query or parts.fragment,
+        )
+        is_text = url.isprintable() and token.isascii() and token.isprintable()
+        if parts.scheme in ("http", "https") and parts.hostname and is_text and not has_more:
+            return _Address(parts.hostname, parts.port or DEFAULT_PORT, parts.scheme == "https", token)
+    raise UsageError(f"address {number} is not the address of a coordinator: give e.g. {_EXAMPLE}")
 
 
-def _text(address: tuple[str, int]) -> str:
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+def _client_tls(paths: Sequence[str]) -> ClientTls:
+    from quorumlog.tls import ClientTls, TlsFiles  # imported late: the library takes 200 ms
+
+    try:
+        return ClientTls(TlsFiles(*(path or None for path in paths)))
+    except ValueError as error:
+        raise UsageError(str(error)) from None
 
 
 def _date(response: HTTPResponse) -> datetime:
@@ -249,10 +287,19 @@ def _reason(error: Exception, timeout_s: float = 0) -> str:
     return short(str(error)) or type(error).__name__
 
 
+def _no_answer(error: Exception, timeout_s: float, *, was_sent: bool) -> _NoAnswer:
+    if isinstance(error, ssl.SSLError):
+        from quorumlog.tls import handshake_failure
+
+        if failure := handshake_failure(error):
+            return _TlsFailure(failure, was_sent=False)
+    return _NoAnswer(_reason(error, timeout_s), was_sent=was_sent)
+
+
 def _outcome_unknown(text: str) -> AskError:
     return AskError(f"outcome unknown: {text}; check the transaction before you retry", Exit.UNKNOWN)
 
 
-def _no_coordinator(address: tuple[str, int]) -> AskError:
-    text = f"the server at {_text(address)} is not a coordinator: is the port right?"
+def _no_coordinator(address: _Address) -> AskError:
+    text = f"the server at {address} is not a coordinator: is the port right?"
     return AskError(f"{text} (usual: {DEFAULT_PORT})", Exit.REFUSED)

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.arguments import add_command, count, duration_s
+from quorumlog_cli.commands.arguments import add_command, count, duration_s, tls_files
 from quorumlog_cli.commands.confirmation import check_confirmation, confirms, not_confirmed
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output, OutputError
@@ -550,7 +550,9 @@ def _run(args: argparse.Namespace, action: Action) -> Exit:
     from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient
 
     command = f"quorumlog {args.command}"
-    client = CoordinatorClient(coordinator_urls(args), token=token(args), timeout_s=args.timeout)
+    client = CoordinatorClient(
+        coordinator_urls(args), token=token(args), timeout_s=args.timeout, tls_files=tls_files(args)
+    )
     output = Output(args.output or "table", is_hex=False)
     try:
         status = action(client, output)

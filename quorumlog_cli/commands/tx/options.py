@@ -29,7 +29,11 @@ _STATUSES: Final = ("prepared", "submitted", "aborting", "succeed", "failed")
 
 
 def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("coordinator")
+    group = parser.add_argument_group(
+        "coordinator",
+        "For https URLs, --cacert FILE names the CA of the nodes, and --cert FILE and --key FILE your\n"
+        "client certificate (environment: QUORUMLOG_CACERT, QUORUMLOG_CERT, QUORUMLOG_KEY).",
+    )
     group.add_argument(
         "--coordinator",
         metavar="URL,...",

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Coroutine, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
+from ..tls import TlsFiles
 from .calls import Calls
 from .credentials import Credentials
 from .kafka import Kafka
@@ -32,6 +33,7 @@ class Brokers(NamedTuple):
     """Addresses of brokers, or settings of librdkafka."""
     rabbitmq: str | None
     """A URL like amqp://USER:PASSWORD@HOST/."""
+    coordinator_tls: TlsFiles
 
 
 class Transport(Protocol):
@@ -68,7 +70,7 @@ class Delivery:
 
     def _new_transport(self, scheme: str) -> Transport:
         if scheme == "topic":
-            return Topics(self._brokers.coordinator, self._timeout_s)
+            return Topics(self._brokers.coordinator, self._brokers.coordinator_tls, self._timeout_s)
         if scheme == "kafka":
             return Kafka(self._brokers.kafka, self._timeout_s)
         if scheme == "rabbitmq":

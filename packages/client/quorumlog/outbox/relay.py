@@ -14,6 +14,7 @@ from ..databases import Source, check_source, use
 from ..io import DaemonThread, LoopIo
 from ..loops import start_loop
 from ..signing import Secrets
+from ..tls import File, TlsFiles
 from .credentials import Credentials, Headers
 from .delivery import Brokers, Delivery
 from .poller import Poller
@@ -40,6 +41,9 @@ class Relay:
         connect: Source,
         *,
         coordinator: str | None = None,
+        cacert: File = None,
+        cert: File = None,
+        key: File = None,
         kafka: str | Mapping[str, Any] | None = None,
         rabbitmq: str | None = None,
         headers: Headers | None = None,
@@ -56,6 +60,8 @@ class Relay:
                 `django.db.connection`.
             coordinator: For `topic://` URLs: the base URLs of the coordinator's nodes, separated by commas.
                 Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to a local cluster.
+            cacert, cert, key: For a coordinator with https: the CA, the client certificate and its key, as
+                for `Coordinator`.
             kafka: For `kafka://` URLs: "HOST:PORT,...", or librdkafka's settings. Defaults to
                 QUORUMLOG_KAFKA.
             rabbitmq: For `rabbitmq://` URLs: an `amqp://` URL. Defaults to QUORUMLOG_RABBITMQ.
@@ -77,7 +83,7 @@ class Relay:
         if timeout_s <= 0 or poll_s <= 0 or keep_s < 0:
             raise ValueError("timeout_s and poll_s must be more than 0, and keep_s at least 0")
         self._connect = connect
-        self._brokers = Brokers(coordinator, kafka, rabbitmq)
+        self._brokers = Brokers(coordinator, kafka, rabbitmq, TlsFiles(cacert, cert, key))
         self._credentials = Credentials(headers, signing_secret)
         self._timeout_s = timeout_s
         self._poll_s = poll_s

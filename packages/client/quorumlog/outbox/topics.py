@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from ..errors import TransactionError, Unavailable
 from ..initiator import Coordinator
+from ..tls import TlsFiles
 from .destinations import TopicMessage
 from .table import AttemptResult, Message
 
@@ -15,8 +16,8 @@ from .table import AttemptResult, Message
 class Topics:
     """The transport for `topic://`."""
 
-    def __init__(self, urls: str | None, timeout_s: float) -> None:
-        self._coordinator = Coordinator(urls, timeout_s=timeout_s)
+    def __init__(self, urls: str | None, tls: TlsFiles, timeout_s: float) -> None:
+        self._coordinator = Coordinator(urls, timeout_s=timeout_s, **tls._asdict())
 
     async def close(self) -> None:
         await self._coordinator.close()

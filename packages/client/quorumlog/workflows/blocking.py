@@ -305,7 +305,7 @@ class SyncWorkflows:
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        """Configure a worker: `SyncWorkflows(name, urls=None, *, token=None, patience_s=5, attempts_max=6)`.
+        """Configure a worker: `SyncWorkflows(name, urls=None, *, token=None, ...)`, as for `Workflows`.
 
         Args:
             name: The name of the service. All workers with this name share its workflows, and must define the
@@ -314,6 +314,10 @@ class SyncWorkflows:
                 environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
             token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
                 is set.
+            cacert: For https: a PEM file with the CA of the nodes' certificates. Defaults to the system's CAs
+                or those of SSL_CERT_FILE, and the file in the environment variable QUORUMLOG_CACERT.
+            cert, key: PEM files with a client certificate and its private key, if the nodes require one.
+                Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
             patience_s: The heartbeat timeout in seconds: how long this worker may be silent before others
                 take its workflows over. Defaults to 5, and must be at least 2.
             attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing

@@ -15,6 +15,7 @@ from ..http import Reply
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..nodes import content_of, message_of
+from ..tls import TlsFiles
 
 Answer: TypeAlias = Mapping[str, Any]
 """The answer to a command. Its field `is` says which kind."""
@@ -38,9 +39,11 @@ class Transport(Protocol):
 class HttpTransport:
     """Heartbeats have their own connections and shorter timeouts, so that nothing delays them for long."""
 
-    def __init__(self, urls: str | Sequence[str] | None, token: str | None, patience_s: float) -> None:
-        self._requests = nodes_at(LoopIo(), urls, token, TIMEOUT_S)
-        self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S))
+    def __init__(
+        self, urls: str | Sequence[str] | None, token: str | None, patience_s: float, tls: TlsFiles
+    ) -> None:
+        self._requests = nodes_at(LoopIo(), urls, token, TIMEOUT_S, tls)
+        self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S), tls)
         self._heartbeats.attempt_timeout_s = min(patience_s / 2, self._heartbeats.attempt_timeout_s)
         self._is_first = True
 

@@ -14,6 +14,7 @@ from ..errors import Rejected, RolledBack, Stopped
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..signing import Secrets, configured_keys
+from ..tls import File, TlsFiles
 from ..values import result_type, signature_of, to_json
 from .arguments import HasFunction, decode_result, encode_arguments
 from .children import current_caller
@@ -214,6 +215,9 @@ class Workflows:
         urls: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
+        cacert: File = None,
+        cert: File = None,
+        key: File = None,
         patience_s: float = PATIENCE_S,
         attempts_max: int = ATTEMPTS_MAX,
         signing_secret: Secrets = None,
@@ -227,6 +231,10 @@ class Workflows:
                 environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
             token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
                 is set.
+            cacert: For https: a PEM file with the CA of the nodes' certificates. Defaults to the system's CAs
+                or those of SSL_CERT_FILE, and the file in the environment variable QUORUMLOG_CACERT.
+            cert, key: PEM files with a client certificate and its private key, if the nodes require one.
+                Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
             patience_s: The heartbeat timeout in seconds: how long this worker may be silent before others
                 take its workflows over. Defaults to 5, and must be at least 2.
             attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing
@@ -246,6 +254,7 @@ class Workflows:
         self._urls, self._token = urls, token
         configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
         self._secrets = signing_secret
+        self._tls = TlsFiles(cacert, cert, key)
         self._worker: Worker | None = None
         self._transport: Transport | None = None
         self._end = asyncio.Lock()
@@ -297,7 +306,13 @@ class Workflows:
 
     def anew(self, running_max: int) -> Workflows:
         """Internal: return a new worker with the same functions, which runs up to `running_max` at a time."""
-        flows = Workflows(self._settings.service, self._urls, token=self._token, signing_secret=self._secrets)
+        flows = Workflows(
+            self._settings.service,
+            self._urls,
+            token=self._token,
+            signing_secret=self._secrets,
+            **self._tls._asdict(),
+        )
         flows._functions, flows._settings = self._functions, self._settings._replace(running_max=running_max)
         return flows
 
@@ -310,8 +325,10 @@ class Workflows:
 
     async def __aenter__(self) -> Self:
         keys = configured_keys(self._secrets)
-        transport = HttpTransport(self._urls, self._token, self._settings.patience_s)
-        await self.open(transport, RealWorld(nodes_at(LoopIo(), self._urls, self._token, TIMEOUT_S), keys))
+        transport = HttpTransport(self._urls, self._token, self._settings.patience_s, self._tls)
+        await self.open(
+            transport, RealWorld(nodes_at(LoopIo(), self._urls, self._token, TIMEOUT_S, self._tls), keys)
+        )
         return self
 
     async def __aexit__(self, *_: object) -> None:

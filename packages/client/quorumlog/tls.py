@@ -1,0 +1,101 @@
+"""TLS for connections to the coordinator: the client's certificate files, and why a handshake failed."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from contextlib import suppress
+from functools import lru_cache
+from typing import Final, NamedTuple, TypeAlias
+
+File: TypeAlias = str | os.PathLike[str] | None
+
+_REJECTION: Final = re.compile(r"ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA|DECRYPT_ERROR|HANDSHAKE_FAILURE)")
+"""The alerts with which a server ends a handshake. It has read no request then."""
+_NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+
+
+class TlsFiles(NamedTuple):
+    """Paths of PEM files. None takes a path from QUORUMLOG_CACERT, QUORUMLOG_CERT or QUORUMLOG_KEY."""
+
+    cacert: File = None
+    cert: File = None
+    key: File = None
+
+
+class ClientTls:
+    """Provides the context for each new connection. It reloads changed files, so certificates can rotate."""
+
+    def __init__(self, files: TlsFiles) -> None:
+        """Raises ValueError, which names a file that is missing or invalid."""
+        self._paths = tuple(
+            os.environ.get(f"QUORUMLOG_{name.upper()}", "").strip() if path is None else os.fspath(path)
+            for name, path in files._asdict().items()
+        )
+        # The variable may have been set for the store, while a proxy with another CA serves the coordinator.
+        self._trusts_system = not files.cacert
+        self._context = self._load()
+
+    def context(self) -> ssl.SSLContext:
+        with suppress(ValueError):  # during a rotation, the certificate and the key may not match yet
+            self._context = self._load()
+        return self._context
+
+    def _load(self) -> ssl.SSLContext:
+        stamps = tuple(map(_stamp, filter(None, self._paths)))
+        system = ssl.get_default_verify_paths() if self._trusts_system else None
+        return _context(*self._paths, system, stamps)
+
+
+def _stamp(path: str) -> tuple[int, int, int]:
+    """Return a value that changes with a file. Raises ValueError if that cannot be read."""
+    if "-----BEGIN" in path:  # the message below would show a private key
+        raise ValueError("cacert, cert and key must be paths of files, not their content")
+    try:
+        with open(path, "rb") as file:
+            status = os.fstat(file.fileno())
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    return status.st_ino, status.st_mtime_ns, status.st_size
+
+
+@lru_cache(maxsize=16)
+def _context(
+    cacert: str, cert: str, key: str, system: ssl.DefaultVerifyPaths | None, stamps: object
+) -> ssl.SSLContext:
+    """Load the files. That takes milliseconds, and each branch of XA makes a client: hence the cache."""
+    if bool(cert) != bool(key):
+        raise ValueError(f"{cert or key}: a certificate and its key must be given together")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if system:
+        context.load_default_certs()
+    try:
+        if cacert:
+            context.load_verify_locations(cacert)
+    except OSError:
+        raise ValueError(f"{cacert} has no certificates in PEM") from None
+    try:
+        if cert:
+            context.load_cert_chain(cert, key, password="")  # or OpenSSL would ask on the terminal
+    except OSError:
+        text = f"{cert} and {key} are not a certificate and its key in PEM, without a password"
+        raise ValueError(text) from None
+    return context
+
+
+def handshake_failure(error: BaseException) -> str:
+    """Explain an error that shows that TLS is misconfigured, and that the server has read no request.
+
+    Return "" for any other error.
+    """
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the server's certificate is not trusted: {error.verify_message.rstrip('.')}"
+    reason = getattr(error, "reason", None) if isinstance(error, ssl.SSLError) else None
+    if reason in _NOT_TLS:
+        return "the server does not speak TLS: try http://"
+    if not (alert := _REJECTION.search(reason or "")):
+        return ""
+    if alert[1] == "CERTIFICATE_REQUIRED":
+        return "the server requires a client certificate"
+    return f"the server rejected the client certificate: {alert[1].replace('_', ' ').lower()}"
