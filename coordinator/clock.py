@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from coordinator.steady_clock import SteadyClock
+
 EXTRAPOLATION_MS_MAX: Final = 5_000
 """How far the clock runs without a new value from the store. This allows for a few late heartbeats."""
 
@@ -20,6 +22,8 @@ class Clock:
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self.monotonic_s = monotonic_s
+        self.steady = SteadyClock(monotonic_s)
+        """The clock for waits that an outage must not prolong."""
         self.last_stored = 0
         """The last value from the store. The clocks of nodes differ a little, but this is a lower bound for
         the clock of every node that reads what this node writes now."""
@@ -33,6 +37,12 @@ class Clock:
     def silence_ms(self) -> int:
         """Return the time since the last value from the store."""
         return int((self.monotonic_s() - self._seen_s) * 1000)
+
+    def stopped_ms(self, since: int, since_steady_ms: int) -> int:
+        """Return how long this clock has been stopped since a moment, given by both clocks. The result is
+        negative if this node has extrapolated further than the one that read them."""
+        elapsed_ms = self.steady.at_least() - since_steady_ms
+        return max(elapsed_ms - (self.now() - since), -EXTRAPOLATION_MS_MAX)
 
     def observe(self, value: int, age_ms: int = 0) -> None:
         """Synchronize with a value that was written to the store `age_ms` ago, without going backwards."""

@@ -253,7 +253,7 @@ class _Batch:
             self._bytes_left -= size
         journal: Json = {"entries": entries, "length": run.length}
         if run.timers:
-            journal["timer_ms"] = max(0, min(run.timers.values()) - self._flows.tools.unix_ms())
+            journal["timer_ms"] = self._flows.tools.clock.steady.wait_ms(min(run.timers.values()))
         return journal
 
     def _fits(self, text: str) -> bool:

@@ -50,7 +50,7 @@ async def _write(group: Sequence[Write], kv: KV, epoch: Epoch) -> Sequence[Write
 def _groups(writes: Iterable[Write]) -> Iterator[Sequence[Write]]:
     group: list[Write] = []
     operations = size = 0
-    for write in writes:
+    for write in (each for each in writes if each.operations):
         own_size = sum(map(len, write.puts.values()))
         if group and (operations + write.operations > OPERATIONS_MAX or size + own_size > VALUES_BYTES_MAX):
             yield group

@@ -86,6 +86,11 @@ class Tools:
     outdated_members: Callable[[], Sequence[str]] = tuple
     """Returns the names of the members whose release cannot read the journals of workflows."""
 
+    def set_finish_time(self, transaction: Transaction) -> None:
+        """Record that a transaction has finished now."""
+        transaction.finished_unix_ms = self.unix_ms()
+        transaction.finished_steady_ms = self.clock.steady.now()
+
 
 class EndedAttempt(NamedTuple):
     """An attempt that has ended, and its answer."""

@@ -15,6 +15,7 @@ from coordinator.execution import model_index
 from coordinator.execution.calls import Tools
 from coordinator.execution.executor_registry import HEARTBEAT_TIMEOUT_S, HEARTBEATS_MISSED, ExecutorRegistry
 from coordinator.execution.timer_queue import TimerQueue
+from coordinator.steady_clock import TOLERANCE_MS, Reading
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write
 
@@ -28,9 +29,6 @@ TAKEOVER_MS: Final = 5_000
 """An executor of release c5f6273 is replaced if it has not advanced the clock for this long."""
 JOIN_POLL_S: Final = 0.1
 """How often a waiting node checks whether it may join, while there is work."""
-CLOCK_STOP_MS: Final = 1_000
-"""If the coordinator's clock has stopped for longer than this, all timers are brought forward by that time,
-because the delay of a message keeps running during an outage."""
 
 
 class Leadership(Protocol):
@@ -93,6 +91,8 @@ class Membership:
         self.epoch: HeldEpoch | None = None
         """The latest epoch of this node."""
         self._heartbeats: dict[int, _Heartbeat] = {}
+        self._rescheduled_in, self._stopped_ms = (0, False), 0
+        """What `_reschedule_delays` last acted on."""
         timers.is_mine = self._is_mine
 
     @property
@@ -191,22 +191,23 @@ class Membership:
 
     async def send_heartbeats(self, epoch: HeldEpoch) -> None:
         """Send heartbeats while there is work, and fence executors that send none, until the epoch is lost.
-        The heartbeats of the primary also advance the coordinator's clock."""
-        ahead_ms = await self._wall_clock_ahead_ms()
-        reported, updates, idle_at = b"", 0, 0.0
+        The heartbeats of the primary also advance the coordinator's clock and the steady clock."""
+        steady = self._tools.clock.steady
+        reported, skew_ms, updates, idle_at = b"", 0, 0, 0.0
         while not epoch.is_lost:
             if self._timers or self._timers.updates != updates:
                 updates, idle_at = self._timers.updates, _now_s() + IDLE_AFTER_S
-            now, unix_ms, report = self._tools.clock.now(), self._tools.unix_ms(), self.report()
-            stopped_ms = unix_ms - now - ahead_ms
-            if stopped_ms > CLOCK_STOP_MS:
-                self._timers.bring_forward(stopped_ms)
-            if abs(stopped_ms) > CLOCK_STOP_MS:  # negative if the wall clock was set back
-                ahead_ms += stopped_ms
-            if _now_s() < idle_at or report != reported:
+            if epoch.is_primary.is_set():
+                steady.lead()
+            now = self._tools.clock.now()
+            self._reschedule_delays(epoch, now)
+            reading, report = Reading(steady.now(), self._tools.unix_ms()), self.report()
+            # Store a jump of the wall clock even while idle, or a restart would take it for an outage.
+            has_jumped = abs(reading.skew_ms - skew_ms) > TOLERANCE_MS
+            if _now_s() < idle_at or report != reported or has_jumped:
                 try:
-                    if await self._send_heartbeat(epoch, now, unix_ms, report):
-                        reported = report
+                    if await self._send_heartbeat(epoch, now, reading, report):
+                        reported, skew_ms = report, reading.skew_ms
                         await self._fence_silent(epoch)
                 except KVUnavailable as error:
                     logger.info("cannot write the executor's heartbeat, will retry: %s", error)
@@ -215,10 +216,12 @@ class Membership:
                     heartbeat.seen_s, heartbeat.missed = _now_s(), 0
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
-    async def _send_heartbeat(self, epoch: HeldEpoch, now: int, unix_ms: int, report: bytes) -> bool:
+    async def _send_heartbeat(self, epoch: HeldEpoch, now: int, reading: Reading, report: bytes) -> bool:
         puts = {keys.heartbeat_key(epoch.owner): report}
         if epoch.is_primary.is_set():
-            puts |= {keys.CLOCK: encoding.encode(now), keys.CLOCK_UNIX: encoding.encode(unix_ms)}
+            puts[keys.CLOCK] = encoding.encode(now)
+            puts[keys.CLOCK_UNIX] = encoding.encode(reading.unix_ms)
+            puts[keys.CLOCK_STEADY] = encoding.encode_reading(reading)
         while not epoch.is_lost:
             heartbeat = Write({keys.REGISTRY: epoch.revision}, puts, is_periodic=True)
             if await self._tools.kv.write(heartbeat) is not None:
@@ -240,13 +243,15 @@ class Membership:
             if self.registry.executors.keys().isdisjoint(silent):  # otherwise a late heartbeat won
                 logger.warning("fenced %s after missed heartbeats; other executors take over", names)
 
-    async def _wall_clock_ahead_ms(self) -> int:
-        """Return how far the wall clock was ahead of the coordinator's clock when that was last written."""
-        tools = self._tools
-        clock, unix = await tools.kv.get(keys.CLOCK), await tools.kv.get(keys.CLOCK_UNIX)
-        if clock is None or unix is None or clock.revision != unix.revision:
-            return tools.unix_ms() - tools.clock.now()
-        return int(unix.value) - int(clock.value)
+    def _reschedule_delays(self, epoch: HeldEpoch, now: int) -> None:
+        """The delay of a message keeps running while the coordinator's clock is stopped, which makes its
+        stored due time too late. So have it computed again after an outage, once the steady clock is
+        synchronized, and after a takeover, since the previous owner may not have got to that."""
+        steady = self._tools.clock.steady
+        state, stopped_ms = (epoch.number, steady.is_synchronized), steady.at_least() - now
+        if state != self._rescheduled_in or abs(stopped_ms - self._stopped_ms) > TOLERANCE_MS:
+            self._rescheduled_in, self._stopped_ms = state, stopped_ms
+            self._timers.reschedule(now)
 
 
 def _now_s() -> float:

@@ -4,12 +4,12 @@
     removed      a tombstone keeps the id and the outcome for seven more days, to answer late retries
     forgotten    the tombstone is deleted, and the id can be used again
 
-The primary executor does this by the wall clock. If that is wrong, history disappears too early or too late,
-but unfinished transactions are safe.
+The primary executor does this. The steady clock (`coordinator.steady_clock`) decides when, so a jump of a
+wall clock removes nothing early. The wall clock only finds the candidates: the indexes are in Unix time.
 
 The index of finished transactions is ordered by creation time, and most finish soon after they are created.
 So the usual scan covers only those that have just become old enough. An occasional full scan finds those that
-ran for longer.
+ran for longer, and those that a wrong wall clock has dated in the future.
 """
 
 from __future__ import annotations
@@ -43,19 +43,20 @@ YIELD_S: Final = 0.005
 
 async def remove_old(tools: Tools, epoch: Epoch, retention_s: int) -> None:
     """Remove old transactions until the epoch is lost."""
-    retention = _Retention(tools, epoch)
+    retention = _Retention(tools, epoch, retention_s * 1000)
     while not epoch.is_lost:
         try:
-            await retention.remove_finished(max(tools.unix_ms() - retention_s * 1000, 0))
-            await retention.forget(tools.unix_ms())
+            await retention.remove_finished(tools.unix_ms())
+            await retention.forget(tools.clock.steady.at_least())
         except KVUnavailable as error:
             logger.info("cannot remove old transactions, will retry: %s", error)
         await asyncio.sleep(min(SCAN_INTERVAL_S, max(retention_s, 1)))
 
 
 class _Retention:
-    def __init__(self, tools: Tools, epoch: Epoch) -> None:
+    def __init__(self, tools: Tools, epoch: Epoch, retention_ms: int) -> None:
         self._tools = tools
+        self._retention_ms = retention_ms
         self._epoch = epoch
         self._scanned_until = 0
         """All that finished before this time are removed, except those that took long."""
@@ -64,9 +65,10 @@ class _Retention:
         self._reading_s = 0.0
         self._forgotten_until = 0
 
-    async def remove_finished(self, latest: int) -> None:
-        """Remove the transactions that finished before `latest`."""
+    async def remove_finished(self, unix_ms: int) -> None:
+        """Remove the transactions whose retention period has ended."""
         loop = asyncio.get_running_loop()
+        latest, future = max(unix_ms - self._retention_ms, 0), unix_ms + QUICK_MS
         is_full_scan = loop.time() >= self._full_scan_at
         since = 0 if is_full_scan else max(self._scanned_until - QUICK_MS, 0)
         self._reading_s = 0.0
@@ -76,7 +78,10 @@ class _Retention:
             index = keys.status_prefix(status)
             first, end = index + keys.age(latest), index + keys.age(since) + "~"
             async for items in self._read(first, end):
-                await self._remove([item for item in items if int(item.value) < latest])
+                await self._remove([item for item in items if not latest <= int(item.value) <= future])
+            if is_full_scan:
+                async for items in self._read(index, index + keys.age(future)):
+                    await self._remove(items)
         self._scanned_until = latest
         if is_full_scan:
             self._full_scan_at = loop.time() + self._reading_s / FULL_SCAN_SHARE
@@ -113,14 +118,20 @@ class _Retention:
                 logger.warning("the store has rejected the removal of %d transactions; will retry", len(left))
 
     async def _removal(self, item: Item, *, copies_result: bool = True) -> Write:
-        """Return the write that removes a transaction, given its index entry."""
+        """Return the write that removes a transaction, given its index entry; an empty one if it stays."""
+        loop, steady = asyncio.get_running_loop(), self._tools.clock.steady
+        began_s = loop.time()
         try:
             stored = await records.read(self._tools.kv, keys.gid_of(item.key))
         except encoding.UnknownVersion:
             return Write()  # a newer executor will remove it
         if stored is None or item.key not in stored.indexes:
             return Write({item.key: item.revision}, deletes=[item.key])  # a stale index entry
+        finished_ms = stored.transaction.finished_steady_ms or stored.transaction.finished_unix_ms
+        if finished_ms + self._retention_ms > steady.at_least():
+            self._reading_s += loop.time() - began_s
+            return Write()
         result: str | None = ""
         if stored.transaction.model == "workflow":
             result = await workflows.result(self._tools.kv, stored) if copies_result else None
-        return removal_write(stored, self._tools.unix_ms() + TOMBSTONE_MS, result)
+        return removal_write(stored, steady.now() + TOMBSTONE_MS, result)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from coordinator.models.workflow import NEVER
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Change, prefix_end
 from coordinator.transaction import Status
@@ -55,6 +56,8 @@ class TimerQueue:
         """A heap of those times for this node's own transactions. Stale entries are skipped when read."""
         self._taken: dict[str, int] = {}
         """The taken transactions, each with the revision of its entry at the time it was taken."""
+        self._stale: set[str] = set()
+        """The taken transactions that `reschedule` has missed."""
         self.updates = 0
         """Counts the updates of entries. It reveals activity even if the queue is empty again."""
         self.changed = asyncio.Event()
@@ -174,11 +177,14 @@ class TimerQueue:
         if gid in self._stored:
             self._set(gid, 0)
 
-    def bring_forward(self, by: int) -> None:
-        """Make all transactions due `by` milliseconds earlier. Running one too early is harmless: its runner
-        finds nothing to do, and reschedules it."""
-        for gid in self._stored.keys() - self._taken.keys():
-            self._set(gid, self._next[gid] - by)
+    def reschedule(self, now: int) -> None:
+        """Run the submitted transactions that wait for a later time, so that they compute that time again.
+        Running one too early is harmless: its runner finds nothing to do."""
+        submitted = keys.status_prefix(Status.SUBMITTED)
+        self._stale.update(self._taken)
+        for gid, entry in self._stored.items():
+            if now < entry.due < NEVER and entry.key.startswith(submitted) and gid not in self._taken:
+                self._set(gid, now)
 
     def release(self, gid: str, revision: int, at: int) -> None:
         """Release a taken transaction. It is due again at `at` or at its stored time, whichever is later.
@@ -189,4 +195,6 @@ class TimerQueue:
         revision = max(revision, self._taken.pop(gid))
         if gid in self._stored:
             entry = self._stored[gid]
-            self._set(gid, entry.due if entry.revision > revision else max(entry.due, at))
+            at = entry.due if entry.revision > revision else max(entry.due, at)
+            self._set(gid, 0 if gid in self._stale else at)
+        self._stale.discard(gid)

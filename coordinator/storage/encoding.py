@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import orjson
 
+from coordinator.steady_clock import Reading
 from coordinator.storage.kv import Item
 from coordinator.transaction import (
     DEFAULT_OPTIONS,
@@ -102,6 +103,10 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
         del state["owner"]
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
+    if transaction.created_steady_ms:
+        state["created_steady"] = transaction.created_steady_ms
+    if transaction.finished_steady_ms:
+        state["finished_steady"] = transaction.finished_steady_ms
     if transaction.tags:
         state["tags"] = transaction.tags
     if transaction.rollback_reason:
@@ -174,6 +179,10 @@ def encode_request(transaction: Transaction) -> bytes:
 def branch_fields(branch: Branch) -> dict[str, Any]:
     fields = {"id": branch.branch_id, "urls": dict(branch.urls), "payload": branch.payload}
     return fields | {"check_back": branch.check_back} if branch.check_back else fields
+
+
+def encode_reading(reading: Reading) -> bytes:
+    return encode({"steady": reading.steady_ms, "unix": reading.unix_ms})
 
 
 def encode_tombstone(transaction: Transaction, result: str) -> bytes:
@@ -265,6 +274,8 @@ def transaction_from(
         due=state["due"],
         updated_unix_ms=state["updated"],
         finished_unix_ms=state.get("finished", 0),
+        created_steady_ms=state.get("created_steady", 0),
+        finished_steady_ms=state.get("finished_steady", 0),
         is_stopped=state.get("stopped", False),
         owner=state.get("owner", 0),
         last_error=state.get("trouble", ""),
@@ -313,6 +324,15 @@ def attempt_from(fields: Mapping[str, Any]) -> Attempt:
     known = {name: value for name, value in fields.items() if name in Attempt.__dataclass_fields__}
     known["result"] = Result(known["result"])
     return Attempt(**known)
+
+
+def reading_from(value: bytes) -> Reading | None:
+    """Return a reading of the steady clock; None if it is malformed, since the next heartbeat replaces it."""
+    try:
+        fields = decode(value)
+        return Reading(int(fields["steady"]), int(fields["unix"]))
+    except (ValueError, TypeError, KeyError, OverflowError):
+        return None
 
 
 def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:

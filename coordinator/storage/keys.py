@@ -5,6 +5,7 @@
     quorumlog/tx/executor/NUMBER                 an executor's heartbeat, with its view of the participants
     quorumlog/tx/clock                           the coordinator's clock, written while there is work
     quorumlog/tx/clock-unix                      the Unix time of that write
+    quorumlog/tx/clock-steady                    the steady clock, with the Unix time of its reading
     quorumlog/tx/alerts                          why transactions need an operator, and who was notified
     quorumlog/tx/g/GID/state                     the state of a transaction, and the beginning of its timeline
     quorumlog/tx/g/GID/request                   the request of its initiator. It never changes
@@ -50,6 +51,7 @@ REGISTRY: Final = PREFIX + "executor"
 HEARTBEAT: Final = REGISTRY + "/"
 CLOCK: Final = PREFIX + "clock"
 CLOCK_UNIX: Final = PREFIX + "clock-unix"
+CLOCK_STEADY: Final = PREFIX + "clock-steady"
 ALERTS: Final = PREFIX + "alerts"
 GROUP: Final = PREFIX + "g/"
 STATE_END: Final = "/state"

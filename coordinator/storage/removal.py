@@ -31,14 +31,14 @@ _HAS_RESULT: Final = b"result"
 """The index entry of a tombstone whose result has its own key."""
 
 
-def removal_write(stored: Stored, forget_unix_ms: int, result: str | None = "") -> Write:
+def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = "") -> Write:
     """Return the write that replaces a finished transaction by a tombstone, which expires at
-    `forget_unix_ms`. `result` is that of a workflow, as JSON. If it is None, the result stays under its own
+    `forget_steady_ms`. `result` is that of a workflow, as JSON. If it is None, the result stays under its own
     key: with the escapes that it needs in a tombstone, it may be too large for a write."""
     transaction = stored.transaction
     gid = transaction.gid
     key = state_key(gid)
-    expiry = timed_key(FORGET, forget_unix_ms, gid)
+    expiry = timed_key(FORGET, forget_steady_ms, gid)
     puts = {key: encode_tombstone(transaction, result or ""), expiry: _HAS_RESULT if result is None else b""}
     entries = [*indexes(transaction)]
     if result is None:

@@ -89,7 +89,7 @@ class Run(NamedTuple):
     """The number of the owner's last request."""
     is_aborting: bool = False
     timers: Mapping[str, int] = MappingProxyType({})
-    """The timers that have not fired, with their deadlines in milliseconds of Unix time."""
+    """The timers that have not fired, with their deadlines by `coordinator.steady_clock`."""
     expiries: int = 0
     """How many owners' leases have expired since it last made progress."""
     events: int = 0

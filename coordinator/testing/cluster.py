@@ -66,10 +66,11 @@ class Node(ABC):
         self.is_dead = False
         self.is_cut_off = False
         self.clock_ahead_s = 0.0
+        self.wall_clock_ahead_ms = 0
         loop = asyncio.get_running_loop()
 
         def now_unix_ms() -> int:
-            return UNIX_MS + round(loop.time() * 1000)
+            return UNIX_MS + round(loop.time() * 1000) + self.wall_clock_ahead_ms
 
         self.tools = Tools(
             kv=self,

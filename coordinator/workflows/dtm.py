@@ -67,7 +67,8 @@ class DtmRequests:
                 return
             _check_prepared(transaction)
             transaction.status = status
-            transaction.finished_unix_ms = transaction.updated_unix_ms = self._tools.unix_ms()
+            transaction.updated_unix_ms = self._tools.unix_ms()
+            self._tools.set_finish_time(transaction)
             if status is Status.SUCCEED:
                 transaction.results[encoding.WORKFLOW] = text
             else:

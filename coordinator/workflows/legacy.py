@@ -91,7 +91,7 @@ class LegacyRequests:
                 run.process, run.starts, 0, 1, attention=attention, halt=halt, status=status, text=text
             )
             is_alive = self._workflows.index.service(claim.service).is_alive
-            return machine.append(run, request, self._workflows.tools.unix_ms(), is_alive)
+            return machine.append(run, request, self._workflows.now(), is_alive)
 
         try:
             await self._workflows.store.apply(claim.service, claim.gid, decide)

@@ -42,6 +42,16 @@ class Lease(Enum):
     """It has shut down, or there is no worker."""
 
 
+class Now(NamedTuple):
+    """The time of a request. Timers use the steady clock (`coordinator.steady_clock`)."""
+
+    unix_ms: int
+    steady_ms: int
+    """New timers count from here."""
+    reached_ms: int
+    """Timers fire up to here. It is less than `steady_ms` on a node that has only just started."""
+
+
 class Decision(NamedTuple):
     """The new state of a workflow, and what else changes in the same write."""
 
@@ -150,7 +160,7 @@ def mark_deadlock(run: Run, *, is_deadlocked: bool) -> Decision:
 # --- the owner's requests -----------------------------------------------------------------------------------
 
 
-def append(run: Run, request: Append, unix_ms: int, is_alive: Callable[[str], bool]) -> Decision:
+def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool]) -> Decision:
     """Apply a request of the owner, and fire the timers that are due. Raises Replaced and Conflict."""
     if (request.worker, request.claim) != (run.process, run.starts):
         raise Replaced("another worker has taken the workflow over")
@@ -159,8 +169,8 @@ def append(run: Run, request: Append, unix_ms: int, is_alive: Callable[[str], bo
     if request.seen == run.length and run.is_unread:
         run = run._replace(is_unread=False)
     if request.number != run.appended + 1:
-        return _fire_timers(Decision(run), unix_ms)
-    decision = _record(run, request, unix_ms)
+        return _fire_timers(Decision(run), now)
+    decision = _record(run, request, now)
     run = decision.run
     if request.halt:
         tried = (*filter(is_alive, run.tried), run.process)
@@ -172,16 +182,17 @@ def append(run: Run, request: Append, unix_ms: int, is_alive: Callable[[str], bo
         )
     elif request.status is Status.FAILED or (request.status is Status.SUCCEED and not run.is_aborting):
         return decision._replace(status=request.status, text=request.text, attention="")
-    return _fire_timers(decision, unix_ms)
+    return _fire_timers(decision, now)
 
 
-def _record(run: Run, request: Append, unix_ms: int) -> Decision:
+def _record(run: Run, request: Append, now: Now) -> Decision:
     """Append the owner's entries, and start and drop its timers."""
     timers, size = dict(run.timers), run.size
     for entry in request.entries:
         size += _ENTRY_BYTES + len(entry.get("data", ""))
         if entry["kind"] == "timer":
-            timers[entry["id"]] = entry.get("deadline") or unix_ms + entry.get("after_ms", 0)
+            after_ms = entry["deadline"] - now.unix_ms if entry.get("deadline") else entry.get("after_ms", 0)
+            timers[entry["id"]] = now.steady_ms + after_ms
     for timer in request.dropped_timers:
         timers.pop(timer, None)
     is_rollback = run.is_aborting or request.status is Status.ABORTING
@@ -200,13 +211,13 @@ def _record(run: Run, request: Append, unix_ms: int) -> Decision:
     return Decision(run, entries, attention=request.attention)
 
 
-def _fire_timers(decision: Decision, unix_ms: int) -> Decision:
+def _fire_timers(decision: Decision, now: Now) -> Decision:
     run = decision.run
-    due = sorted((deadline, timer) for timer, deadline in run.timers.items() if deadline <= unix_ms)
+    due = sorted((deadline, timer) for timer, deadline in run.timers.items() if deadline <= now.reached_ms)
     if not due:
         return decision
-    left = {timer: deadline for timer, deadline in run.timers.items() if deadline > unix_ms}
-    entries = [{"kind": "fired", "id": timer, "at": unix_ms} for _, timer in due]
+    left = {timer: deadline for timer, deadline in run.timers.items() if deadline > now.reached_ms}
+    entries = [{"kind": "fired", "id": timer, "at": now.unix_ms} for _, timer in due]
     fired = _notify(run._replace(timers=left), entries)
     return decision._replace(run=fired.run, entries=[*decision.entries, *fired.entries])
 
@@ -219,7 +230,7 @@ def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
 # --- requests of others -------------------------------------------------------------------------------------
 
 
-def send(run: Run, name: str, data: str, unix_ms: int) -> Decision:
+def send(run: Run, name: str, data: str, now: Now) -> Decision:
     """Accept an event whose name is new. Timers that are due fire first. Raises Conflict."""
     if run.is_aborting:
         raise Conflict("it is being rolled back, and receives no more events")
@@ -230,9 +241,9 @@ def send(run: Run, name: str, data: str, unix_ms: int) -> Decision:
         raise Conflict(
             f"it has reached the limit of {EVENTS_MAX} events, or of {ALL_EVENTS_BYTES_MAX >> 20} MiB for all"
         )
-    before = _fire_timers(Decision(run), unix_ms)
+    before = _fire_timers(Decision(run), now)
     run = before.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
-    sent = _notify(run, [{"kind": "event", "name": name, "data": data, "at": unix_ms}])
+    sent = _notify(run, [{"kind": "event", "name": name, "data": data, "at": now.unix_ms}])
     return Decision(sent.run, [*before.entries, *sent.entries])
 
 

@@ -79,6 +79,10 @@ class Workflows:
         await self.schedules.load()
         self.index.load(await self.tools.kv.range(workflows.SERVICES, prefix_end(workflows.SERVICES)))
 
+    def now(self) -> machine.Now:
+        steady = self.tools.clock.steady
+        return machine.Now(self.tools.unix_ms(), steady.now(), steady.at_least())
+
     # --- requests of workers --------------------------------------------------------------------------------
 
     async def start(
@@ -212,9 +216,7 @@ class Workflows:
         async def decide(workflow: Workflow) -> Decision:
             if not workflow.run.has_journal:
                 raise Replaced(f"workflow {gid} has no journal: it was restored from a backup")
-            return machine.append(
-                workflow.run, request, self.tools.unix_ms(), self.index.service(service).is_alive
-            )
+            return machine.append(workflow.run, request, self.now(), self.index.service(service).is_alive)
 
         try:
             before, decision, _ = await self.store.apply(service, gid, decide)
@@ -272,7 +274,7 @@ class Workflows:
             if await self._was_sent(workflow.service, gid, name, digest):
                 return Decision(workflow.run)
             try:
-                decision = machine.send(workflow.run, name, data, self.tools.unix_ms())
+                decision = machine.send(workflow.run, name, data, self.now())
             except Conflict as error:
                 raise Conflict(f"workflow {gid} did not get the event: {error}") from None
             if workflow.run.has_journal:

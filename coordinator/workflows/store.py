@@ -173,5 +173,5 @@ class WorkflowStore:
         update_transaction(transaction, decision)
         transaction.updated_unix_ms = self._tools.unix_ms()
         if transaction.status.is_final:
-            transaction.finished_unix_ms = transaction.updated_unix_ms
+            self._tools.set_finish_time(transaction)
         return together([workflow.write_for(decision), stored.update()]), transaction

@@ -85,7 +85,7 @@ async def coordinating(
     await participants.start()
     tools = Tools(
         kv=StoreKV(store, node),
-        clock=Clock(time.monotonic),
+        clock=Clock(partial(time.clock_gettime, time.CLOCK_BOOTTIME)),  # also counts a suspension
         participants=participants,
         admission=Admission(),
         random=random.Random(),

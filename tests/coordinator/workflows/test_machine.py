@@ -9,7 +9,7 @@ from coordinator.storage import workflows
 from coordinator.storage.workflows import Run
 from coordinator.transaction import Status
 from coordinator.workflows import machine
-from coordinator.workflows.machine import Append, Decision, Lease
+from coordinator.workflows.machine import Append, Decision, Lease, Now
 
 OWNED = Run("a", 1, has_journal=True)
 QUEUED = Run("", 0, queue="order", at_once=1, has_journal=True)
@@ -20,9 +20,13 @@ def claim(run: Run, owner: Lease, worker: str = "b", *, has_slot=False, takes_su
     return machine.claim(run, worker, owner, has_slot=has_slot, takes_suspect=takes_suspect)
 
 
+def at(now: int) -> Now:
+    return Now(now, now, now)
+
+
 def append(run: Run, now: int = 0, alive: str = "abc", **fields) -> Decision:
     request = Append(run.process, run.starts, 0, run.appended + 1)._replace(**fields)
-    return machine.append(run, request, now, alive.__contains__)
+    return machine.append(run, request, at(now), alive.__contains__)
 
 
 def timer(timer_id: str, after_ms: int) -> dict:
@@ -87,7 +91,7 @@ def test_a_duplicate_appends_nothing_and_a_gap_ends_the_claim() -> None:
 
 
 def test_news_stay_unread_until_the_owner_confirms_them() -> None:
-    run = append(machine.send(OWNED, "paid", "3", 0).run, entries=[DONE]).run
+    run = append(machine.send(OWNED, "paid", "3", at(0)).run, entries=[DONE]).run
     assert append(run, number=0, seen=1).run.is_unread
     assert not append(run, number=0, seen=2).run.is_unread
 
@@ -103,7 +107,7 @@ def test_timers_fire_once_in_the_order_of_their_deadlines_unless_dropped() -> No
 
 @pytest.mark.parametrize(("now", "expected"), [(9, ["event"]), (10, ["fired", "event"])])
 def test_a_deadline_that_has_passed_comes_before_an_event(now: int, expected: list[str]) -> None:
-    sent = machine.send(append(OWNED, entries=[timer("01", 10)]).run, "paid", "3", now)
+    sent = machine.send(append(OWNED, entries=[timer("01", 10)]).run, "paid", "3", at(now))
     assert (kinds(sent), sent.run.length) == (expected, 1 + len(expected))
 
 
@@ -119,7 +123,7 @@ def test_a_deadline_that_has_passed_comes_before_an_event(now: int, expected: li
 )
 def test_an_event_that_could_not_be_received_is_refused(run: Run, data: str, message: str) -> None:
     with pytest.raises(Conflict, match=message):
-        machine.send(run, "paid", data, 0)
+        machine.send(run, "paid", data, at(0))
 
 
 def test_a_cancel_keeps_the_owner_and_wins_against_a_later_success() -> None:
