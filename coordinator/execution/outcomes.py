@@ -125,11 +125,10 @@ def record(
 def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
     """Tell an operator that a participant has already applied the opposite decision, and what to do."""
     [opposite] = {*TWO_PHASE[transaction.model]} - {key.op}
-    gid = transaction.gid
     return (
-        f"{key}: conflict: the participant has already done the {opposite}, as can happen after a restore."
-        f" To keep that, check the other branches and run `quorumlog tx stop {gid}`. Or correct the branch by"
-        f" hand and run `quorumlog tx done {gid} {key} --reason TEXT`"
+        f"{key}: {CONFLICT}: the participant has already done the {opposite}, as can happen after a restore."
+        " To keep that, check the other branches and run `quorumlog tx stop ID`. Or correct the branch by"
+        f" hand and run `quorumlog tx done ID {key} --reason TEXT`"
     )
 
 

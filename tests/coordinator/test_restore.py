@@ -58,7 +58,7 @@ async def test_a_conflict_needs_attention_until_each_branch_is_resolved() -> Non
         for _ in range(2):
             [why] = await attention(world)
             step, _, _ = why.partition(":")
-            assert f"tx done g {step}" in why and "tx stop g" in why
+            assert f"tx done ID {step}" in why and "tx stop ID" in why
             assert (await world.client.get("g")).status is Status.ABORTING
             await world.client.repair("g", CallKey(*step.split("/")), "done", "ada", "undone by hand")
             await asyncio.sleep(1)

@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.printable import printable
+from quorumlog.answers import CONFLICT
 from quorumlog_cli.commands.tx.client import Json
 from quorumlog_cli.commands.tx.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.commands.tx.participants import why_blocked
@@ -173,6 +174,8 @@ def who_acts(transaction: Json, cluster: Json | None) -> str:
         if transaction["attention"] or not (runs_in["process"] or runs_in.get("waits_for")):
             return f"whoever runs the service {short(runs_in['service'])}"
         return "nobody: the service continues by itself"
+    if CONFLICT in transaction["attention"]:
+        return "an operator: no retry can resolve the conflict"
     if transaction["attention"]:
         host = short(_host(_failing_url(transaction)))
         if any(call["last_result"] == "forbidden" for call in _failing_calls(transaction)):
