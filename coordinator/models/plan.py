@@ -57,7 +57,8 @@ def _one_by_one(branch_ids: tuple[str, ...], op: str) -> Plan:
 def ready(transaction: Transaction, plan: Plan) -> Sequence[CallKey]:
     """Return the unfinished calls that wait for no other call."""
     calls, before = transaction.calls, plan.before
-    done, found = set(), []
+    done: set[int] = set()
+    found = []
     for step, key in plan.calls.items():
         if step in before and not done.issuperset(before[step]):
             continue
@@ -71,7 +72,7 @@ def ready(transaction: Transaction, plan: Plan) -> Sequence[CallKey]:
 def complete(transaction: Transaction, plan: Plan) -> bool:
     """Mark the operations that are done without a call. Return whether the whole plan is done."""
     calls, before = transaction.calls, plan.before
-    done = set()
+    done: set[int] = set()
     for step, key in plan.calls.items():
         if step in before and not done.issuperset(before[step]):
             continue
