@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import sqlite3
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from quorumlog import (
     aiohttp_participant,
     create_table,
 )
+from quorumlog.signing import SECRET_VARIABLE
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import Nodes, wait_until
@@ -77,6 +79,7 @@ class Service:
 
 async def run_saga(screen: Screen) -> bool:
     """Run the demo. Return whether every service has the right amount at the end. Raises ClusterError."""
+    os.environ.pop(SECRET_VARIABLE, None)  # the nodes of the demo do not have the user's secret
     screen.title("A saga: the apples and the money, or neither")
     screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
     with scratch_directory() as directory, Nodes(directory, NODES) as nodes:

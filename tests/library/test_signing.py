@@ -163,13 +163,17 @@ def test_behind_a_proxy_that_rewrites_paths(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_only_the_mode_warn_accepts_unsigned_calls(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    bank: Bank, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv(MODE_VARIABLE, "warn")
     assert verify(signed(CALL))
     assert not caplog.text
     assert verify(CALL)
     assert "not signed" in caplog.text
+    monkeypatch.setenv(SECRET_VARIABLE, SECRET)
+    assert answer_call(bank.connect, take, parse_qs(QUERY), b"3").status == 200
+    assert Barrier.from_query(parse_qs(QUERY))
+    assert len(caplog.records) == 3
     monkeypatch.setenv(MODE_VARIABLE, "off")
     with pytest.raises(NotVerified):
         verify(CALL)
@@ -185,7 +189,8 @@ def test_a_framework_acts_only_on_signed_calls(
     monkeypatch.setenv(SECRET_VARIABLE, SECRET)
     ask = FRAMEWORKS[framework]
     decision = CALL._replace(query="gid=g&trans_type=xa&branch_id=01&op=rollback")
-    for request in (CALL._replace(body=b"{"), CHECK_BACK, decision, signed(CALL, OTHER)):
+    repeated = [signed(CALL)._replace(query=each) for each in (f"gid=h&{QUERY}", f"{QUERY}&gid=h")]
+    for request in (CALL._replace(body=b"{"), CHECK_BACK, decision, signed(CALL, OTHER), *repeated):
         status, text = ask(no_database, take, request)
         assert (status, verdict(status, text)) == (401, "")
         assert "sign" in json.loads(text)["message"]

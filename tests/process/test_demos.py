@@ -107,8 +107,9 @@ async def test_a_demonstration_runs_to_completion(name: str, tmp_path: Path) -> 
 @pytest.mark.slow
 @pytest.mark.ours
 async def test_a_saga_survives_the_node_that_works_on_it(tmp_path: Path) -> None:
+    variables = {"TMPDIR": str(tmp_path), "QUORUMLOG_SIGNING_SECRET": "of the user's own services"}
     process = await asyncio.create_subprocess_exec(
-        *(*COMMAND, "saga"), stdout=asyncio.subprocess.PIPE, env=os.environ | {"TMPDIR": str(tmp_path)}
+        *(*COMMAND, "saga"), stdout=asyncio.subprocess.PIPE, env=os.environ | variables
     )
     out, _ = await asyncio.wait_for(process.communicate(), RUN_TIMEOUT_S)
     text = " ".join(out.decode().split())

@@ -47,8 +47,8 @@ from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from .answers import CONFLICT
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
-from .errors import NotVerified, Refused
-from .signing import SECRET_VARIABLE, needs_verification, query_values
+from .errors import Refused
+from .signing import SECRET_VARIABLE, needs_verification, reject
 from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
 from .values import UNKNOWN, NotStorable, from_json, result_type, to_json
@@ -143,7 +143,7 @@ class Barrier:
             NotVerified: QUORUMLOG_SIGNING_SECRET is set, and `query` is not the result of `verify_call`.
         """
         if needs_verification(query):
-            raise NotVerified(f"{SECRET_VARIABLE} is set, so pass the query that verify_call returns")
+            reject(query, f"{SECRET_VARIABLE} is set, so pass the query that verify_call returns")
         gid, trans_type, branch_id, op = (
             parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")
         )
@@ -408,7 +408,9 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
 
 def parameter(query: Mapping[str, Any], name: str) -> str:
     """Return a query parameter, or "". Raises ValueError if it has conflicting values."""
-    values = {*query_values(query, name)}
+    get_all = getattr(query, "getall", None) or getattr(query, "getlist", None)
+    found = get_all(name) if get_all is not None and name in query else query.get(name, "")
+    values = {found} if isinstance(found, str) else {*found}
     if len(values) > 1:
         raise ValueError(f"the URL has different values for {name}: rename your own parameter")
     return values.pop() if values else ""

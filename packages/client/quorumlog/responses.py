@@ -20,7 +20,7 @@ from .errors import NotVerified, Refused
 from .io import run
 from .outcomes import state
 from .reservations import Column
-from .signing import Secrets, needs_verification, verify_call
+from .signing import Secrets, needs_verification, reject, verify_call
 from .values import InvalidValue, from_json, is_converted, parameter_types
 from .xa import Branch
 
@@ -259,7 +259,7 @@ def _verified(
     secrets: Secrets,
 ) -> Mapping[str, Any]:
     if path is None or headers is None:
-        raise NotVerified("this service has a signing secret, but its handler does not pass path and headers")
+        return reject(query, "this service has a signing secret, but its handler passes no path and headers")
     return verify_call(method, path, query, headers, body, signing_secret=secrets)
 
 

@@ -18,7 +18,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final, TypeAlias
@@ -175,15 +175,19 @@ def verify_call(
         raise NotVerified(f"this service cannot verify calls: {error}") from None
     if isinstance(query, VerifiedQuery):
         return query
-    values = {name: query_values(query, name) for name in query}
     try:
-        call_id = webhooks.verify(keys, headers, body, time.time())
-        _check_id(call_id, method, path, [(name, each) for name in values for each in values[name]])
+        _check_id(webhooks.verify(keys, headers, body, time.time()), method, path, _pairs(query))
     except NotVerified as error:
-        if os.environ.get(MODE_VARIABLE, "").strip() != "warn":
-            raise
-        logger.warning("accepted a call only because %s is warn: %s", MODE_VARIABLE, error)
-    return VerifiedQuery({name: each[0] if len(each) == 1 else each for name, each in values.items()})
+        return reject(query, str(error))
+    return _marked(query)
+
+
+def reject(query: Mapping[str, Any], reason: str) -> VerifiedQuery:
+    """Raise NotVerified. Only while signing is being turned on, log the reason and let the call pass."""
+    if os.environ.get(MODE_VARIABLE, "").strip() != "warn":
+        raise NotVerified(reason) from None
+    logger.warning("accepted a call only because %s is warn: %s", MODE_VARIABLE, reason)
+    return _marked(query)
 
 
 def _check_id(call_id: str, method: str, path: str, pairs: Iterable[tuple[str, str]]) -> None:
@@ -207,8 +211,15 @@ def needs_verification(query: Mapping[str, Any], secrets: Secrets = None) -> boo
     return (secrets is not None or SECRET_VARIABLE in os.environ) and not isinstance(query, VerifiedQuery)
 
 
-def query_values(query: Mapping[str, Any], name: str) -> list[str]:
-    """Return all values of a parameter, from the query mapping of any framework."""
-    get_all = getattr(query, "getall", None) or getattr(query, "getlist", None)
-    found = get_all(name) if get_all is not None and name in query else query.get(name, ())
-    return [found] if isinstance(found, str) else [*found]
+def _pairs(query: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield every parameter of any framework's mapping. In some, `items` skips those that are repeated."""
+    items = getattr(query, "multi_items", None) or getattr(query, "lists", None) or query.items
+    for name, found in items():
+        yield from ((name, value) for value in ([found] if isinstance(found, str) else found))
+
+
+def _marked(query: Mapping[str, Any]) -> VerifiedQuery:
+    values: dict[str, list[str]] = {}
+    for name, value in _pairs(query):
+        values.setdefault(name, []).append(value)
+    return VerifiedQuery({name: each[0] if len(each) == 1 else each for name, each in values.items()})

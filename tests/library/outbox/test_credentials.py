@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from quorumlog.outbox.credentials import Credentials
+from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.network import Endpoints
 from tests.library.outbox.producer import Producer, until
 from tests.ports import free_port
@@ -52,6 +54,21 @@ def test_malformed_headers_are_refused_and_not_quoted(producer: Producer, header
     with pytest.raises(ValueError, match="headers") as raised:
         producer.relay(headers=headers)
     assert "secret" not in str(raised.value)
+
+
+async def test_deliveries_check_backs_and_compensations_are_signed(
+    producer: Producer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = (f"whsec_{letter * 32}" for letter in "AB")
+    monkeypatch.setenv("QUORUMLOG_SIGNING_SECRET", new)
+    consumer = Consumer(tmp_path / "consumer.db")
+    consumer.poisoned.add(2)
+    async with consumer.serve() as url:
+        producer.add(f"{url}/do?shop=ü", [1])
+        producer.add(f"{url}/do", [2], failures_max=1, check_back=f"{url}/was_done", reverse=f"{url}/reverse")
+        async with producer.relay(signing_secret=[old, new], headers={url: {"Webhook-Id": "mine"}}):
+            await until(lambda: consumer.effects() == [1] and consumer.effects("reversed") == [2])
+    assert "/was_done" in consumer.requests
 
 
 async def test_each_call_gets_the_headers_of_its_own_url(

@@ -138,7 +138,8 @@ SERVICES = {
 }
 
 
-def test_a_right_saga_passes() -> None:
+def test_a_right_saga_passes_also_if_its_services_verify_signatures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORUMLOG_SIGNING_SECRET", f"whsec_{'A' * 32}")
     saga = Saga()
     for apples in (1, 3):
         saga.step("http://shop/move", compensate="http://shop/move_back", payload={"apples": apples})
