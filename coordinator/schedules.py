@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -42,6 +42,12 @@ from coordinator.transaction import Transaction
 
 SCHEDULES_MAX: Final = 1_000
 """The most schedules of one service. A node checks all of them on every heartbeat of every worker."""
+ALL_SCHEDULES_MAX: Final = 10_000
+"""The same for all services together."""
+ARGUMENTS_BYTES_MAX: Final = 64 << 10
+"""The arguments of a schedule, as JSON. They are written again with each workflow that it starts."""
+READ_MAX: Final = 100
+"""How many schedules are read at a time."""
 STARTS_MAX: Final = 20
 """The most workflows that one schedule starts per heartbeat, so that catching up starves no other."""
 STARTING_S_MAX: Final = 0.5
@@ -63,6 +69,23 @@ class _Known(NamedTuple):
     """Unix time; infinite while it is paused."""
 
 
+def _known(schedule: Schedule) -> _Known:
+    return _Known(schedule.service, float("inf") if schedule.paused else schedule.due)
+
+
+def _name_in(key: str) -> str:
+    return keys.unescape(key.removeprefix(workflows.SCHEDULES))
+
+
+def _check_arguments(arguments: str) -> None:
+    size = len(arguments.encode(errors="surrogatepass"))
+    if size > ARGUMENTS_BYTES_MAX:
+        raise BadRequest(
+            f"the arguments of a schedule have a limit of {ARGUMENTS_BYTES_MAX} bytes as JSON, and these have"
+            f" {size}. Pass an id, and read the data in a step"
+        )
+
+
 class Schedules:
     """Creates, changes and triggers schedules. Its methods raise CoordinatorError."""
 
@@ -72,30 +95,40 @@ class Schedules:
         *,
         write: Callable[[Write], Awaitable[int | None]],
         create: Callable[[Transaction, str, Run, Write], Awaitable[object | None]],
+        check_service: Callable[[str], None],
     ) -> None:
         """`create` stores a new workflow of a service atomically with another write. It returns None if it
-        stored neither."""
+        stored neither. `check_service` raises TooMany if a service is one too many."""
         self._tools = tools
         self._write = write
         self._create = create
+        self._check_service = check_service
         self._known: dict[str, _Known] = {}
         self._late: set[str] = set()
         """Schedules whose due workflow this node could not start. Each is logged only once."""
 
     async def load(self) -> None:
         """Reload the cache from the store. `receive` keeps it up to date."""
-        items = await self._tools.kv.range(workflows.SCHEDULES, prefix_end(workflows.SCHEDULES))
-        self._known.clear()
-        for item in items:
-            self.receive(item)
+        self._known = {name: _known(schedule) async for name, schedule in self._read_all()}
+
+    async def _read_all(self) -> AsyncIterator[tuple[str, Schedule]]:
+        """Yield the schedules with their names. Their arguments may not fit into memory together."""
+        start, end = workflows.SCHEDULES, prefix_end(workflows.SCHEDULES)
+        while items := await self._tools.kv.range(start, end, limit=READ_MAX):
+            for item in items:
+                yield _name_in(item.key), workflows.schedule(item.value)
+            start = items[-1].key + "\0"
+
+    def services(self) -> set[str]:
+        """Return the services that have schedules."""
+        return {known.service for known in self._known.values()}
 
     def receive(self, item: Item | Change) -> None:
         """Apply a change of a schedule to the cache."""
-        name = keys.unescape(item.key.removeprefix(workflows.SCHEDULES))
+        name = _name_in(item.key)
         self._known.pop(name, None)  # a schedule that has just fired moves to the end, for fairness
         if item.value is not None:
-            schedule = workflows.schedule(item.value)
-            self._known[name] = _Known(schedule.service, float("inf") if schedule.paused else schedule.due)
+            self._known[name] = _known(workflows.schedule(item.value))
 
     # --- what services ask for ------------------------------------------------------------------------------
 
@@ -109,9 +142,10 @@ class Schedules:
         while True:
             known, revision = await self._find(name, scope)
             due = times.after(self._now())
+            if known is None or known.arguments != schedule.arguments:  # an earlier release had no limit
+                _check_arguments(schedule.arguments)
             if known is None:
-                if sum(each.service == schedule.service for each in self._known.values()) >= SCHEDULES_MAX:
-                    raise TooMany(f"{schedule.service} has reached its limit of {SCHEDULES_MAX} schedules")
+                self._check_room(schedule.service)
             elif known.service != schedule.service:
                 raise NameTaken(f"{known.service} has a schedule {name} already. Give this another name")
             elif (known.cron, known.zone) == (schedule.cron, schedule.zone):
@@ -120,6 +154,13 @@ class Schedules:
             wanted = replace(schedule, due=due, paused=known.paused if known else "")
             if wanted == known or await self._write(Write({key: revision}, {key: wanted.encode()})):
                 return
+
+    def _check_room(self, service: str) -> None:
+        self._check_service(service)
+        if sum(each.service == service for each in self._known.values()) >= SCHEDULES_MAX:
+            raise TooMany(f"{service} has reached its limit of {SCHEDULES_MAX} schedules")
+        if len(self._known) >= ALL_SCHEDULES_MAX:
+            raise TooMany(f"the cluster has reached its limit of {ALL_SCHEDULES_MAX} schedules")
 
     async def remove(self, name: str, service: str = "", *, scope: Scope = UNBOUND) -> None:
         """Remove a schedule, which must belong to `service` if that is given. Its workflows keep running."""
@@ -174,12 +215,11 @@ class Schedules:
     # --- what operators ask for -----------------------------------------------------------------------------
 
     async def all(self, scope: Scope = UNBOUND) -> dict[str, Schedule]:
-        """Return the schedules by their names."""
-        items = await self._tools.kv.range(workflows.SCHEDULES, prefix_end(workflows.SCHEDULES))
+        """Return the schedules by their names, without their arguments."""
         return {
-            keys.unescape(item.key.removeprefix(workflows.SCHEDULES)): schedule
-            for item in items
-            if scope.reaches((schedule := workflows.schedule(item.value)).service)
+            name: replace(schedule, arguments="")
+            async for name, schedule in self._read_all()
+            if scope.reaches(schedule.service)
         }
 
     async def pause(self, name: str, by: str, scope: Scope = UNBOUND) -> None:

@@ -27,6 +27,8 @@ BASE: Final = "/api/dtmsvr"
 
 WAIT_S: Final = 4.0
 """How long a response waits for the end of a transaction. Java's client gives up after 5 s, others later."""
+WAITS_MAX: Final = 5_000
+"""Responses that wait at one node. A further one says at once that its transaction is still running."""
 WAIT_SHARE: Final = 0.8
 """The share of a shorter `request_timeout` that a response may take. The Go client also uses that setting as
 its own timeout."""
@@ -44,6 +46,7 @@ class Transactions:
         self._coordinator = coordinator
         self._check_url = check_url
         self._workflows = DtmWorkflows(coordinator, check_url)
+        self._waits = 0
         self.operations: dict[str, Operation] = {
             "prepare": self._prepare,
             "submit": self._submit,
@@ -125,7 +128,12 @@ class Transactions:
         """Return once the transaction has succeeded, though `then` calls may still follow. Raises RolledBack,
         or Ongoing before the client times out. `spent_s` is how long the client has waited already."""
         wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))
-        found = await self._coordinator.wait(transaction.gid, max(0.0, wait_s - spent_s))
+        left_s = max(0.0, wait_s - spent_s) if self._waits < WAITS_MAX else 0.0
+        self._waits += 1
+        try:
+            found = await self._coordinator.wait(transaction.gid, left_s)
+        finally:
+            self._waits -= 1
         if found.status is Status.FAILED:
             reason = found.rollback_reason or "the transaction was rolled back"
             raise RolledBack(reason, found.status, reason, is_stopped=found.is_stopped)

@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 
 BODIES_BYTES_MAX: Final = 256 << 20
 """The limit for the bodies of all requests in flight. The Raft node lives in the same process."""
+CONNECTIONS_MAX: Final = 10_000
+"""A further connection is refused, so that the clients of the store still get descriptors."""
 HEAD_BYTES_MAX: Final = 64 << 10
 PIPELINED_MAX: Final = 32
 """The most pipelined requests queued per connection. Further ones stay in the kernel's socket buffer."""
@@ -160,6 +162,8 @@ class _Connection(asyncio.Protocol):
         self._is_tls = transport.get_extra_info("ssl_object") is not None
         self._server.connections.add(self)
         self._set_deadline(IDLE_CONNECTION_S_MAX, self._abort)
+        if len(self._server.connections) > CONNECTIONS_MAX:
+            self._refuse_rest(TooMany(f"this node has reached its limit of {CONNECTIONS_MAX} connections"))
 
     def data_received(self, data: bytes) -> None:
         if self._is_last:

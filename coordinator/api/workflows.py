@@ -18,12 +18,14 @@ from coordinator.api.rules import Rule
 from coordinator.api.views import Json
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Forbidden
+from coordinator.scope import SERVICE_CHARACTERS_MAX
 from coordinator.storage import workflows
 from coordinator.storage.workflows import Run, Step
 from coordinator.transaction import Status
 from coordinator.workflows import Start
 
-NAME_CHARACTERS_MAX: Final = 64
+NAME_CHARACTERS_MAX: Final = SERVICE_CHARACTERS_MAX
+"""The same limit holds for the names of workers, functions and schedules."""
 EVENT_NAME_CHARACTERS_MAX: Final = 256
 PATIENCE_MS_MAX: Final = 3_600_000
 TIME_MAX: Final = 10**14

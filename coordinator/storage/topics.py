@@ -10,6 +10,8 @@ from coordinator.errors import Conflict, NotFound, TooMany
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Item, Write, prefix_end
 
+TOPICS_MAX: Final = 1_000
+"""A listing reads them all."""
 URLS_MAX: Final = 100
 
 
@@ -59,6 +61,11 @@ async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
     item = await kv.get(key)
     topic = _topic(item) if item is not None else Topic(name, {}, 0)
     change(topic)
+    if (
+        item is None
+        and len(await kv.range(keys.TOPIC, prefix_end(keys.TOPIC), limit=TOPICS_MAX)) == TOPICS_MAX
+    ):
+        raise TooMany(f"the cluster has reached its limit of {TOPICS_MAX} topics. Delete one that is unused")
     value = encoding.encode({"name": name, "urls": topic.urls, "version": topic.version + 1})
     return Write({key: item.revision if item is not None else 0}, {key: value})
 

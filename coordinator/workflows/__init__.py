@@ -6,6 +6,7 @@
     heartbeats   renews leases, and tells workers what to ask about
     leases       decides when a lease has expired
     index        workers, workflows and queues in memory, for hints
+    quotas       limits the number of services, workers and queues, and removes unused ones
     deadlocks    finds children that can never get a slot
     responses    what workers are answered
     legacy       the adapter for workers of release 7a785aa

@@ -8,6 +8,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, TypeVar
 
+from coordinator.errors import TooMany
 from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.storage import encoding, workflows
@@ -16,6 +17,7 @@ from coordinator.workflows import machine
 from coordinator.workflows.deadlocks import find_deadlocked
 from coordinator.workflows.index import Index, Service
 from coordinator.workflows.machine import Decision
+from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import News
 from coordinator.workflows.store import NotRunning, Workflow, WorkflowStore
 
@@ -26,6 +28,9 @@ NEWS_DELAY_S: Final = 0.02
 FREE_MAX: Final = 500
 CHANGED_MAX: Final = 2_000
 """The most hints of each kind in one response. The rest follow with the next heartbeats."""
+LONG_POLLS_MAX: Final = 1_000
+"""Heartbeats that wait at one node. A further one is refused after it has renewed its lease, so its worker
+loses nothing, and tries another node."""
 CLEANED_MAX: Final = 100
 DEADLOCK_CHECK_INTERVAL_S: Final = 2.0
 
@@ -39,25 +44,37 @@ class Heartbeats:
         index: Index,
         store: WorkflowStore,
         schedules: Schedules,
+        quotas: Quotas,
         write: Callable[[Write], Awaitable[int | None]],
     ) -> None:
         self._tools = tools
         self._index = index
         self._store = store
         self._schedules = schedules
+        self._quotas = quotas
         self._write = write
+        self._long_polls = 0
         self._deadlock_check_at_s = 0.0
 
     async def renew(self, service: str, worker: str, timeout_ms: int) -> None:
         """Renew a worker's lease. Its heartbeats also drive the periodic work for its service."""
+        try:
+            self._quotas.check_worker(service, worker)
+        except TooMany:
+            await self._quotas.sweep(is_full=True)
+            raise
         await self._write(Write(puts=_heartbeat(service, worker, timeout_ms), is_periodic=True))
         await self._clean_up(service)
         await self._schedules.begin_due(service)
         await self._flag_deadlocks()
+        await self._quotas.sweep()
 
     async def release(self, service: str, worker: str) -> None:
         """End a worker's lease, so that others can resume its workflows at once."""
-        await self._write(Write(puts=_heartbeat(service, worker, 0)))
+        if worker not in self._index.service(service).heartbeats:
+            await self._store.catch_up()
+        if worker in self._index.service(service).heartbeats:  # otherwise this would create a lease
+            await self._write(Write(puts=_heartbeat(service, worker, 0)))
 
     async def wait_for(self, service: str, look: Callable[[Service], Lists], wait_s: float) -> Lists:
         """Return the lists that `look` finds, as soon as one is not empty, or after `wait_s`."""
@@ -68,11 +85,17 @@ class Heartbeats:
             news = look(known)
             if any(news) or loop.time() >= until:
                 return news
+            if self._long_polls >= LONG_POLLS_MAX:
+                raise TooMany(f"this node has reached its limit of {LONG_POLLS_MAX} open long polls")
             known.changed.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(until):
-                    await known.changed.wait()
-                    await asyncio.sleep(NEWS_DELAY_S)
+            self._long_polls += 1
+            try:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(until):
+                        await known.changed.wait()
+                        await asyncio.sleep(NEWS_DELAY_S)
+            finally:
+                self._long_polls -= 1
 
     def news(self, known: Service, worker: str, own: Iterable[str], awaited: Iterable[str]) -> News:
         """Return the hints for a worker. It runs `own`, and waits for the end of `awaited`."""

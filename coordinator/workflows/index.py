@@ -6,6 +6,7 @@ It may be behind the store. So it only suggests what a worker should ask for, an
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Final
@@ -43,12 +44,19 @@ class Service:
         self.mailboxes: dict[str, dict[str, bool]] = {}
         """For workflows without a journal: the names of their events, and whether each was received."""
         self.queues: dict[str, Queue] = {}
+        self.queue_revisions: dict[str, int] = {}
+        self.limited: Counter[str] = Counter()
+        """The number of unfinished workflows of each function that has limits."""
         self.changed = asyncio.Event()
         """Set when there may be news for a worker."""
 
     @property
     def is_empty(self) -> bool:
         return not (self.runs or self.heartbeats or self.mailboxes or self.queues)
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self.runs or self.heartbeats)
 
     def lease(self, worker: str) -> Lease:
         return self._clock.lease(self.heartbeats.get(worker))
@@ -87,6 +95,12 @@ class Service:
 
     def receive_run(self, gid: str, run: Run | None) -> None:
         before = self.runs.get(gid)
+        if run is not None and run.queue:
+            self.limited[run.queue] += 1
+        if before is not None and before.queue:
+            self.limited[before.queue] -= 1
+            if not self.limited[before.queue]:
+                del self.limited[before.queue]
         if before is not None and (run is None or run.process != before.process):
             of_worker = self.by_worker[before.process]
             del of_worker[gid], self.runs[gid]
@@ -110,6 +124,13 @@ class Service:
         mailbox.pop(name, None)
         if not mailbox:
             del self.mailboxes[gid]
+
+    def receive_queue(self, function: str, item: Item | Change) -> None:
+        if item.value is None:
+            self.queues.pop(function, None)
+            self.queue_revisions.pop(function, None)
+        else:
+            self.queues[function], self.queue_revisions[function] = workflows.queue(item.value), item.revision
 
     def receive_heartbeat(self, worker: str, item: Item | Change) -> None:
         if item.value is None:
@@ -154,7 +175,7 @@ class Index:
         elif kind == "event":
             service.receive_event(last, event[0], item.value)
         elif kind == "queue":
-            service.queues[last] = workflows.queue(item.value) if item.value is not None else Queue()
+            service.receive_queue(last, item)
         else:
             service.receive_heartbeat(last, item)
         if service.is_empty:

@@ -29,7 +29,7 @@ EVENTS_MAX: Final = 10_000
 JOURNAL_BYTES_MAX: Final = 48 << 20
 """More than the library's limits allow a worker to append. A rollback may exceed it."""
 _ENTRY_BYTES: Final = 200
-"""About what an entry takes besides its data."""
+"""About what an entry takes besides its texts."""
 
 
 class Lease(Enum):
@@ -189,7 +189,7 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     """Append the owner's entries, and start and drop its timers."""
     timers, size = dict(run.timers), run.size
     for entry in request.entries:
-        size += _ENTRY_BYTES + len(entry.get("data", ""))
+        size += _ENTRY_BYTES + sum(len(field) for field in entry.values() if isinstance(field, str))
         if entry["kind"] == "timer":
             after_ms = entry["deadline"] - now.unix_ms if entry.get("deadline") else entry.get("after_ms", 0)
             timers[entry["id"]] = now.steady_ms + after_ms

@@ -21,6 +21,7 @@ from coordinator.workflows.dtm import DtmRequests
 from coordinator.workflows.heartbeats import Heartbeats
 from coordinator.workflows.index import MINUTE_MS, Index, free_slots
 from coordinator.workflows.machine import Append, Decision, Lease
+from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
 from coordinator.workflows.store import NOTHING, NotRunning, Workflow, WorkflowStore, update_transaction
 
@@ -69,9 +70,12 @@ class Workflows:
         self.cluster = cluster
         self._existing = existing
         self.index = Index(tools.clock.monotonic_s)
-        self.store = WorkflowStore(tools, write, why_full)
-        self.schedules = Schedules(tools, write=write, create=self.store.create)
-        self.heartbeats = Heartbeats(tools, self.index, self.store, self.schedules, write)
+        quotas = Quotas(tools, self.index, scheduled=lambda: self.schedules.services(), write=write)
+        self.store = WorkflowStore(tools, write, why_full, quotas)
+        self.schedules: Schedules = Schedules(
+            tools, write=write, create=self.store.create, check_service=quotas.check_service
+        )
+        self.heartbeats = Heartbeats(tools, self.index, self.store, self.schedules, quotas, write)
         self.dtm = DtmRequests(tools, write=write, existing=existing)
 
     async def load(self) -> None:

@@ -15,6 +15,7 @@ from coordinator.storage.workflows import Run
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Status, Transaction
 from coordinator.workflows.machine import Decision
+from coordinator.workflows.quotas import Quotas
 
 NOTHING: Final = Write()
 
@@ -93,12 +94,17 @@ class WorkflowStore:
     """Its methods raise CoordinatorError."""
 
     def __init__(
-        self, tools: Tools, write: Callable[[Write], Awaitable[int | None]], why_full: Callable[[], str]
+        self,
+        tools: Tools,
+        write: Callable[[Write], Awaitable[int | None]],
+        why_full: Callable[[], str],
+        quotas: Quotas,
     ) -> None:
         """`write` carries out a write. `why_full` says why there may be no new transactions."""
         self._tools = tools
         self._write = write
         self._why_full = why_full
+        self._quotas = quotas
 
     async def create(
         self, transaction: Transaction, service: str, run: Run, also: Write = NOTHING
@@ -109,6 +115,7 @@ class WorkflowStore:
         """
         if full := self._why_full():
             raise TooMany(full)
+        self._quotas.check_workflow(service, run.queue)
         tools = self._tools
         transaction.status, transaction.has_journal = Status.SUBMITTED, run.has_journal
         transaction.began, transaction.due = tools.clock.now(), NEVER

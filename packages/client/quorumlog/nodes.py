@@ -164,6 +164,8 @@ class Nodes:
                 if reply.status == 423:  # until an operator resumes the transactions of a backup
                     raise Unavailable(gid, message_of(reply))
                 self._check_ack(reply, gid)
+                if was_sent and reply.status in (401, 403):  # the token may have been revoked in between
+                    raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {message_of(reply)}")
                 if _is_definite(reply):
                     self._urls = (url, *(other for other in self._urls if other != url))
                     return reply

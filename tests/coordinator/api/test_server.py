@@ -398,3 +398,9 @@ async def test_a_server_that_stops_completes_what_it_has_begun() -> None:
         await arrived.wait()
         await server.close(0)
         assert await reader.read() == b""
+
+
+async def test_a_connection_too_many_is_refused(monkeypatch) -> None:
+    monkeypatch.setattr(http, "CONNECTIONS_MAX", 0)
+    [answer] = await said_to(GET)
+    assert answer.startswith("429") and "limit of 0 connections" in answer

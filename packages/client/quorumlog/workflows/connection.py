@@ -62,6 +62,10 @@ class Restored(Unavailable):
     """The cluster was restored from a backup since the worker's last heartbeat."""
 
 
+class AccessDenied(Rejected):
+    """The coordinator refuses the worker's token. That is no verdict on a workflow, and may be corrected."""
+
+
 class _Command(NamedTuple):
     gid: str
     text: str
@@ -175,7 +179,8 @@ class Connection:
         if reply.status == 410:
             raise Restored(gid, message_of(reply))
         if reply.status != 200:
-            raise Rejected(gid, f"{reply.status}: {message_of(reply)}")
+            kind = AccessDenied if reply.status in (401, 403) else Rejected
+            raise kind(gid, f"{reply.status}: {message_of(reply)}")
         if not isinstance(content, dict):
             raise OutcomeUnknown(gid, "the response does not come from a coordinator")
         return content

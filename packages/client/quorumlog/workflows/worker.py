@@ -23,7 +23,7 @@ from ..values import result_type
 from .arguments import are_equal_arguments, decode_arguments, fingerprint
 from .branches import Branch
 from .children import Caller, current_caller
-from .connection import Answer, Connection, Restored, Transport
+from .connection import AccessDenied, Answer, Connection, Restored, Transport
 from .execution import Execution
 from .journal import Ended
 from .options import Limits
@@ -150,7 +150,7 @@ class Worker:
     async def _send_heartbeats(self) -> None:
         loop = asyncio.get_running_loop()
         interval_s = min(HEARTBEAT_INTERVAL_S, self._settings.patience_s / 4)
-        check_at, last_problem = 0.0, ""
+        check_at, last_problem, accepted_s = 0.0, "", loop.time()
         while True:
             own = []
             if loop.time() >= check_at:  # an operator may have stopped a workflow that waits or hangs
@@ -159,11 +159,17 @@ class Worker:
                 own = [gid for gid in _take_turns(self.executions) if self.executions[gid].began_s < old_s]
             try:
                 self._hear(await self._heartbeat(interval_s, own))
-                last_problem = ""
+                last_problem, accepted_s = "", loop.time()
             except Restored:
                 logger.warning("the cluster was restored from a backup, so this worker replays its workflows")
                 for execution in [*self.executions.values()]:
                     execution.abandon()
+            except AccessDenied as error:
+                if last_problem != (last_problem := str(error)):
+                    logger.error("the coordinator refuses the token of this worker: %s", error)
+                if loop.time() - accepted_s > self._settings.patience_s:  # the lease has expired
+                    self._fail_waiters(error)
+                await asyncio.sleep(interval_s)
             except TransactionError as error:
                 if last_problem != (last_problem := str(error)):
                     logger.warning("the heartbeat to the coordinator failed: %s", error)
@@ -172,6 +178,11 @@ class Worker:
                 logger.exception("unexpected error in the heartbeat loop")
                 await asyncio.sleep(interval_s)
             await asyncio.sleep(POLL_DELAY_S)
+
+    def _fail_waiters(self, error: AccessDenied) -> None:
+        """Their workflows are stored, and go on in another worker, or here once the token is accepted."""
+        for gid in [*self._waiters]:
+            self._wake(gid, OutcomeUnknown(gid, f"the coordinator refuses the token of this worker: {error}"))
 
     async def _heartbeat(self, wait_s: float, own: list[str]) -> Answer:
         awaited = [gid for gid in _take_turns(self._waiters) if gid not in self.executions]
@@ -333,7 +344,8 @@ class Worker:
                     if ended := await self._outcome(call.gid, answer, caller):
                         return ended
                 except Exception as error:
-                    if isinstance(error, Rejected) or self._is_closed:
+                    is_final = isinstance(error, Rejected) and not isinstance(error, AccessDenied)
+                    if is_final or self._is_closed:
                         raise
                     if isinstance(error, NeedsAttention):
                         flag(f"it waits for a child that has halted: {error}")

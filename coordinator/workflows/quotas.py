@@ -1,0 +1,104 @@
+"""Limits how many services, workers and queues there are, and removes those that are no longer used.
+
+Every node keeps all of them in memory. A limit refuses only a new name, so what was stored beyond it keeps
+working. It is checked against the index, so requests that are in flight together can exceed it a little.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from itertools import islice
+from typing import Final
+
+from coordinator.errors import TooMany
+from coordinator.execution.calls import Tools
+from coordinator.storage import workflows
+from coordinator.storage.kv import Write
+from coordinator.workflows.index import MINUTE_MS, Index, Service
+from coordinator.workflows.leases import Heartbeat
+
+SERVICES_MAX: Final = 1_000
+"""Services that have a worker, an unfinished workflow or a schedule."""
+WORKERS_MAX: Final = 2_000
+"""Running workers of one service. Each writes a heartbeat every second."""
+QUEUES_MAX: Final = 1_000
+"""Functions of one service that have a concurrency limit or a rate limit, and are in use."""
+SWEEP_INTERVAL_S: Final = 2.0
+SWEPT_KEYS_MAX: Final = 100
+"""In one write. The rest follow with the next sweeps."""
+
+
+class Quotas:
+    """Its checks raise TooMany."""
+
+    def __init__(
+        self,
+        tools: Tools,
+        index: Index,
+        *,
+        scheduled: Callable[[], Collection[str]],
+        write: Callable[[Write], Awaitable[int | None]],
+    ) -> None:
+        """`scheduled` returns the services that have schedules."""
+        self._tools = tools
+        self._index = index
+        self._scheduled = scheduled
+        self._write = write
+        self._sweep_at_s = 0.0
+
+    def check_service(self, name: str) -> None:
+        if self._index.service(name).is_in_use:
+            return
+        names = {name for name, each in self._index.services.items() if each.is_in_use}
+        names.update(self._scheduled())
+        if name not in names and len(names) >= SERVICES_MAX:
+            raise TooMany(
+                f"the cluster has reached its limit of {SERVICES_MAX} services. A service counts for as long"
+                " as it has a worker, an unfinished workflow or a schedule"
+            )
+
+    def check_worker(self, service: str, worker: str) -> None:
+        heartbeats = self._index.service(service).heartbeats
+        if worker in heartbeats:
+            return
+        self.check_service(service)
+        # Dead workers must not count: they keep their workflows until a new worker takes them over.
+        if sum(not self._is_silent(each) for each in heartbeats.values()) >= WORKERS_MAX:
+            raise TooMany(f"{service} has reached its limit of {WORKERS_MAX} workers")
+
+    def check_workflow(self, service: str, queue: str) -> None:
+        """Check a new workflow. `queue` is its function if that has limits, and otherwise ""."""
+        self.check_service(service)
+        known = self._index.service(service)
+        is_new = queue and queue not in known.queues and queue not in known.limited
+        if is_new and len(known.queues.keys() | known.limited.keys()) >= QUEUES_MAX:
+            raise TooMany(
+                f"{service} has reached its limit of {QUEUES_MAX} functions with at_once or per_minute"
+            )
+
+    def _is_silent(self, heartbeat: Heartbeat) -> bool:
+        """Return whether a lease has expired in real time. The clock of leases stops in an idle cluster."""
+        return (self._tools.clock.monotonic_s() - heartbeat.seen_s) * 1000 >= heartbeat.timeout_ms
+
+    async def sweep(self, *, is_full: bool = False) -> None:
+        """Delete idle queues, and the leases of services whose workers are all gone, unless that was done
+        recently. `is_full` says that a worker was refused, which may be the only one that is left."""
+        now_s = self._tools.clock.monotonic_s()
+        if now_s < self._sweep_at_s:
+            return
+        self._sweep_at_s = now_s + SWEEP_INTERVAL_S
+        unused = (key for each in self._index.services.items() for key in self._unused(*each, is_full))
+        if revisions := dict(islice(unused, SWEPT_KEYS_MAX)):
+            await self._write(Write(revisions, deletes=[*revisions]))
+
+    def _unused(self, name: str, service: Service, is_full: bool) -> Iterator[tuple[str, int]]:
+        """Yield the keys of a service that hold no information, with their revisions."""
+        now = self._tools.clock.now()
+        for function, queue in service.queues.items():
+            if function not in service.limited and all(now - at >= MINUTE_MS for at in queue.begun):
+                yield workflows.queue_key(name, function), service.queue_revisions[function]
+        leases = service.heartbeats
+        if all(self._is_silent(leases[each]) if is_full else not service.is_alive(each) for each in leases):
+            for worker in leases:
+                if worker not in service.by_worker:
+                    yield workflows.process_key(name, worker), leases[worker].revision

@@ -1,0 +1,57 @@
+"""A worker whose token is refused says so, and goes on when it is accepted again."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from quorumlog import OutcomeUnknown, Rejected, Run, Workflows
+from quorumlog.http import Reply
+from tests.library.workflows.world import PATIENCE_S, Process, World, virtually
+
+
+class GuardedWorld(World):
+    is_revoked = False
+
+    async def request(self, route: str, body: str) -> Reply:
+        if self.is_revoked:
+            return Reply(401, '{"error": "send a token of this server"}')
+        return await super().request(route, body)
+
+
+@virtually
+async def test_a_worker_does_not_start() -> None:
+    world = GuardedWorld()
+    world.is_revoked = True
+    with pytest.raises(Rejected, match="401: send a token"):
+        await Process(world, Workflows("shop")).__aenter__()
+
+
+@virtually
+async def test_callers_learn_of_it_and_workflows_do_not(caplog) -> None:
+    world, flows = GuardedWorld(), Workflows("shop", patience_s=PATIENCE_S)
+
+    async def revoke() -> None:
+        world.is_revoked = True
+
+    @flows.workflow
+    async def child(run: Run) -> str:
+        await run.step(revoke)
+        await run.sleep(1)
+        return "done"
+
+    @flows.workflow
+    async def parent(run: Run) -> str:
+        try:
+            return await child.run("child")
+        except Exception:
+            return "has seen an error"
+
+    async with Process(world, flows):
+        with pytest.raises(OutcomeUnknown, match="refuses the token of this worker: 401"):
+            await parent.run("parent")
+        await asyncio.sleep(20)
+        world.is_revoked = False
+        assert await parent.run("parent") == "done"
+    assert caplog.text.count("the coordinator refuses the token of this worker") == 1
