@@ -22,7 +22,7 @@ LIVE_JITTER_MS_MAX: Final = 100
 """Readings are live if they arrive at the pace at which they were taken. A node that is catching up with the
 log receives old ones much faster."""
 POLL_MS: Final = 500
-"""The longest wait for a deadline while the clock is not synchronized."""
+"""The longest wait for a deadline while more time may have passed than is certain."""
 
 
 class Reading(NamedTuple):
@@ -56,7 +56,7 @@ class SteadyClock:
     def wait_ms(self, deadline: int) -> int:
         """Return how long to wait before comparing a deadline again."""
         left_ms = max(deadline - self.at_least(), 0)
-        return left_ms if self.is_synchronized else min(left_ms, POLL_MS)
+        return min(left_ms, POLL_MS) if self._offset > self._least_offset else left_ms
 
     def start(self, unix_ms: int, stored: Reading | None) -> None:
         """Continue from the reading in the store, if there is one. Only the first call has an effect."""
