@@ -35,9 +35,10 @@ from coordinator.errors import (
 )
 from coordinator.execution.calls import Tools
 from coordinator.scope import UNBOUND, Scope
-from coordinator.storage import keys, workflows
+from coordinator.storage import keys, records, workflows
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
 from coordinator.storage.workflows import Run, Schedule, schedule_key
+from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
 
 SCHEDULES_MAX: Final = 1_000
@@ -203,14 +204,27 @@ class Schedules:
         turn = cron.turn(times, schedule.due, now, schedule.missed)
         key = schedule_key(name)
         moved = Write({key: revision}, {key: replace(schedule, due=turn.next).encode()})
-        gid = f"{name}-{cron.text_of(turn.begins or 0)}"
-        if turn.begins is None or await self._tools.kv.get(keys.state_key(gid)) is not None:
+        if turn.begins is None:
+            return await self._write(moved) is not None
+        gid = await self._free_id(f"{name}-{cron.text_of(turn.begins)}", schedule.service)
+        if gid is None:
             return await self._write(moved) is not None
         transaction = workflows.new(gid, schedule.service, schedule.function, schedule.arguments)
         transaction.tags = (*transaction.tags, name)
         queue = schedule.function if schedule.at_once or schedule.per_minute else ""
         run = Run("", 0, (), False, queue, schedule.at_once, schedule.per_minute, turn.begins)
         return await self._create(transaction, schedule.service, run, moved) is not None
+
+    async def _free_id(self, gid: str, service: str) -> str | None:
+        """Return the id for a due workflow; None if its service has started it by hand. Another service
+        must not be able to suppress it by taking `gid`."""
+        if await self._tools.kv.get(keys.state_key(gid)) is None:
+            return gid
+        with TRANSLATING_ERRORS:
+            stored = await records.read(self._tools.kv, gid)
+        if stored is None or stored.transaction.service in ("", service):
+            return None
+        return f"{gid}-{self._tools.random.getrandbits(32):08x}"
 
     # --- what operators ask for -----------------------------------------------------------------------------
 

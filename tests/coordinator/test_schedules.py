@@ -10,10 +10,11 @@ import pytest
 
 from coordinator.cron import text_of
 from coordinator.errors import BadRequest, Conflict, NotFound, Unavailable
+from coordinator.scope import Scope
 from coordinator.storage.workflows import Schedule
 from coordinator.transaction import Status
 from tests.coordinator.test_workflows import append, begin, claim, renew
-from tests.coordinator.world import World, virtually
+from tests.coordinator.world import World, saga, virtually
 
 PATIENCE_MS = 5_000
 TENTH = Schedule("shop", "report", "[[], {}]", "@every 10m", "UTC", "last")
@@ -132,6 +133,17 @@ async def test_a_workflow_that_was_started_by_hand_is_not_started_again() -> Non
         await live(world, 1300)
         assert begun(world) == names(world, began, 1, 2)
         assert (await claim(world, "p1", gid)).result == "7"
+
+
+@virtually
+async def test_another_service_cannot_suppress_a_workflow_by_taking_its_id() -> None:
+    async with World(1) as world:
+        await world.client.workflows.schedules.put("r", TENTH)
+        [gid] = names(world, now_s(world), 1)
+        await world.client.submit(saga(gid), Scope("billing"))
+        await live(world, 700)
+        taken, started = begun(world)
+        assert taken == gid and started.startswith(f"{gid}-")
 
 
 @virtually

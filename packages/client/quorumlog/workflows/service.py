@@ -146,8 +146,8 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
             value: Any JSON value or pydantic model. Defaults to None.
 
         Raises:
-            Rejected: The workflow does not exist, has ended or is being rolled back; it has an event of this
-                name with a different value; or the value has over 400,000 bytes.
+            Rejected: This service has no such workflow; it has ended or is being rolled back; it has an event
+                of this name with a different value; or the value has over 400,000 bytes.
             ValueError: The value is not JSON.
         """
         return await self._tell(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
@@ -163,7 +163,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
             reason: The reason to record for the rollback. Optional.
 
         Raises:
-            Rejected: The workflow does not exist, or has already succeeded.
+            Rejected: This service has no such workflow, or it has already succeeded.
         """
         return await self._tell(gid, "cancel", {"data": reason})
 
