@@ -17,6 +17,7 @@ from coordinator.api.messages import Request
 from coordinator.api.params import Params
 from coordinator.errors import BadRequest, CoordinatorError
 from kvstore.printable import printable
+from quorumlog.redaction import redact
 
 logger = logging.getLogger("quorumlog.audit")
 
@@ -53,7 +54,7 @@ class AuditLog:
     def action(self, request: Request, status: int) -> None:
         """Log a request that needs the role `operate`, with the status of its response."""
         params = Params(request)
-        subjects = {name: params.text(name) for name in _SUBJECTS}
+        subjects = {name: redact(params.text(name)) for name in _SUBJECTS}
         with suppress(BadRequest):  # most have no body
             subjects["gid"] = bodies.read_body(request).text("gid")
         details = "".join(
@@ -72,4 +73,4 @@ def _token(request: Request) -> str:
 
 
 def _text(text: str) -> str:
-    return printable(text[:TEXT_CHARACTERS_MAX])
+    return printable(redact(text)[:TEXT_CHARACTERS_MAX])

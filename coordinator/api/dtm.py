@@ -22,6 +22,7 @@ from coordinator.errors import BadRequest
 from coordinator.scope import Scope
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
+from quorumlog.redaction import redact, redact_url
 
 BASE: Final = "/api/dtmsvr"
 
@@ -95,7 +96,7 @@ class Transactions:
     async def _abort(self, body: Fields, scope: Scope) -> Sequence[str]:
         gid, model = bodies.read_gid(body), bodies.read_model(body)
         # An overlong reason must not prevent the abort.
-        reason = body.text("rollback_reason")[:REASON_CHARACTERS_MAX]
+        reason = redact(body.text("rollback_reason"))[:REASON_CHARACTERS_MAX]
         await self._coordinator.abort(gid, model, reason, scope)
         return ()
 
@@ -149,7 +150,8 @@ class Transactions:
         last = timeline[-1]
         urls = {branch.branch_id: branch.urls for branch in transaction.branches}
         where = urls.get(last.branch_id, {}).get(last.op, f"{last.branch_id}/{last.op}")
-        return f", and will retry {where} ({last.result}: {last.detail[:ERROR_CHARACTERS_MAX]})"
+        detail = transaction.redact(last.detail)[:ERROR_CHARACTERS_MAX]
+        return f", and will retry {redact_url(where)} ({last.result}: {detail})"
 
 
 def _over_http(operation: Operation) -> Handler:

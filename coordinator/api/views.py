@@ -2,6 +2,8 @@
 
 Both list all calls in DTM's order, including those that were not made yet. Ours begins with the check-back
 of a message (the query whether its sender has committed), once that was made.
+
+Credentials are masked in both. No client reads them back, since only the coordinator makes the calls.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction
 from coordinator.workflows import Whereabouts
+from quorumlog.redaction import MASK, redact, redact_url
 
 Json: TypeAlias = dict[str, object]
 
@@ -55,7 +58,8 @@ def _rows(transaction: Transaction) -> Iterator[_Row]:
     for branch in transaction.branches:
         for op, url in branch.urls.items():
             key = CallKey(branch.branch_id, op)
-            yield _Row(key, transaction.redirects.get(key, url), branch.payload, transaction.call(key))
+            shown = redact_url(transaction.redirects.get(key, url))
+            yield _Row(key, shown, branch.payload, transaction.call(key))
 
 
 # --- in DTM's form ------------------------------------------------------------------------------------------
@@ -69,11 +73,11 @@ def dtm_transaction(transaction: Transaction, due_unix_ms: int) -> Json:
         "gid": transaction.gid,
         "trans_type": transaction.model,
         "status": transaction.status.value,
-        "query_prepared": transaction.query_prepared,
+        "query_prepared": redact_url(transaction.query_prepared),
         "protocol": transaction.protocol or "http",
         "finish_time": finished if transaction.status is Status.SUCCEED else None,
         "rollback_time": finished if transaction.status is Status.FAILED else None,
-        "rollback_reason": transaction.rollback_reason,
+        "rollback_reason": transaction.redact(transaction.rollback_reason),
         "stopped": transaction.is_stopped,
         "options": json.dumps(_dtm_options(transaction.options), separators=(",", ":")),
         "custom_data": transaction.custom_data,
@@ -95,7 +99,7 @@ def _dtm_options(options: Options) -> Json:
         "timeout_to_fail": options.timeout_to_fail_s,
         "request_timeout": options.request_timeout_s,
         "retry_interval": options.retry_interval_s,
-        "branch_headers": dict(options.branch_headers),
+        "branch_headers": dict.fromkeys(options.branch_headers, MASK),
         "retry_limit": options.retry_limit,
     }
     return {**{name: value for name, value in fields.items() if value}, "concurrent": options.concurrent}
@@ -138,7 +142,7 @@ def _dtm_branches(transaction: Transaction, found: Iterable[_Row]) -> list[Json]
 
 
 def dtm_topic(topic: Topic) -> Json:
-    subscribers = [{"url": url, "remark": remark} for url, remark in topic.urls.items()]
+    subscribers = [{"url": redact_url(url), "remark": redact(remark)} for url, remark in topic.urls.items()]
     return {"cat": "topics", "k": topic.name, "v": json.dumps(subscribers), "version": topic.version}
 
 
@@ -160,7 +164,7 @@ def summary(transaction: Transaction, context: Context) -> Json:
         "created": rfc3339(transaction.created_unix_ms),
         "updated": rfc3339(transaction.updated_unix_ms),
         "finished": rfc3339(transaction.finished_unix_ms),
-        "rollback_reason": transaction.rollback_reason,
+        "rollback_reason": transaction.redact(transaction.rollback_reason),
         "stopped": transaction.is_stopped,
         "irreversible": "" if transaction.status.is_final else why_irreversible(transaction),
         "attempts": transaction.attempts,
@@ -174,7 +178,7 @@ def details(
     """Return everything about a transaction."""
     rows = list(_rows(transaction))
     if check_back := transaction.calls.get(CHECK_BACK):
-        rows.insert(0, _Row(CHECK_BACK, transaction.url(CHECK_BACK), "", check_back))
+        rows.insert(0, _Row(CHECK_BACK, redact_url(transaction.url(CHECK_BACK)), "", check_back))
     calls = []
     for key, url, payload, call in rows:
         retry_at = call.retry_at if call.status is CallStatus.PREPARED and not call.is_running else 0
@@ -193,15 +197,16 @@ def details(
         if with_payloads:
             row["payload"] = payload
         calls.append(row)
+    secrets = transaction.secrets()
     found: Json = {
         **summary(transaction, context),
         "calls": calls,
-        "timeline": list(map(_attempt, timeline)),
+        "timeline": [_attempt(attempt, secrets) for attempt in timeline],
     }
     return found | ({"custom_data": transaction.custom_data} if with_payloads else {})
 
 
-def _attempt(attempt: Attempt) -> Json:
+def _attempt(attempt: Attempt, secrets: list[str]) -> Json:
     return {
         "number": attempt.number,
         "branch": attempt.branch_id,
@@ -212,7 +217,7 @@ def _attempt(attempt: Attempt) -> Json:
         "duration_ms": attempt.duration_ms,
         "result": attempt.result.value,
         "status_code": attempt.status_code,
-        "detail": attempt.detail,
+        "detail": redact(attempt.detail, secrets),
         "next_attempt": rfc3339(attempt.retry_unix_ms),
     }
 
@@ -239,7 +244,7 @@ def _participant(participant: Participant) -> Json:
         "limit": participant.limit,
         "failures": participant.failures,
         "waiting": participant.waiting,
-        "reason": participant.reason,
+        "reason": redact(participant.reason),
         "failing_since": rfc3339(participant.failing_since_unix_ms),
         "paused_until": rfc3339(participant.paused_until_unix_ms),
     }

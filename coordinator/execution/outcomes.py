@@ -17,6 +17,7 @@ from typing import Final
 from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
 from quorumlog.answers import CONFLICT
+from quorumlog.hints import tx_command
 
 BACKOFF_MS_MAX: Final = 300_000
 """The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""
@@ -125,10 +126,11 @@ def record(
 def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
     """Tell an operator that a participant has already applied the opposite decision, and what to do."""
     [opposite] = {*TWO_PHASE[transaction.model]} - {key.op}
+    done = tx_command("done", "ID", str(key), options="--reason TEXT")
     return (
         f"{key}: {CONFLICT}: the participant has already done the {opposite}, as can happen after a restore."
         " To keep that, check the other branches and run `quorumlog tx stop ID`. Or correct the branch by"
-        f" hand and run `quorumlog tx done ID {key} --reason TEXT`"
+        f" hand and run `{done}`"
     )
 
 

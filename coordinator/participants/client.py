@@ -16,6 +16,7 @@ from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Target, parse_url
 from coordinator.timeouts import Timeout, Timeouts
 from coordinator.transaction import Result
+from quorumlog.redaction import redact, secrets_of
 from quorumlog.signing import Keys
 
 ANSWER_BYTES_MAX: Final = 64 << 10
@@ -87,7 +88,8 @@ class Participants:
             result, detail, body = _meaning(request, reply)
             status, retry_after_s = reply.status, _retry_after_s(reply)
         if detail:
-            detail = _one_line(detail)
+            # A response may quote the request. Redact before truncating, which could split a credential.
+            detail = _one_line(redact(detail, secrets_of(request.headers, [request.url])))
         duration_ms = round((self._now() - began) * 1000)
         return Answer(result, status, detail, duration_ms, body, was_sent, retry_after_s)
 

@@ -75,9 +75,10 @@ def parse_url(url: str) -> Target:
     if found is None:
         raise ValueError("the url does not begin with http:// or https://")
     scheme = found["scheme"].lower()
-    if "@" in found["authority"]:
-        raise ValueError("the url has a user name before its host. Send credentials in branch_headers")
     port = _PORT.search(found["authority"])
+    is_password_cut = "@" in url and not port and ":" in found["authority"].rpartition("]")[2]  # by / ? or #
+    if "@" in found["authority"] or is_password_cut:
+        raise ValueError("the url has a user name before its host. Send credentials in branch_headers")
     host = parse_host(found["authority"][: port.start()] if port else found["authority"])
     number = int(port[1]) if port and port[1] else DEFAULT_PORTS[scheme]
     if not 0 < number < 65536:

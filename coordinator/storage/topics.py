@@ -9,6 +9,7 @@ from typing import Final
 from coordinator.errors import Conflict, NotFound, TooMany
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Item, Write, prefix_end
+from quorumlog.redaction import redact_url
 
 TOPICS_MAX: Final = 1_000
 """A listing reads them all."""
@@ -45,12 +46,16 @@ def subscription(url: str, remark: str) -> Callable[[Topic], None]:
 
 
 def cancellation(url: str) -> Callable[[Topic], None]:
-    """Return the change that removes a URL."""
+    """Return the change that removes a URL. It may be masked as in listings, from which DTM's admin page
+    takes it."""
 
     def unsubscribe(topic: Topic) -> None:
-        if url not in topic.urls:
-            raise NotFound(f"{url} has not subscribed to the topic {topic.name}")
-        del topic.urls[url]
+        found = [url] if url in topic.urls else [each for each in topic.urls if redact_url(each) == url]
+        if not found:
+            raise NotFound(f"{redact_url(url)} has not subscribed to the topic {topic.name}")
+        if len(found) > 1:
+            raise Conflict(f"several subscribers of the topic {topic.name} match {url}: give the whole URL")
+        del topic.urls[found[0]]
 
     return unsubscribe
 

@@ -60,7 +60,11 @@ class UsageError(Exception):
 
 
 def complain(command: str, text: str) -> None:
-    """Write one line to standard error, if there is one."""
+    """Write one line to standard error, if there is one. Credentials in URLs are masked."""
+    if "://" in text and ("@" in text or "?" in text):
+        from quorumlog.redaction import redact  # imported late: the library takes 200 ms
+
+        text = redact(text)
     if sys.stderr is not None:
         try:
             print(printable(f"{command}: {text}"), file=sys.stderr, flush=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -375,7 +376,8 @@ def _absent(facts: Facts) -> Iterator[Finding]:
             advice += (
                 " If its machine or disk is lost, put a new member with an empty data directory in its "
                 "place: "
-                f"quorumlog member replace {member_id} {member.name} --peer-urls {','.join(member.peer_urls)}"
+                f"quorumlog member replace {member_id} {shlex.quote(member.name)} "
+                f"--peer-urls {shlex.quote(','.join(member.peer_urls))}"
             )
         yield Finding(
             member.name,

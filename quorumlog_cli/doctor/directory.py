@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 from collections.abc import Iterator, Mapping
 from typing import Final
 
@@ -51,7 +52,7 @@ def diagnose(found: Inspection) -> list[Finding]:
         interrupted = Finding(
             found.path,
             "force-new-cluster was interrupted here",
-            f"Run it again: quorumlog force-new-cluster --data-dir {found.path}",
+            f"Run it again: quorumlog force-new-cluster --data-dir {shlex.quote(str(found.path))}",
             Section.MAJORITY_LOST,
         )
         return [interrupted, *_space(found.path)]

@@ -15,9 +15,9 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import shlex
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from email.message import EmailMessage
 from typing import Final
@@ -30,6 +30,7 @@ from kvstore.printable import printable
 from kvstore.text.durations import duration_s
 from kvstore.text.files import decoded
 from quorumlog import webhooks
+from quorumlog.hints import tx_command
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -54,7 +55,7 @@ def parse(text: str) -> list[Recipient]:
             continue
         target, secret = [*words[1:], "", ""][:2]
         try:
-            after_s = duration_s(words[0])
+            after_s = _delay_s(words[0])
             _check(target, secret, len(words))
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
@@ -62,8 +63,17 @@ def parse(text: str) -> list[Recipient]:
     return recipients
 
 
+def _delay_s(word: str) -> float:
+    try:
+        return duration_s(word)
+    except ValueError:  # its message quotes the word, which may be a URL or a secret
+        raise ValueError("a line begins with a duration and its unit, such as 0m or 1h") from None
+
+
 def _check(target: str, secret: str, words: int) -> None:
-    is_webhook = urlsplit(target).scheme in ("http", "https") and bool(urlsplit(target).hostname)
+    is_webhook = False
+    with suppress(ValueError):  # its message may quote a password
+        is_webhook = urlsplit(target).scheme in ("http", "https") and bool(urlsplit(target).hostname)
     if not (is_webhook or target.startswith("/") or (target.startswith("mailto:") and "@" in target)):
         raise ValueError("after the time, write a URL, mailto:ADDRESS, or the absolute path of a command")
     if words > 2 + is_webhook:
@@ -85,8 +95,9 @@ async def deliver(recipient: Recipient, notice: Notice) -> bool:
             else:
                 problem = await _post(recipient, notice)
     except Exception as error:  # one failing recipient must not block the others
-        # Only messages of OSError are logged: others may contain the URL, which is often secret.
-        problem = (str(error) if isinstance(error, OSError) else "") or type(error).__name__
+        # Other messages may contain the URL of a webhook, of which even the path is often secret.
+        is_safe = isinstance(error, OSError) and "://" not in str(error)
+        problem = (str(error) if is_safe else "") or type(error).__name__
     if problem:
         logger.warning(
             "a notification about %s was not delivered, and will be retried: %s",
@@ -144,7 +155,7 @@ def _mail(address: str, notice: Notice) -> EmailMessage:
     lines = [
         f"Since {_time(notice)}: {notice.reason}",
         "",
-        *(f"quorumlog tx show {shlex.quote(gid)}" for gid in notice.examples),
+        *(tx_command("show", gid) for gid in notice.examples),
         "quorumlog tx list --attention",
     ]
     mail.set_content("\n".join(map(printable, lines)) + "\n")

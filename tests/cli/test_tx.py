@@ -364,6 +364,19 @@ def test_the_token_is_sent_and_never_shown(run: Run, tmp_path: Path, monkeypatch
         assert "s3cret" not in outcome.stderr
 
 
+def test_the_token_may_be_the_password_of_the_url(run: Run) -> None:
+    with FakeCoordinator(token="s3cret/") as fake:
+        url = fake.url.replace("//", "//any:s3cret%2F@")
+        ok(run("list", at=url))
+        for outcome in (
+            run("list", at=f"{url}/path"),
+            run("top", url, at=url),
+            run("show", "--", "-1", at=url),
+        ):
+            assert_one_line(outcome, outcome.status)
+            assert "s3cret" not in outcome.stderr
+
+
 def test_where_it_asks_unless_told(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(COORDINATOR_VARIABLE, fake.url)
     assert ok(run("list")) == "No transaction matches.\n"

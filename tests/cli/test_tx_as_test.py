@@ -55,6 +55,26 @@ def test_a_workflow() -> None:
     compile("\n".join(lines), "test.py", "exec")
 
 
+@pytest.mark.parametrize("name", ['order;print("x");"""#', "import", "", 3])
+def test_the_name_of_a_function_does_not_become_code(name) -> None:
+    custom = json.dumps({"name": name, "service": "shop", "arguments": "[[], {}]"})
+    with pytest.raises(NotTestable, match="not valid in Python"):
+        list(as_test({**SAGA, "type": "workflow", "custom_data": custom}))
+
+
+def test_an_id_does_not_declare_an_encoding(tmp_path) -> None:
+    program = tmp_path / "test.py"
+    hostile = {"gid": "coding:utf-7", "rollback_reason": "+AAo-injected = 1 #"}
+    program.write_text("\n".join(as_test(SAGA | hostile)))
+    assert "injected" not in run_path(str(program))
+
+
+@pytest.mark.parametrize("custom", ["", "[]", '{"name": "order"}'])
+def test_a_workflow_of_another_client_cannot_be_tested(custom: str) -> None:
+    with pytest.raises(NotTestable, match="not started by the Python library"):
+        list(as_test({**SAGA, "type": "workflow", "custom_data": custom}))
+
+
 def test_others_cannot_be_tested() -> None:
     with pytest.raises(NotTestable, match="Only sagas and workflows"):
         list(as_test({**SAGA, "type": "tcc"}))

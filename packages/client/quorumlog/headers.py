@@ -5,9 +5,8 @@ The coordinator, the initiator and the relay all make such calls, so all apply t
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -28,23 +27,11 @@ _RESERVED: Final = frozenset(
     )
 )
 """The connection sets these headers, not the initiator of a transaction."""
-_SECRET_CHARACTERS_MIN: Final = 4
-"""Shorter parts of a value are not redacted: they would match everywhere."""
 
 
 def given_headers(headers: Mapping[str, str | None]) -> dict[str, str]:
     """Return the headers without those whose value is None, which the coordinator also leaves out."""
     return {name: value for name, value in headers.items() if value is not None}
-
-
-def redact(text: str, values: Iterable[str]) -> str:
-    """Return `text` without the values of headers, and without their parts, as in "Bearer TOKEN"."""
-    parts = (part for value in values for part in (value.strip(), *re.split(r"[\s;=,]", value.strip())[1:]))
-    forms = {form for part in parts for form in (part, json.dumps(part)[1:-1])}
-    for form in sorted(forms, key=len, reverse=True):
-        if len(form) >= _SECRET_CHARACTERS_MIN:
-            text = text.replace(form, "***")
-    return text
 
 
 def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> None:

@@ -178,12 +178,11 @@ def _trusted() -> ssl.SSLContext:
 
 def split_url(url: str) -> SplitResult:
     """Split an HTTP or HTTPS URL. Raises ValueError for any other URL, and for one with credentials."""
-    parts = urlsplit(url)
-    if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
-        raise ValueError(
-            "this must be a URL like http://127.0.0.1:8081/take"
-        )  # the URL may contain a password
-    return parts
+    with suppress(ValueError):  # its message may quote a password
+        parts = urlsplit(url)
+        if parts.scheme in ("http", "https") and parts.hostname and "@" not in parts.netloc:
+            return parts
+    raise ValueError("this must be a URL like http://127.0.0.1:8081/take")
 
 
 def _server(parts: SplitResult) -> tuple[str, str, int]:

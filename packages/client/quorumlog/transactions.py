@@ -37,7 +37,7 @@ class Transaction:
     request_timeout_s: int = 0
     retry_interval_s: int = 0
     branch_headers: Mapping[str, str] = field(default_factory=dict, repr=False)  # they may be credentials
-    _steps: list[dict[str, str]] = field(default_factory=list, init=False)
+    _steps: list[dict[str, str]] = field(default_factory=list, init=False, repr=False)  # so may URLs
     _payloads: list[str] = field(default_factory=list, init=False)
 
     def to_wire(self) -> dict[str, Any]:
@@ -238,7 +238,7 @@ class Message(Transaction):
 
     KIND = "msg"
 
-    check_back: str
+    check_back: str = field(repr=False)
 
     def step(self, action: str, *, payload: Any = None) -> Self:
         """Add a call, and return the message. It is retried until it succeeds: a consumer cannot refuse.

@@ -13,9 +13,10 @@ from typing import Any, Final, NamedTuple
 from .acks import Ack
 from .answers import verdict
 from .errors import RollingBack
-from .headers import given_headers, redact
+from .headers import given_headers
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
+from .redaction import redact, redact_url, secrets_of
 from .signing import Keys
 from .transactions import Tcc, Xa, to_payload
 from .values import InvalidValue, from_json
@@ -38,7 +39,7 @@ class PendingBranch(NamedTuple):
     @property
     def for_operators(self) -> str:
         """The reason with the participant's URL, since the coordinator did not see the call."""
-        return f"{self.url}: {self.text}"
+        return f"{redact_url(self.url)}: {self.text}"
 
 
 class FirstPhase:
@@ -68,9 +69,8 @@ class FirstPhase:
         reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
         result = verdict(reply.status, reply.text)
         if result != "SUCCESS":
-            text = message_of(reply) or f"HTTP {reply.status}"
-            if result != "FAILURE":  # an error page may quote the request
-                text = redact(text, self._headers.values())
+            secrets = secrets_of(self._headers, (url, params.get("phase2_url", "")))
+            text = redact(message_of(reply), secrets) or f"HTTP {reply.status}"
             refusal = PendingBranch(url, text, is_refused=result == "FAILURE")
             self.pending[branch_id] = refusal
             raise RollingBack(self._transaction.gid, refusal.reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from keyword import iskeyword
 from typing import Any
 
 Json = Mapping[str, Any]
@@ -16,13 +17,10 @@ class NotTestable(Exception):
 def as_test(transaction: Json) -> Iterator[str]:
     """Yield the lines of the test. Raises NotTestable."""
     if transaction["type"] == "workflow":
-        known = json.loads(transaction["custom_data"])
-        function, (positional, named) = known["name"], json.loads(known["arguments"])
-        if named:
-            raise NotTestable(f"{transaction['gid']} was started with keyword arguments")
+        service, function, positional = _call(transaction)
         arguments = "".join(f", {argument!r}" for argument in positional)
         yield from _head(transaction, "testing")
-        yield f"from {_module(known['service'])} import {function}  # or wherever it is"
+        yield f"from {service if _is_name(service) else 'service'} import {function}  # or wherever it is"
         yield from ("", *_parts())
         yield f"    testing.everywhere({function}{arguments}, fresh=fresh, check=check, services=SERVICES)"
     elif transaction["type"] == "saga":
@@ -32,7 +30,7 @@ def as_test(transaction: Json) -> Iterator[str]:
             if "action" not in calls:
                 raise NotTestable(f"{transaction['gid']} has follow-up calls (`then`), such as {branch}")
             url = calls.get("compensate", {}).get("url", "")
-            payload = json.loads(calls["action"]["payload"] or "null")
+            payload = _payload(calls["action"]["payload"], branch)
             compensate = f", compensate={url!r}" if url else ""
             yield f"    saga.step({calls['action']['url']!r}{compensate}, payload={payload!r})"
         yield "    testing.everywhere(saga, fresh=fresh, check=check, services=SERVICES)"
@@ -43,6 +41,8 @@ def as_test(transaction: Json) -> Iterator[str]:
 
 def _head(transaction: Json, names: str) -> Iterator[str]:
     """Yield the timeline as comments, and the import. User data is quoted, so it can never become code."""
+    # This line comes first: a comment in its place could declare an encoding in which quotes are not quotes.
+    yield '"""Runs an exported transaction under injected faults."""'
     yield f"# {transaction['gid']!r}: {transaction['status']} {transaction['rollback_reason']!r}"
     called = {f"{call['branch']}/{call['op']}": call["url"] for call in transaction["calls"]}
     for attempt in transaction["timeline"]:
@@ -71,5 +71,28 @@ def _branches(transaction: Json) -> dict[str, dict[str, Json]]:
     return dict(sorted(found.items()))
 
 
-def _module(service: str) -> str:
-    return service if service.isidentifier() else "service"
+def _call(workflow: Json) -> tuple[str, str, list[Any]]:
+    """Return the service, the function and the arguments of a workflow. Raises NotTestable."""
+    try:
+        known = json.loads(workflow["custom_data"])
+        service, function = known["service"], known["name"]
+        [*positional], named = json.loads(known["arguments"])
+    except (ValueError, TypeError, KeyError, RecursionError):
+        raise NotTestable(f"{workflow['gid']} was not started by the Python library") from None
+    if named:
+        raise NotTestable(f"{workflow['gid']} was started with keyword arguments")
+    if not _is_name(function):
+        raise NotTestable(f"the function of {workflow['gid']} has a name that is not valid in Python")
+    return service, function, positional
+
+
+def _payload(text: str, branch: str) -> Any:
+    try:
+        return json.loads(text or "null")
+    except (ValueError, RecursionError):
+        raise NotTestable(f"the payload of step {branch} is not JSON") from None
+
+
+def _is_name(text: object) -> bool:
+    """Return whether a text may appear in the test without quotes."""
+    return isinstance(text, str) and text.isidentifier() and not iskeyword(text)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, overload
 
 from ..databases import AsyncSource, Database, Source
+from ..redaction import redact, redact_url
 from .table import (
     KEEP_S,
     now_ms,
@@ -22,7 +23,7 @@ class Stuck(NamedTuple):
     Attributes:
         id: The message id, for `retry` and `drop`.
         key: Its ordering key, or "".
-        url: Its destination.
+        url: Its destination, with the values of its query masked.
         state: "waiting" (for delivery), "asking" (checking back) or "reversing" (compensating).
         failures: The number of failed attempts in this state.
         reason: The last error.
@@ -83,6 +84,7 @@ def status(connection: Source) -> Status | Awaitable[Status]:
             STUCK_MAX,
         )
         rows = [Stuck(*map(_readable, row)) for row in stuck]
+        rows = [row._replace(url=redact_url(row.url), reason=redact(row.reason)) for row in rows]
         return Status(
             waiting,
             max(0, now_ms() - oldest) / 1000 if waiting else 0.0,

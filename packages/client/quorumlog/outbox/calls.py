@@ -7,6 +7,7 @@ from typing import Final
 from ..answers import verdict
 from ..http import HttpClient, merged
 from ..nodes import message_of
+from ..redaction import redact, redact_url, secrets_of
 from ..signing import signature_headers
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
@@ -44,8 +45,8 @@ class Calls:
         if result == "SUCCESS":
             return AttemptResult(result)
         status = f"HTTP {reply.status}: " if reply.status else ""
-        text = self._credentials.redact(message_of(reply))
-        return AttemptResult(result, f"{url}: {status}{text}", reply.was_sent)
+        text = redact(message_of(reply), secrets_of(self._credentials.headers_for(url), [url]))
+        return AttemptResult(result, f"{redact_url(url)}: {status}{text}", reply.was_sent)
 
 
 def _call(message: Message) -> tuple[str, str, str, str]:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final, TypeAlias
 from urllib.parse import unquote
 
-from ..headers import check_headers, redact
+from ..headers import check_headers
 from ..http import split_url
 from ..signing import Secrets, configured_keys
 
@@ -22,7 +22,7 @@ _DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")
 
 
 class Credentials:
-    """Chooses the headers for a URL, and keeps their values out of error texts."""
+    """Chooses the headers for a URL."""
 
     def __init__(self, headers: Headers | None, signing_secret: Secrets = None) -> None:
         """None reads them from the environment. Raises ValueError, whose text quotes none of them."""
@@ -46,10 +46,6 @@ class Credentials:
             return {}
         prefix = max(filter(target.startswith, self._by_prefix), key=len, default=None)
         return {} if prefix is None else self._by_prefix[prefix]
-
-    def redact(self, text: str) -> str:
-        """Return `text` without the values of headers, which a consumer may quote in an error."""
-        return redact(text, (value for fields in self._by_prefix.values() for value in fields.values()))
 
 
 def _from_environment() -> Headers:

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Coroutine, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
+from ..redaction import redact, redact_url
 from ..tls import TlsFiles
 from .calls import Calls
 from .credentials import Credentials
@@ -66,7 +67,9 @@ class Delivery:
                 self._transports[scheme] = self._new_transport(scheme)
             return await _isolated(self._transports[scheme].deliver(message), self._timeout_s + GRACE_S)
         except Exception as error:
-            return AttemptResult("", f"{message.url}: {type(error).__name__}: {error}")
+            return AttemptResult(
+                "", f"{redact_url(message.url)}: {type(error).__name__}: {redact(str(error))}"
+            )
 
     def _new_transport(self, scheme: str) -> Transport:
         if scheme == "topic":

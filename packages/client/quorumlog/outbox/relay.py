@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 from ..databases import Source, check_source, use
 from ..io import DaemonThread, LoopIo
 from ..loops import start_loop
+from ..redaction import redact
 from ..signing import Secrets
 from ..tls import File, TlsFiles
 from .credentials import Credentials, Headers
@@ -169,7 +170,7 @@ class Relay:
                 sys.modules["django.db"].close_old_connections()  # this thread's, as after each request
 
     def _log_error(self, error: Exception) -> None:
-        problem = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
+        problem = f"{type(error).__name__}: {redact(str(error).partition(chr(10))[0])}"
         if problem != self._last_error:
             self._last_error = problem
             logger.warning("the outbox's database failed, and the relay will retry: %s", problem)

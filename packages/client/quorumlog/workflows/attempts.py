@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from ..backoff import backoff_s
 from ..databases import WrongUse
 from ..errors import Refused, RolledBack
+from ..hints import tx_command
+from ..redaction import redact
 from ..values import NotStorable
 from .children import CALLER
 from .entries import Entry
@@ -131,7 +133,7 @@ class Attempts:
         except Halted as error:
             raise ResultLost(
                 f"{error}. Step {self.operation.id} was executed, and a retry executes it again: fix the"
-                f" code, then run `quorumlog tx retry {self.execution.gid}` if that does no harm, or"
+                f" code, then run `{tx_command('retry', self.execution.gid)}` if that does no harm, or"
                 " `tx rollback`"
             ) from None
 
@@ -139,7 +141,7 @@ class Attempts:
         """Log a failed attempt, flag the workflow after too many, and wait."""
         self._failures += 1
         call = f"{self.operation.id}/{'compensate' if self.is_undo else 'action'}, {self._name}"
-        text = f"{type(error).__name__}: {text_of(error)}"
+        text = f"{type(error).__name__}: {redact(text_of(error))}"
         gid = self.execution.gid
         logger.warning(
             "workflow %s: %s, has failed %d times: %s", gid, call, self._failures, text, exc_info=error

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from ..errors import Refused, RolledBack
+from ..redaction import redact
 from ..values import NotStorable, to_json
 from .entries import Entry
 from .signals import Cancelled, Halted
@@ -25,7 +26,7 @@ def describe_bug(error: BaseException) -> str:
     """Return the class and message of an error. For a group, those of its first member that is a bug."""
     if isinstance(error, BaseExceptionGroup):
         return describe_bug(min(error.exceptions, key=lambda each: reason_to_roll_back(each) is not None))
-    return f"{type(error).__name__}: {text_of(error)}"
+    return f"{type(error).__name__}: {redact(text_of(error))}"
 
 
 def reason_to_roll_back(error: BaseException) -> str | None:

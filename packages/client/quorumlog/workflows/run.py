@@ -18,6 +18,7 @@ from ..databases import Source, WrongUse, check_source, use
 from ..errors import Refused
 from ..http import split_url
 from ..nodes import content_of, message_of
+from ..redaction import redact, redact_url, secrets_of
 from ..transactions import to_payload
 from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
 from .arguments import decode_result, step_result_type, undo_result_type
@@ -257,10 +258,11 @@ class Run:
             params |= {ACTION_DONE: "1"} if action_done else {}
             reply = await self._execution.world.post(url, params, content)
             found = verdict(reply.status, reply.text)
-            if found == "FAILURE":
-                raise Refused(message_of(reply))
             if found != "SUCCESS":
-                raise ConnectionError(f"{url}: {reply.status or 'no answer'}: {message_of(reply)[:200]}")
+                text = redact(message_of(reply), secrets_of({}, [url]))
+                if found == "FAILURE":
+                    raise Refused(text)
+                raise ConnectionError(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
             if op == "compensate" or not reply.text:
                 return None
             try:
@@ -271,7 +273,7 @@ class Run:
         def compensate(data: str, is_done: bool) -> Awaitable[Any]:
             return call(undo, "compensate", action_done=is_done)
 
-        entry = Entry("begun", step_id, "post", _without_secrets(url), undo=undo and _without_secrets(undo))
+        entry = Entry("begun", step_id, "post", _without_query(url), undo=undo and _without_query(undo))
         return await self._step(
             entry, Work(lambda: call(url, "action"), returns, compensate if undo else None), (url, content)
         )
@@ -447,7 +449,7 @@ def _milliseconds(seconds: float) -> int:
     return round(1000 * min(max(float(seconds), 0), _SECONDS_MAX))
 
 
-def _without_secrets(url: str) -> str:
+def _without_query(url: str) -> str:
     return urlsplit(url)._replace(query="", fragment="").geturl()
 
 

@@ -1,0 +1,81 @@
+"""Keeps credentials out of what people read: listings, errors, logs and notices.
+
+The library, the coordinator and the command all use these rules. A credential may be the user info of a URL,
+a value in its query, or the value of a header. The path of a URL is not secret.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+from urllib.parse import quote, unquote, unquote_plus
+
+MASK: Final = "***"
+
+_CHARACTERS_MIN: Final = 10
+"""Outside its URL, a shorter value is not redacted: `?size=large` must not mask a word in a refusal."""
+_SECRET_NAME: Final = re.compile(r"auth|cookie|cred|key|pass|pwd|secret|session|sig|token", re.I)
+_NAMED_CHARACTERS_MIN: Final = 4
+"""The same limit for a value with such a name. Shorter ones would match everywhere."""
+
+_USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
+_WORD: Final = re.compile(r'[^\s"<>`]+')
+_PUNCTUATION: Final = ".,:;')]}\\"
+_PUBLIC_PARAMETER: Final = "method"
+"""It names the operation of a JSON-RPC call, as a path does."""
+
+
+def redact(text: str, secrets: Sequence[str] = ()) -> str:
+    """Return `text` with the credentials of all URLs in it masked, and also `secrets`, from `secrets_of`."""
+    for secret in secrets:
+        text = text.replace(secret, MASK)
+    return _WORD.sub(_redact_word, text) if "?" in text or "@" in text else text
+
+
+def redact_url(url: str) -> str:
+    """Return a URL with its user info and the values of its query masked."""
+    base, mark, query = _USER_INFO.sub(f"{MASK}@", url).partition("?")
+    return base + mark + "&".join(map(_redact_parameter, query.split("&"))) if query else base + mark
+
+
+def secrets_of(headers: Mapping[str, str], urls: Iterable[str]) -> list[str]:
+    """Return the credentials of requests, in the forms in which a response may quote them, longest first."""
+    forms = {
+        form
+        for name, value in (*_header_values(headers), *_query_values(urls))
+        if len(value) >= (_NAMED_CHARACTERS_MIN if _SECRET_NAME.search(name) else _CHARACTERS_MIN)
+        for form in (value, json.dumps(value)[1:-1], html.escape(value), quote(value, "", errors="replace"))
+    }
+    return sorted(forms, key=lambda form: (-len(form), form))
+
+
+def _redact_word(found: re.Match[str]) -> str:
+    word = found[0].rstrip(_PUNCTUATION)
+    is_url = "/" in word.partition("?")[0]  # an error page may quote only the path and the query
+    return redact_url(word) + found[0][len(word) :] if is_url else found[0]
+
+
+def _redact_parameter(parameter: str) -> str:
+    name, _, value = parameter.partition("=")
+    if not value.strip("="):  # a key without a name, perhaps in base64
+        return MASK if name else parameter
+    return parameter if name == _PUBLIC_PARAMETER else f"{name}={MASK}"
+
+
+def _header_values(headers: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield each value, and its parts after the first, as in "Bearer TOKEN" or "session=ID"."""
+    for name, value in headers.items():
+        parts = (value.strip(), *value.split()[1:], *re.split(r"[\s;=,]", value.strip())[1:])
+        yield from ((name, part) for part in parts)
+
+
+def _query_values(urls: Iterable[str]) -> Iterator[tuple[str, str]]:
+    for url in urls:
+        for parameter in url.partition("?")[2].split("&"):
+            name, _, value = parameter.partition("=")
+            if parameter and name != _PUBLIC_PARAMETER:
+                value = value if value.strip("=") else parameter
+                yield from ((name, form) for form in (value, unquote(value), unquote_plus(value)))
