@@ -48,7 +48,7 @@ async def test_a_transaction_with_its_branches(get, saga) -> None:
         "trans_type": "saga",
         "status": "submitted",
         "protocol": "http",
-        "options": '{"wait_result":true,"branch_headers":{"a":"b"},"concurrent":false}',
+        "options": '{"wait_result":true,"branch_headers":{"a":"***"},"concurrent":false}',
         "next_cron_interval": 10,
         "concurrent": False,
     }
