@@ -30,9 +30,12 @@ _OTHER_VARIABLES: Final = frozenset(
         "CLUSTER_DIR",
         "CLUSTER_LABELS",
         "CLUSTER_PORT",
+        "SIGNING_SECRET",
+        "SIGNING_MODE",
+        "SIGNING_PATH_PREFIX",
     )
 )
-"""Variables of other commands."""
+"""Variables of other commands, and of the library for services."""
 
 _SERVICE_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)$")
 """Endings of the variables that Kubernetes sets for a service called quorumlog-something."""
