@@ -21,6 +21,7 @@ from contextlib import suppress
 from time import perf_counter
 from typing import Final
 
+from coordinator.errors import Unreadable
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.models import MODELS
 from coordinator.participants import Participant, called_by
@@ -161,7 +162,7 @@ class Attention:
     async def _check(self, gid: str) -> None:
         key = None
         if self._failing and gid in self._timers:
-            with suppress(encoding.UnknownVersion):  # nodes of the newer version track it
+            with suppress(encoding.UnknownVersion, Unreadable):  # newer nodes, or `doctor`, report it
                 stored = await records.read(self._kv, gid)
                 if stored is not None and gid in self._timers and self.why(stored.transaction):
                     key = keys.ATTENTION + keys.position(stored.transaction)

@@ -83,6 +83,18 @@ class PolicyUnmet(CoordinatorError):
     is_retryable = True
 
 
+class Unreadable(CoordinatorError):
+    """A record that the request needs is damaged. An operator must repair or delete it."""
+
+    applied: Applied = "unknown"  # the record may be needed only for the response
+
+    def __init__(self, key: str, problem: str, revision: int) -> None:
+        super().__init__(
+            f"the record {key} cannot be read: {problem}. An operator must repair it: see `quorumlog doctor`"
+        )
+        self.revision = revision
+
+
 class Unavailable(CoordinatorError):
     """The store did not answer in time. Retry the request: with the same id it is idempotent."""
 

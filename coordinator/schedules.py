@@ -32,6 +32,7 @@ from coordinator.errors import (
     NotFound,
     TooMany,
     Unavailable,
+    Unreadable,
 )
 from coordinator.execution.calls import Tools
 from coordinator.scope import UNBOUND, Scope
@@ -141,7 +142,7 @@ class Schedules:
             raise BadRequest(str(error)) from None
         key = schedule_key(name)
         while True:
-            known, revision = await self._find(name, scope)
+            known, revision = await self._find_replaceable(name, scope)
             due = times.after(self._now())
             if known is None or known.arguments != schedule.arguments:  # an earlier release had no limit
                 _check_arguments(schedule.arguments)
@@ -166,12 +167,12 @@ class Schedules:
     async def remove(self, name: str, service: str = "", *, scope: Scope = UNBOUND) -> None:
         """Remove a schedule, which must belong to `service` if that is given. Its workflows keep running."""
         while True:
-            known, revision = await self._find(name, scope)
-            if known is None and service:
+            known, revision = await self._find_replaceable(name, scope)
+            if not revision and service:
                 return
-            if known is None:
+            if not revision:
                 raise NotFound(f"there is no schedule {name}")
-            if service not in ("", known.service):
+            if known is not None and service not in ("", known.service):
                 raise NameTaken(f"the schedule {name} belongs to {known.service}")
             if await self._write(Write({schedule_key(name): revision}, deletes=[schedule_key(name)])):
                 return
@@ -263,6 +264,13 @@ class Schedules:
             key, changed = schedule_key(name), change(schedule)
             if changed == schedule or await self._write(Write({key: revision}, {key: changed.encode()})):
                 return
+
+    async def _find_replaceable(self, name: str, scope: Scope) -> tuple[Schedule | None, int]:
+        """Like `_find`, but a damaged record counts as no schedule, so that it can be replaced."""
+        try:
+            return await self._find(name, scope)
+        except Unreadable as damaged:
+            return None, damaged.revision
 
     async def _find(self, name: str, scope: Scope = UNBOUND) -> tuple[Schedule | None, int]:
         """Return a schedule and its revision, with a linearizable read. Raises Forbidden."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -18,7 +19,7 @@ from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.api.searches import FILTERS, find_all, find_unfinished, read_query
 from coordinator.coordinator import Coordinator, State
-from coordinator.errors import BadRequest, NotFound
+from coordinator.errors import BadRequest, NotFound, Unreadable
 from coordinator.participants.protocol import check_query
 from coordinator.repairs import REPAIRS
 from coordinator.scope import Scope
@@ -117,11 +118,14 @@ class V1:
 
     async def _lines(self, query: Query) -> AsyncGenerator[bytes]:
         async for transaction in find_all(self._coordinator, query, query.limit):
-            yield json.dumps(await self._with_timeline(transaction)).encode() + b"\n"
+            with suppress(Unreadable):  # left out, as in a search
+                yield json.dumps(await self._with_timeline(transaction)).encode() + b"\n"
 
     async def status(self, request: Request) -> Response:
         state = await self._state_for(request.scope) if request.scope.service else self._coordinator.state()
-        return answer(views.state(state, self._version))
+        problems = {} if request.scope.service else await self._coordinator.unreadable()  # they have no owner
+        unreadable = [{"key": key, "problem": problem} for key, problem in problems.items()]
+        return answer(views.state(state, self._version) | {"unreadable": unreadable})
 
     async def _state_for(self, scope: Scope) -> State:
         """Return the state with only a service's transactions, and the participants for which they wait."""

@@ -32,7 +32,16 @@ from coordinator.api.workflows import (
     read_start,
 )
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, Conflict, CoordinatorError, Denied, Paused, Replaced, Unavailable
+from coordinator.errors import (
+    BadRequest,
+    Conflict,
+    CoordinatorError,
+    Denied,
+    Paused,
+    Replaced,
+    Unavailable,
+    Unreadable,
+)
 from coordinator.storage import encoding, journals, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.journals import Entry
@@ -136,11 +145,13 @@ class _Batch:
                 self.outage = error
             elif isinstance(error, Denied):
                 self._request.denial = error
+            # An owner that gave up would keep its workflow from going on after the repair.
+            awaits_repair = isinstance(error, Unreadable) and handler is _Batch.append
             return {
                 "is": "error",
                 "status": status_of(error),
                 "error": str(error),
-                "retry": error.is_retryable,
+                "retry": error.is_retryable or awaits_repair,
             }
 
     async def start(self, gid: str, fields: Fields) -> Json:

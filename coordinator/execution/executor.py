@@ -10,6 +10,7 @@ import logging
 from contextlib import suppress
 from typing import Final
 
+from coordinator.errors import Unreadable
 from coordinator.execution import model_index
 from coordinator.execution.calls import EpochLost, Tools
 from coordinator.execution.membership import HeldEpoch, Membership
@@ -34,7 +35,9 @@ LAST_WRITE_S_MAX: Final = 1.0
 """How long a shutdown then waits to record the remaining calls as lost, and again to leave the registry."""
 IDLE_DELAY_MS: Final = 100
 """The shortest delay before a transaction runs again after its runner found nothing more to do."""
-UNREADABLE_BACKOFF_MS: Final = 1_000
+UNAVAILABLE_BACKOFF_MS: Final = 1_000
+UNREADABLE_BACKOFF_MS: Final = 5_000
+"""How often a transaction with a damaged record is read again, in case it was repaired."""
 BUG_BACKOFF_MS: Final = 30_000
 """The backoff after an unexpected exception, or for a transaction that a newer release wrote."""
 
@@ -163,11 +166,14 @@ class Executor:
         again_at = 0
         try:
             again_at = await runner.run() or clock.now() + IDLE_DELAY_MS
+            self._timers.compare(gid, runner.indexes)
         except EpochLost:
             epoch.is_lost = True
         except KVUnavailable as error:
             runner.resolve_creation(error)
             logger.info("the store is unavailable for transaction %s: %s", gid, error)
+            again_at = clock.now() + UNAVAILABLE_BACKOFF_MS
+        except Unreadable:  # `CheckedKV` has logged it
             again_at = clock.now() + UNREADABLE_BACKOFF_MS
         except encoding.UnknownVersion as error:
             logger.warning("%s", error)

@@ -53,7 +53,7 @@ class ExecutorRegistry:
     @classmethod
     def read(cls, item: Item | Change) -> ExecutorRegistry:
         if item.value is None:
-            return cls(item.revision)
+            return cls()
         fields = encoding.decode(item.value)
         executors = {number: name for number, name in fields.get("executors", ())}
         return cls(item.revision, fields["epoch"], fields["node"], executors, fields.get("xa", False))

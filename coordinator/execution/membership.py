@@ -118,8 +118,10 @@ class Membership:
 
     def receive_heartbeat(self, change: Item | Change) -> None:
         """Record the heartbeat of an executor."""
-        if change.value is not None:
-            number = int(change.key.removeprefix(keys.HEARTBEAT))
+        number = int(change.key.removeprefix(keys.HEARTBEAT))
+        if change.value is None:
+            self._heartbeats.pop(number, None)
+        else:
             self._heartbeats[number] = _Heartbeat(change.revision, _now_s())
 
     # --- joining and leaving --------------------------------------------------------------------------------

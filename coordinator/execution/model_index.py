@@ -18,6 +18,7 @@ import asyncio
 import logging
 from typing import Final
 
+from coordinator.errors import Unreadable
 from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch, Tools
 from coordinator.models import MODELS
@@ -95,6 +96,8 @@ async def _correction(kv: KV, position: str) -> Write:
         stored = await records.read(kv, gid)
     except encoding.UnknownVersion:
         return Write()  # a newer release wrote it, and maintains the index
+    except Unreadable:
+        return Write()
     if stored is None or stored.was_removed or keys.position(stored.transaction) != position:
         return Write(deletes=[prefix + position for prefix in _PREFIXES])
     return Write({keys.state_key(gid): stored.revision}, {keys.model_entry(stored.transaction): b""})

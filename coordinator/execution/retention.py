@@ -19,6 +19,7 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
+from coordinator.errors import Unreadable
 from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch, Tools
 from coordinator.storage import encoding, keys, records, workflows
@@ -122,9 +123,12 @@ class _Retention:
         loop, steady = asyncio.get_running_loop(), self._tools.clock.steady
         began_s = loop.time()
         try:
-            stored = await records.read(self._tools.kv, keys.gid_of(item.key))
-        except encoding.UnknownVersion:
-            return Write()  # a newer executor will remove it
+            return await self._readable_removal(item, copies_result)
+        except (encoding.UnknownVersion, Unreadable):
+            return Write()  # a newer executor will remove it, or a later scan once it is repaired
+
+    async def _readable_removal(self, item: Item, copies_result: bool) -> Write:
+        stored = await records.read(self._tools.kv, keys.gid_of(item.key))
         if stored is None or item.key not in stored.indexes:
             return Write({item.key: item.revision}, deletes=[item.key])  # a stale index entry
         finished_ms = stored.transaction.finished_steady_ms or stored.transaction.finished_unix_ms

@@ -12,10 +12,12 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
+from coordinator.errors import Unreadable
 from coordinator.models.workflow import NEVER
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Change, prefix_end
@@ -42,6 +44,8 @@ class TimerQueue:
         """Called with the id and the new revision when a taken transaction changes."""
         self.on_drop: Callable[[str], None] = lambda gid: None
         """Called when a transaction that is not taken finishes, or turns out to belong to another node."""
+        self.on_doubt: Callable[[str], None] = lambda gid: None
+        """Called when the entry of a transaction, or its absence, may not agree with its state."""
         self.is_mine: Callable[[str, int], bool] = lambda gid, owner: True
         """Whether this node executes a transaction, given its owner."""
         self._kv = kv
@@ -72,6 +76,16 @@ class TimerQueue:
     def __contains__(self, gid: str) -> bool:
         return gid in self._stored
 
+    def entry_keys(self, gid: str) -> list[str]:
+        """Return the key of a transaction's entry, if it has one."""
+        return [self._stored[gid].key] if gid in self._stored else []
+
+    def compare(self, gid: str, indexes: Mapping[str, bytes]) -> None:
+        """Compare a transaction's entry, if it has one, with those that belong to its state."""
+        entry = self._stored.get(gid)
+        if entry is not None and indexes.get(entry.key) != b"%d" % entry.due:
+            self.on_doubt(gid)
+
     def by_status(self) -> dict[Status, int]:
         """Return how many transactions have each unfinished status."""
         found = Counter(
@@ -82,15 +96,20 @@ class TimerQueue:
     async def load(self) -> None:
         """Read the whole timer queue from the store."""
         items = [item for index in keys.PENDING for item in await self._kv.range(index, prefix_end(index))]
+        for gid in self._stored.keys() - {keys.gid_of(item.key) for item in items}:
+            self.on_doubt(gid)
         self._stored.clear()
         self._next.clear()
         self._heap.clear()
         self._owners.clear()
         for number, item in enumerate(items):
             gid = keys.gid_of(item.key)
-            state = await self._kv.get(keys.state_key(gid))
-            if state is not None and (owner := encoding.owner_of(state.value)):
-                self._owners[gid] = owner
+            with suppress(Unreadable):  # the primary gets it
+                state = await self._kv.get(keys.state_key(gid))
+                if state is None:
+                    self.on_doubt(gid)
+                elif owner := encoding.owner_of(state.value):
+                    self._owners[gid] = owner
             self._update(item.key, item.value, item.revision)
             if number % BATCH == 0:
                 await asyncio.sleep(0)

@@ -2,6 +2,7 @@
 
 kv, store_kv              the interface, and its implementation on this process's store
 keys, encoding            the keys of transactions, and their values
+schema, checked_kv        the form of each record, and what is read instead of a damaged one
 records, call_log         reading and writing a transaction
 removal                   replacing a finished transaction by a tombstone
 digests                   recognizing a retried request

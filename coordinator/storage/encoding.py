@@ -232,6 +232,11 @@ def _owner_in(beginning: bytes) -> int:
     return int(found[1]) if found else 0
 
 
+def seems_unfinished(state: bytes) -> bool:
+    """Guess whether a transaction is unfinished, without decoding its state."""
+    return b'"finished":' not in state
+
+
 def outcome(state: bytes) -> TransactionOutcome:
     fields = decode(state)
     status = Status(fields["status"])

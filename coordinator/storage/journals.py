@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import Any, TypeAlias
 
 from coordinator.storage import encoding, keys, workflows
+from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.kv import KV, prefix_end
 from coordinator.storage.workflows import Outcome, Step
@@ -61,8 +62,11 @@ async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[
     size = 0
     while start + len(entries) < end and size < bytes_max:
         item = await kv.get(chunk_key(gid, start + len(entries)))
-        if item is None:  # the workflow has been removed meanwhile
-            break
+        if item is None:
+            state = await kv.get(keys.state_key(gid))
+            if state is not None and encoding.seems_unfinished(state.value) and (entries or not start):
+                raise incomplete(kv, gid, state.revision)
+            break  # the workflow has been removed meanwhile, or no write began at `start`
         entries += encoding.decode(item.value)
         size += len(item.value)
     return entries, size

@@ -103,6 +103,14 @@ def gid_of_state(key: str) -> str:
     return unescape(key[len(GROUP) : -len(STATE_END)])
 
 
+def gid_in(key: str) -> str:
+    """Return the transaction to which a key or a prefix belongs, not counting indexes; "" if none."""
+    match key.removeprefix(PREFIX).split("/"):
+        case ["g", gid, _, *_] | ["service", _, "run", gid] | ["service", _, "event", gid, _]:
+            return unescape(gid)
+    return ""
+
+
 def request_key(gid: str) -> str:
     return group(gid) + "request"
 

@@ -7,9 +7,11 @@ begins after that, whatever has been added since.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from coordinator.errors import Unreadable
 from coordinator.models import MODELS
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, records
@@ -60,7 +62,8 @@ class Attention(RangeReader, Protocol):
 
 
 async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unfinished: RangeReader) -> Page:
-    """Return the matching transactions, as this node has them.
+    """Return the matching transactions, as this node has them. Those that cannot be read are left out,
+    unless the query names them.
 
     `unfinished` has the indexes in `coordinator.storage.unfinished`.
     """
@@ -91,9 +94,10 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     found: list[tuple[str, Transaction]] = []
     while len(found) <= query.limit and (following := await matches.next(position)) is not None:
         position = following
-        stored = await records.read(kv, keys.gid_of(position))
-        if stored is not None and _matches(stored.transaction, query, attention):
-            found.append((position, stored.transaction))
+        with suppress(Unreadable):
+            stored = await records.read(kv, keys.gid_of(position))
+            if stored is not None and _matches(stored.transaction, query, attention):
+                found.append((position, stored.transaction))
     page = found[: query.limit]
     return Page([transaction for _, transaction in page], page[-1][0] if len(found) > len(page) else "")
 

@@ -8,11 +8,13 @@ revision that was read: a compare-and-swap. The same write updates the indexes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final
 
 from coordinator.storage.call_log import CallLog, replay
+from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.encoding import (
     V_CALL_LOG,
     V_JOURNAL,
@@ -61,6 +63,10 @@ ATTEMPTS_KEPT_LAST: Final = 100
 STEPS_IN_STATE: Final = 64
 """A transaction with more steps is long. While it is unfinished, its calls are stored as a log."""
 
+_OPS: Final = {"saga": {"action", "compensate"}, "msg": {"action"}, "workflow": set()} | {
+    model: {*ops} for model, ops in TWO_PHASE.items()
+}
+"""The operations that every step of a model has."""
 _number: Final = attrgetter("number")
 
 
@@ -160,7 +166,7 @@ def branch_put(gid: str, branch: Branch) -> tuple[str, bytes]:
 async def read(kv: KV, gid: str) -> Stored | None:
     """Read a transaction, or its tombstone, from this node's copy of the store.
 
-    Raises UnknownVersion.
+    Raises UnknownVersion, Unreadable.
     """
     found = await kv.get(state_key(gid))
     if found is None:
@@ -170,16 +176,14 @@ async def read(kv: KV, gid: str) -> Stored | None:
     if is_whole and "passes_results" not in state.get("options", ()):
         request = await kv.get(request_key(gid))  # never changes
         if request is not None:
-            return _stored(gid, found.revision, state, request, ())
-    items = await kv.range(group(gid) + "branch/", group(gid) + "state~")
-    if not items:
+            return _assembled(kv, gid, found.revision, state, request, ())
+    items = await kv.range(group(gid) + "branch/", found.key + "\0")
+    if not items or items[-1].key != found.key:
         return None
     *parts, found = items
     state = decode_state(gid, found)
     request = next((part for part in parts if part.key == request_key(gid)), None)
-    if request is None:
-        return Stored(tombstone_from(gid, state), was_removed=True)
-    return _stored(gid, found.revision, state, request, parts)
+    return _assembled(kv, gid, found.revision, state, request, parts)
 
 
 async def timeline(kv: KV, gid: str) -> list[Attempt]:
@@ -193,6 +197,28 @@ async def timeline(kv: KV, gid: str) -> list[Attempt]:
         prefix = group(gid) + "attempt/"
         attempts += [attempt_from(decode(item.value)) for item in await kv.range(prefix, prefix_end(prefix))]
     return sorted(attempts, key=_number)
+
+
+def _assembled(
+    kv: KV, gid: str, revision: int, state: dict[str, Any], request: Item | None, parts: Sequence[Item]
+) -> Stored:
+    """Return a transaction or its tombstone. Raises Unreadable if its records do not fit together."""
+    if request is None and "calls" not in state:
+        return Stored(tombstone_from(gid, state), was_removed=True)
+    with suppress(LookupError, TypeError, ValueError):
+        stored = request and _stored(gid, revision, state, request, parts)
+        if stored and _has_its_steps(stored.transaction):
+            return stored
+    raise incomplete(kv, gid, revision)
+
+
+def _has_its_steps(transaction: Transaction) -> bool:
+    """Return whether the branches and URLs exist that the model will look up."""
+    branches, orders = transaction.branches, transaction.options.orders
+    if orders and not all(0 <= each < len(branches) for step in orders for each in (step, *orders[step])):
+        return False
+    needed = _OPS[transaction.model]
+    return all(branch.urls.keys() >= needed or "then" in branch.urls for branch in branches)
 
 
 def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: Sequence[Item]) -> Stored:

@@ -54,7 +54,8 @@ def forgetting_write(expiry: Item) -> Write:
     """Return the write that deletes a tombstone, given its entry in the index of tombstones."""
     gid = gid_of(expiry.key)
     result = [result_key(gid, WORKFLOW)] if expiry.value == _HAS_RESULT else []
-    return Write(deletes=[expiry.key, state_key(gid), *result])
+    is_unused = {request_key(gid): 0}  # after a repair, another transaction may have the id
+    return Write(is_unused, deletes=[expiry.key, state_key(gid), *result])
 
 
 def _other_keys(stored: Stored) -> Sequence[str] | None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from coordinator.errors import Conflict, NotFound, TooMany
+from coordinator.errors import Conflict, NotFound, TooMany, Unreadable
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Item, Write, prefix_end
 from quorumlog.redaction import redact_url
@@ -78,7 +78,10 @@ async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
 async def removed(kv: KV, name: str) -> Write:
     """Return the write that removes a topic."""
     key = keys.topic_key(name)
-    item = await kv.get(key)
+    try:
+        item = await kv.get(key)
+    except Unreadable as damaged:
+        return Write({key: damaged.revision}, deletes=[key])
     if item is None:
         raise NotFound(f"there is no topic {name}")
     return Write({key: item.revision}, deletes=[key])

@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, TypeVar
 
-from coordinator.errors import TooMany
+from coordinator.errors import TooMany, Unreadable
 from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.storage import encoding, workflows
@@ -112,8 +112,8 @@ class Heartbeats:
             else:
                 break
         running = known.by_worker.get(worker, {})
-        changed = [gid for gid in known.unread if gid in running]
-        changed += (gid for gid in own if gid not in running)
+        changed = known.unread_of(worker)
+        changed += (gid for gid in own if gid not in running and gid not in known.unreadable)
         ended = [gid for gid in awaited if known.is_over_for(worker, gid)]
         return News(free, [gid for _, gid in sorted(suspects)[:FREE_MAX]], changed[:CHANGED_MAX], ended)
 
@@ -148,7 +148,7 @@ class Heartbeats:
             return machine.mark_deadlock(workflow.run, is_deadlocked=workflow.gid in deadlocked)
 
         async def flag(service: str, gid: str) -> None:
-            with suppress(NotRunning):
+            with suppress(NotRunning, Unreadable):
                 await self._store.apply(service, gid, decide)
 
         await asyncio.gather(*(flag(*each) for each in [*islice(changed, CLEANED_MAX)]))

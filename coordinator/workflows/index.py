@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from math import inf
 from typing import Final
 
@@ -33,8 +33,10 @@ def free_slots(run: Run, queue: Queue, now: int) -> float:
 class Service:
     """The workers of one service, and its unfinished workflows."""
 
-    def __init__(self, clock: LeaseClock) -> None:
+    def __init__(self, clock: LeaseClock, unreadable: Container[str] = ()) -> None:
         self._clock = clock
+        self.unreadable = unreadable
+        """Workflows with damaged records. They get no hints, since a worker would ask for them forever."""
         self.heartbeats: dict[str, Heartbeat] = {}
         self.runs: dict[str, Run] = {}
         self.by_worker: dict[str, dict[str, Run]] = {}
@@ -77,13 +79,18 @@ class Service:
         halted, or belongs to another service."""
         return gid not in self.runs or machine.is_halted_for(self.runs[gid], worker)
 
+    def unread_of(self, worker: str) -> list[str]:
+        """Return the workflows of a worker that have news for it."""
+        running = self.by_worker.get(worker, {})
+        return [gid for gid in self.unread if gid in running and gid not in self.unreadable]
+
     def free(self, worker: str, now: int, accepts: Callable[[Run], bool]) -> Iterator[tuple[str, int]]:
         """Yield the workflows that a worker can take over, each with the number of workers it has lost."""
         slots: dict[str, float] = {}
         for owner, runs in self.by_worker.items():
             lease = self.lease(owner)
             for gid, run in () if lease is Lease.HELD else runs.items():
-                if machine.is_barred(run, worker) or not accepts(run):
+                if machine.is_barred(run, worker) or not accepts(run) or gid in self.unreadable:
                     continue
                 if machine.needs_slot(run):
                     if run.queue not in slots:
@@ -145,12 +152,13 @@ class Service:
 class Index:
     """All services."""
 
-    def __init__(self, monotonic_s: Callable[[], float]) -> None:
+    def __init__(self, monotonic_s: Callable[[], float], unreadable: Container[str] = ()) -> None:
         self.clock = LeaseClock(monotonic_s)
+        self._unreadable = unreadable
         self.services: dict[str, Service] = {}
 
     def service(self, name: str) -> Service:
-        return self.services.get(name) or Service(self.clock)
+        return self.services.get(name) or Service(self.clock, self._unreadable)
 
     def find(self, gid: str) -> tuple[str, Run] | None:
         """Return the service and the state of an unfinished workflow."""

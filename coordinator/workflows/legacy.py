@@ -111,11 +111,11 @@ class LegacyRequests:
         free = known.free(worker, self._workflows.tools.clock.now(), lambda run: not run.has_journal)
         lost = {gid for gid in own if known.has_owner(gid) and gid not in running}
         return News(
-            [gid for gid in known.unread if gid in running] + [gid for gid, _ in islice(free, FREE_MAX)],
+            known.unread_of(worker) + [gid for gid, _ in islice(free, FREE_MAX)],
             [
                 (gid, name)
                 for gid, mailbox in known.mailboxes.items()
-                if gid in running
+                if gid in running and gid not in known.unreadable
                 for name, is_received in mailbox.items()
                 if not is_received
             ],

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced
+from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced, Unreadable
 from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.scope import UNBOUND, Scope
@@ -63,13 +63,14 @@ class Workflows:
         write: Callable[[Write], Awaitable[int | None]],
         existing: Callable[[str], Awaitable[Stored]],
         why_full: Callable[[], str],
+        unreadable: Container[str] = (),
     ) -> None:
         """`write` carries out a write, and `existing` returns the current state of a transaction. `why_full`
-        says why there may be no new ones."""
+        says why there may be no new ones. `unreadable` has those with damaged records."""
         self.tools = tools
         self.cluster = cluster
         self._existing = existing
-        self.index = Index(tools.clock.monotonic_s)
+        self.index = Index(tools.clock.monotonic_s, unreadable)
         quotas = Quotas(tools, self.index, scheduled=lambda: self.schedules.services(), write=write)
         self.store = WorkflowStore(tools, write, why_full, quotas)
         self.schedules: Schedules = Schedules(
@@ -202,17 +203,23 @@ class Workflows:
         item = await workflow.get(workflows.queue_key(workflow.service, run.queue))
         queue = Queue() if item is None else workflows.queue(item.value)
         # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
-        running = []
-        for gid in queue.running:
-            if not service.has_owner(gid):
-                found = await self.tools.kv.get(workflows.run_key(workflow.service, gid))
-                if found is None or not workflows.run(found.value).process:
-                    continue
-            running.append(gid)
+        running = [
+            gid
+            for gid in queue.running
+            if service.has_owner(gid) or await self._has_owner(workflow.service, gid)
+        ]
         if free_slots(run, Queue(tuple(running), queue.begun), now) <= 0:
             return None
         begun = [at for at in queue.begun if now - at < MINUTE_MS] + [now] * (run.starts == 0)
         return Queue((*running, workflow.gid) if run.at_once else (), tuple(begun) if run.per_minute else ())
+
+    async def _has_owner(self, service: str, gid: str) -> bool:
+        """Return whether the store has an owner for a workflow. One that cannot be read holds no slot."""
+        try:
+            found = await self.tools.kv.get(workflows.run_key(service, gid))
+        except Unreadable:
+            return False
+        return found is not None and bool(workflows.run(found.value).process)
 
     async def append(self, service: str, gid: str, request: Append) -> Appended | Ended:
         """Apply a request of a workflow's owner. Raises Replaced."""

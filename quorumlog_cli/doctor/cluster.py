@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from kvstore.client import Member, MemberStatus
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
+from quorumlog_cli.doctor.records import diagnose_records
 
 LAG_ENTRIES: int = 10_000
 """A member that is this far behind does not keep up. Under load, some hundred entries are normal."""
@@ -119,6 +120,8 @@ class Observation:
     """How far its clock is ahead of this machine's."""
     certificates_left_s: Mapping[str, float] = field(default_factory=dict)
     """How long its certificates are still accepted, for CLIENTS and PEERS."""
+    unreadable: Mapping[str, str] = field(default_factory=dict)
+    """The records that its coordinator has failed to read, as in `Facts`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +146,8 @@ class Facts:
     is_paused: bool = False
     """Whether distributed transactions wait because they came from a backup."""
     failing: Sequence[Failing] = ()
+    unreadable: Mapping[str, str] = field(default_factory=dict)
+    """The keys of the coordinator's damaged records, with their problems."""
 
 
 def diagnose(facts: Facts) -> list[Finding]:
@@ -179,6 +184,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_certificates(facts),
         *_clocks_and_versions(facts),
         *_transactions(facts),
+        *diagnose_records(facts.unreadable),
     ]
     return sorted(found, key=lambda finding: not finding.is_urgent)
 

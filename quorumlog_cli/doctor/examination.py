@@ -17,6 +17,7 @@ from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import Client, ClientError, MemberStatus
 from quorumlog_cli.doctor.cluster import CLIENTS, PEERS, Facts, Failing, Observation
+from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.member_status import ask_members
 
 _ANSWER_BYTES_MAX: Final = 4 << 20
@@ -39,7 +40,9 @@ async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) 
     seen = await asyncio.gather(*(_seen(*answer, timeout_s, tls) for answer in answers.items()))
     if not members:
         return Facts(seen)
-    return Facts(_once(seen), members, *await _transactions(client))
+    unreadable = {key: problem for one in seen for key, problem in one.unreadable.items()}
+    unreadable |= await find_unreadable(client)
+    return Facts(_once(seen), members, *await _transactions(client), unreadable)
 
 
 def _once(seen: list[Observation]) -> list[Observation]:
@@ -74,6 +77,7 @@ async def _seen(
         metrics=numbers,
         clock_ahead_s=version.clock_ahead_s,
         certificates_left_s={whom: end_s - now_s for whom, end_s in expire_s.items() if end_s is not None},
+        unreadable=reported_unreadable(metrics.text),
     )
 
 
@@ -127,10 +131,12 @@ async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
     except ClientError:
         return 0, False, ()
     is_paused = (
-        format_ is not None and encoding.decode(format_.value)["cluster"] != f"{found.header.cluster_id:x}"
+        format_ is not None
+        and is_readable(format_)
+        and encoding.decode(format_.value)["cluster"] != f"{found.header.cluster_id:x}"
     )
     reports = Reports()
-    for number, heartbeat in enumerate(heartbeats.kvs):
+    for number, heartbeat in enumerate(filter(is_readable, heartbeats.kvs)):
         reports.receive(number, encoding.decode(heartbeat.value)["participants"])
     return found.count, is_paused, _failing(reports.together())
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import accumulate
+from collections.abc import Iterator, Mapping
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 PARTICIPANTS_MAX: Final = 20
 """Only those that have failed for longest have a series of their own."""
+RECORDS_MAX: Final = 20
+"""The most unreadable records that have a series of their own."""
 
 _BOUNDS: Final = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
 _PREFIX: Final = "quorumlog_transactions_"
@@ -44,8 +46,19 @@ def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
     yield gauge(
         _PREFIX + "halted", "Whether transactions wait because no node executes them.", seen.is_halted
     )
+    yield from _unreadable(seen.unreadable)
     yield from _counts(seen.counts)
     yield from _participants(state.participants, unix_ms)
+
+
+def _unreadable(problems: Mapping[str, str]) -> Iterator[Metric]:
+    yield gauge(_PREFIX + "unreadable_records", "Records that this member has failed to read.", len(problems))
+    named = GaugeMetricFamily(
+        _PREFIX + "unreadable_record", "1 for each of the first of those records.", labels=["key", "problem"]
+    )
+    for key, problem in islice(problems.items(), RECORDS_MAX):
+        named.add_metric([key, problem], 1)
+    yield named
 
 
 def _counts(counts: Counts) -> Iterator[Metric]:

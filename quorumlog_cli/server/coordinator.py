@@ -107,7 +107,7 @@ async def coordinating(
     if token_file:
         background.append(asyncio.create_task(token_file.watch(partial(_replace, tokens))))
     if recipients:
-        alerts = Alerts(tools.kv, coordinator, recipients, notices.deliver, tools.unix_ms)
+        alerts = Alerts(coordinator.kv, coordinator, recipients, notices.deliver, tools.unix_ms)
         background.append(asyncio.create_task(alerts.run()))
     try:
         async with coordinator.running(), _listening(config, build_server(coordinator, settings)):

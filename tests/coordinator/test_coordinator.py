@@ -750,7 +750,7 @@ def test_a_node_that_could_not_read_tries_again() -> None:
             other.coordinator._timers._next.clear()
             read = other.range
 
-            async def fail_once(start: str, end: str, *, limit: int = 0) -> list:
+            async def fail_once(start: str, end: str, **_) -> list:
                 other.range = read
                 raise KVUnavailable("the state was replaced", may_be_applied=False)
 

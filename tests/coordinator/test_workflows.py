@@ -54,7 +54,8 @@ async def append(
 
 
 async def journal(world: World) -> list[str]:
-    entries, _ = await journals.read(world.living, "g", 0, 100, 10**6)
+    running = world.client.workflows.index.find("g")
+    entries, _ = await journals.read(world.living, "g", 0, running[1].length if running else 100, 10**6)
     return [entry["kind"] for entry in entries]
 
 

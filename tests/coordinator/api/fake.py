@@ -147,6 +147,9 @@ class FakeCoordinator:
         now = self._find(gid).created_unix_ms
         timeline.append(Attempt(number, "", op, "n1", 7, now, 0, Result.DONE, detail=f"by {by}"))
 
+    async def unreadable(self) -> dict[str, str]:
+        return {}
+
     async def resume(self, by: str) -> None:
         self.is_paused = False
 

@@ -222,6 +222,7 @@ async def test_status_and_resume(get, api) -> None:
         "unfinished": 1,
         "attention": 0,
         "participants": [PARTICIPANT],
+        "unreadable": [],
     }
     assert await get("status") == state
     async with api.post("/v1/resume") as answer:

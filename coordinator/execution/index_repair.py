@@ -1,0 +1,132 @@
+"""Makes the indexes agree with a transaction's state again, after an operator has changed records by hand.
+
+The coordinator changes a state and its index entries in one write. A repair changes single keys:
+
+    the operator                       without this module                    so it
+    ---------------------------------  -------------------------------------  ------------------------------
+    deletes the entry of pending work  the transaction would never run        writes the entry again
+    changes the status, adds an entry  a runner would find no work, forever   writes the right entries
+    deletes the state                  the same, and workers would ask for it deletes the remaining records
+
+Every node does this for what it notices. The writes are conditional on the state, so they may race.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from coordinator.errors import Unreadable
+from coordinator.execution.timer_queue import TimerQueue
+from coordinator.models import MODELS
+from coordinator.storage import encoding, keys, records, workflows
+from coordinator.storage.kv import KV, Change, KVUnavailable, Write, prefix_end
+from coordinator.transaction import Status
+from coordinator.workflows.index import Index
+
+logger = logging.getLogger(__name__)
+
+DELAY_S: Final = 1.0
+"""The wait before each round of checks. It also gives a repair of several keys the time to finish."""
+BATCH: Final = 64
+"""How many transactions are checked concurrently, before a short sleep lets other tasks run."""
+YIELD_S: Final = 0.005
+
+_INDEXES: Final = (
+    *map(keys.status_prefix, Status),
+    *map(keys.model_prefix, MODELS),
+    keys.LATE,
+    keys.ATTENTION,
+)
+
+
+class IndexRepair:
+    def __init__(self, kv: KV, timers: TimerQueue, index: Index) -> None:
+        self._kv = kv
+        self._timers = timers
+        self._index = index
+        self._suspects: set[str] = set()
+        """The transactions to check. There are no more than have been unfinished, or changed by hand."""
+        self._wake = asyncio.Event()
+        timers.on_doubt = self.suspect
+
+    def suspect(self, gid: str) -> None:
+        """Check a transaction soon."""
+        self._suspects.add(gid)
+        self._wake.set()
+
+    def receive(self, states: Iterable[Change], entries: Iterable[Change]) -> None:
+        """Look for changes that did not come with their counterpart. `entries` are those of the indexes of
+        pending work. The timer queue must have received all of them first."""
+        changed = {keys.gid_of_state(key): value for key, value, _ in states}
+        for gid, state in changed.items():
+            if (state is not None and encoding.seems_unfinished(state)) != (gid in self._timers):
+                self.suspect(gid)
+        for key, _, _ in entries:
+            if (gid := keys.gid_of(key)) not in changed:
+                self.suspect(gid)
+
+    async def run(self) -> None:
+        """Check the suspects, until cancelled."""
+        while True:
+            await self._wake.wait()
+            await asyncio.sleep(DELAY_S)
+            self._wake.clear()
+            gids, self._suspects = sorted(self._suspects), set()
+            for first in range(0, len(gids), BATCH):
+                await asyncio.gather(*map(self._check, gids[first : first + BATCH]))
+                await asyncio.sleep(YIELD_S)
+
+    async def _check(self, gid: str) -> None:
+        try:
+            with suppress(Unreadable, encoding.UnknownVersion):
+                write = await self._correction(gid)
+                if (write.puts or write.deletes) and await self._kv.write(write) is None:
+                    self.suspect(gid)
+        except KVUnavailable:
+            self.suspect(gid)
+
+    async def _correction(self, gid: str) -> Write:
+        """Return the write that corrects the indexes of a transaction. It has no operations if they are
+        right."""
+        kv, state_key = self._kv, keys.state_key(gid)
+        state, stored = await kv.get(state_key), await records.read(kv, gid)
+        conditions = {state_key: state.revision if state else 0}
+        wanted, timed = {} if stored is None else stored.indexes, self._timers.entry_keys(gid)
+        positions = {"/".join(key.split("/")[-2:]) for key in (*wanted, *timed)}
+        possible = {*wanted, *(index + position for index in _INDEXES for position in positions)}
+        found = {key: item.value for key in sorted(possible) if (item := await kv.get(key))}
+        puts = {
+            key: value
+            for key, value in wanted.items()
+            # A stray entry may have displaced the right one in the timer queues.
+            if found.get(key) != value or (key.startswith(keys.PENDING) and key not in timed)
+        }
+        if puts and state:
+            puts[state_key] = state.value  # the timer queues learn the owner from it
+        # A transaction of release c5f6273 has an entry by model that `wanted` may lack.
+        deletes = [key for key in found if key not in wanted and not (stored and key.startswith(keys.MODEL))]
+        if (stored is None or stored.transaction.status.is_final) and (run := self._index.find(gid)):
+            deletes.append(workflows.run_key(run[0], gid))
+        rest = [] if state else [(keys.group(gid), prefix_end(keys.group(gid)))]
+        return Write(conditions, puts, deletes, rest)
+
+
+async def estimated_clock(kv: KV, unix_ms: int) -> int:
+    """Return a time for a clock whose record is lost; 0 if no transaction is unfinished.
+
+    If it began again at 0, all timers would be late by its former value. So assume that it has been running
+    since the newest unfinished transaction began.
+    """
+    newest = []
+    for index in keys.PENDING:
+        for entry in await kv.range(index, prefix_end(index), limit=BATCH):
+            with suppress(Unreadable, encoding.UnknownVersion):
+                if stored := await records.read(kv, keys.gid_of(entry.key)):
+                    newest.append((stored.transaction.began, stored.transaction.created_unix_ms))
+                    break
+    began, created_unix_ms = max(newest, default=(0, unix_ms))
+    return began + max(unix_ms - created_unix_ms, 0)

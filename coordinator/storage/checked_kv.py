@@ -1,0 +1,160 @@
+"""Keeps damaged records from the rest of the coordinator, and remembers their keys for the operator.
+
+The coordinator reads everything through `CheckedKV`, so a record that it gets has the form that
+`coordinator.storage.schema` describes. For one that has not:
+
+    the reader asks for                  an essential record             any other
+    -----------------------------------  ------------------------------  ------------------------------
+    the key, or keys of its transaction  raises Unreadable               its stand-in; else left out
+    a wider range, or all changes        its stand-in; else left out     the same
+
+A stand-in has the revision of the damaged record, so the next write replaces that as usual. A change that is
+left out arrives as a deletion. Changes below `keys.GROUP` are passed on unchecked: they are most of all
+changes, and every node would have to decode them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final, NamedTuple
+
+from coordinator.errors import Unreadable
+from coordinator.storage import encoding, keys, schema
+from coordinator.storage.kv import KV, Change, Item, Receiver, Write
+
+logger = logging.getLogger(__name__)
+
+REMEMBERED_MAX: Final = 1_000
+"""The most damaged records that a node remembers. If there are more, they have a common cause."""
+LOGGED_MAX: Final = 20
+"""Of those, only the first are logged, each once."""
+KEY_CHARS_MAX: Final = 2_000
+"""A longer key is none of the coordinator's, and is not worth the memory."""
+
+
+class _Damage(NamedTuple):
+    problem: str
+    revision: int
+
+
+class CheckedKV:
+    """Implements `coordinator.storage.kv.KV` on another implementation. Reads also raise Unreadable."""
+
+    def __init__(self, kv: KV) -> None:
+        self._kv = kv
+        self._damaged: dict[str, _Damage] = {}
+        self.blocked: Counter[str] = Counter()
+        """The transactions that are known to have damaged essential records, with the number of those."""
+
+    async def unreadable(self) -> dict[str, str]:
+        """Return the keys that this node could not read and that are unchanged since, with their problems."""
+        for key, damage in [*self._damaged.items()]:
+            item = await self._kv.get(key)  # the node does not follow every index
+            if item is None or item.revision != damage.revision:
+                self._forget(key)
+        return {key: damage.problem for key, damage in sorted(self._damaged.items())}
+
+    def catch_up(self) -> Coroutine[Any, Any, None]:
+        return self._kv.catch_up()
+
+    def write(self, write: Write) -> Coroutine[Any, Any, int | None]:
+        return self._kv.write(write)
+
+    async def get(self, key: str) -> Item | None:
+        item = await self._kv.get(key)
+        if item is None or not (problem := schema.problem(key, item.value)):
+            return item
+        return await self._instead(item, problem, is_needed=True)
+
+    async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
+        found: list[Item] = []
+        gid = keys.gid_in(start)
+        while True:
+            wanted = limit and limit - len(found)
+            items = await self._kv.range(start, end, limit=wanted, backwards=backwards)
+            for item in items:
+                if not (problem := schema.problem(item.key, item.value)):
+                    found.append(item)
+                elif stand_in := await self._instead(item, problem, is_needed=bool(gid)):
+                    found.append(stand_in)
+            if not limit or len(items) < wanted or len(found) == limit:
+                return found
+            start, end = (start, items[-1].key) if backwards else (items[-1].key + "\0", end)
+
+    def follow(self, prefix: str, receive: Receiver, ignored: Sequence[str] = ()) -> Callable[[], None]:
+        def forward(changes: Sequence[Change] | None) -> None:
+            if changes is None:
+                self._damaged.clear()
+                self.blocked.clear()
+            receive(changes and self._checked(changes))
+
+        return self._kv.follow(prefix, forward, ignored)
+
+    def _checked(self, changes: Sequence[Change]) -> list[Change]:
+        checked = []
+        for change in changes:
+            key, value, revision = change
+            if self._damaged:
+                self._forget_repaired(key)
+            if key.startswith(keys.GROUP):
+                checked.append(change)
+                continue
+            problem = schema.problem(key, value) if value is not None else ""
+            if problem:
+                self.remember(key, problem, revision)
+            elif value is not None:
+                checked.append(change)
+                continue
+            if kind := schema.kind_of(key):
+                checked.append(Change(key, kind.stand_in if problem else None, revision))
+        return checked
+
+    async def _instead(self, item: Item, problem: str, *, is_needed: bool) -> Item | None:
+        """Return what to read instead of a damaged record. Raises Unreadable, UnknownVersion."""
+        if item.key.startswith(keys.GROUP) and (gid := keys.gid_in(item.key)):
+            state = await self._kv.get(keys.state_key(gid))
+            if state is not None and schema.has_newer_version(state.value):
+                encoding.decode_state(gid, state)  # raises
+        self.remember(item.key, problem, item.revision)
+        kind = schema.kind_of(item.key)
+        if kind is not None and kind.is_essential and is_needed:
+            raise Unreadable(item.key, problem, item.revision)
+        return None if kind is None or kind.stand_in is None else item._replace(value=kind.stand_in)
+
+    def remember(self, key: str, problem: str, revision: int) -> None:
+        """Note that a record is damaged."""
+        if key not in self._damaged:
+            if len(self._damaged) >= REMEMBERED_MAX or len(key) > KEY_CHARS_MAX:
+                return
+            if len(self._damaged) < LOGGED_MAX:
+                logger.warning("cannot read the record %r: %s. Run `quorumlog doctor`", key, problem)
+            if gid := _blocked_by(key):
+                self.blocked[gid] += 1
+        self._damaged[key] = _Damage(problem, revision)
+
+    def _forget_repaired(self, key: str) -> None:
+        """Forget the damage that a change of this key may have repaired."""
+        self._forget(key)
+        if key.startswith(keys.GROUP):
+            state = keys.state_key(keys.gid_in(key))
+            if state in self._damaged and self._damaged[state].problem == schema.INCOMPLETE:
+                self._forget(state)
+
+    def _forget(self, key: str) -> None:
+        if self._damaged.pop(key, None) and (gid := _blocked_by(key)):
+            self.blocked -= Counter([gid])
+
+
+def _blocked_by(key: str) -> str:
+    """Return the transaction that cannot go on without a record; "" if there is none."""
+    return keys.gid_in(key) if schema.kind_of(key) else ""
+
+
+def incomplete(kv: KV, gid: str, revision: int) -> Unreadable:
+    """Return the error for a transaction whose records can each be read, but do not fit together. `revision`
+    is that of its state."""
+    if isinstance(kv, CheckedKV):
+        kv.remember(keys.state_key(gid), schema.INCOMPLETE, revision)
+    return Unreadable(keys.state_key(gid), schema.INCOMPLETE, revision)

@@ -1,0 +1,266 @@
+"""The form of each kind of record: its key, the shape of its value, and what replaces it if it is damaged.
+
+A record that has this form can be decoded and used without further checks (`coordinator.storage.checked_kv`).
+Fields that are not listed are ignored, since a later release may add some. A new kind of key must be added
+here, or the coordinator ignores it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from coordinator.cron import MISSED
+from coordinator.models import MODELS
+from coordinator.storage import encoding, keys
+from coordinator.transaction import CallStatus, Result, Status
+
+UNKNOWN_KEY: Final = "this version knows no such key"
+NOT_JSON: Final = "its value is not JSON"
+WRONG_SHAPE: Final = "its value lacks a field, or has one of the wrong type"
+INCOMPLETE: Final = "another record of its transaction is missing, or does not fit to it"
+"""The problems that a record can have. They never quote its value."""
+
+Shape: TypeAlias = Callable[[Any], Any]
+"""The type of a JSON value, or a function that returns whether a value fits."""
+
+
+def _fits(value: object, shape: Shape) -> bool:
+    return type(value) is shape if type(shape) is type else shape(value)
+
+
+def _object(required: Mapping[str, Shape], **optional: Shape) -> Shape:
+    names, shapes = frozenset(required), {**required, **optional}
+
+    def fits(value: object) -> bool:
+        if type(value) is not dict or not value.keys() >= names:
+            return False
+        for name, field in value.items():
+            shape = shapes.get(name)
+            if type(field) is not shape and shape is not None and (type(shape) is type or not shape(field)):
+                return False  # `_fits` is inlined, since a state has dozens of fields
+        return True
+
+    return fits
+
+
+def _list(shape: Shape) -> Shape:
+    return lambda value: type(value) is list and all(_fits(each, shape) for each in value)
+
+
+def _map(shape: Shape) -> Shape:
+    return lambda value: type(value) is dict and all(_fits(each, shape) for each in value.values())
+
+
+def _pair(first: type, second: type) -> Shape:
+    return lambda value: type(value) is list and [*map(type, value)] == [first, second]
+
+
+def _either(one: Shape, other: Shape) -> Shape:
+    return lambda value: _fits(value, one) or _fits(value, other)
+
+
+def _one_of(words: Collection[str]) -> Shape:
+    known = frozenset(words)
+    return lambda value: type(value) is str and value in known
+
+
+def _up_to(highest: int) -> Shape:
+    return lambda value: type(value) is int and 0 <= value <= highest
+
+
+def _all(shape: Shape, names: str) -> dict[str, Shape]:
+    return dict.fromkeys(names.split(), shape)
+
+
+# --- values -------------------------------------------------------------------------------------------------
+
+_MS: Final = _up_to(keys.NEWEST_MS)
+"""A time that can be shown as a date."""
+_NULL: Final = type(None)
+_TEXTS: Final = _list(str)
+
+_ATTEMPT: Final = _object(
+    _all(int, "number epoch duration_ms")
+    | _all(str, "branch_id op node")
+    | {"started_unix_ms": _MS, "result": _one_of([*Result])},
+    status_code=_either(int, _NULL),
+    detail=str,
+    retry_unix_ms=int,
+)
+_CALL: Final = _object(
+    {"status": _one_of([*CallStatus]), "attempts": int, "number": int},
+    **_all(int, "failures running retry"),
+    executor=_pair(str, int),
+    last=_one_of([*Result]),
+    ended=_MS,
+    ahead=bool,
+)
+_OPTIONS: Final = _object(
+    {},
+    **_all(int, "timeout_to_fail_s request_timeout_s retry_interval_s retry_limit delay_s"),
+    **_all(bool, "wait_result concurrent passes_results"),
+    branch_headers=_map(str),
+    orders=_map(_list(int)),
+)
+_HEAD: Final = {"options": _OPTIONS, "timeline": _list(_ATTEMPT)}
+_OF_EVERY_STATE: Final = {"v": int, "model": _one_of(MODELS), "status": _one_of([*Status]), "created": _MS}
+_STATE: Final = _object(
+    _OF_EVERY_STATE | _all(int, "began due attempts") | {"updated": _MS, "calls": _either(int, _map(_CALL))},
+    **_HEAD,
+    **_all(str, "reason trouble"),
+    **_all(bool, "stopped decided"),
+    owner=int,
+    finished=_MS,
+    tags=_TEXTS,
+    moved=_map(str),
+)
+_TOMBSTONE: Final = _object(
+    _OF_EVERY_STATE | {"finished": _MS, "reason": str},
+    **_all(str, "digest result service"),
+    stopped=bool,
+    calls=lambda _: False,
+)
+_BRANCH: Final = _object({"id": str, "urls": _map(str), "payload": str}, check_back=str)
+_REQUEST: Final = _object(
+    {"branches": _list(_BRANCH)}, **_all(str, "query_prepared custom_data protocol digest service")
+)
+
+_OUTCOME: Final = _object(
+    _all(str, "kind name data")
+    | _all(_MS, "began_unix_ms ended_unix_ms")
+    | {"status": _one_of([*CallStatus])},
+    **_all(str, "process undo"),
+    **_all(int, "attempts start"),
+)
+_ENTRY: Final = _object(
+    {"kind": str},
+    **_all(str, "id type name undo data error timer worker"),
+    **_all(int, "seen began ended at attempts start deadline"),
+)
+_NEEDED_BY_KIND: Final = {
+    **dict.fromkeys(("begun", "done", "refused", "undone", "timer", "fired"), frozenset(["id"])),
+    "wait": frozenset(["id", "name"]),
+    "event": frozenset(["name"]),
+}
+_ENTRIES: Final = _list(
+    lambda entry: _ENTRY(entry) and entry.keys() >= _NEEDED_BY_KIND.get(entry["kind"], frozenset())
+)
+_RUN: Final = _object(
+    {"process": str},
+    **_all(str, "queue parent"),
+    **_all(int, "starts at_once per_minute due length size appended expiries events event_bytes"),
+    **_all(bool, "is_stopped is_deadlocked is_unread has_journal is_aborting"),
+    tried=_TEXTS,
+    timers=_map(int),
+)
+_QUEUE: Final = _object({"running": _TEXTS, "begun": _list(int)})
+_SCHEDULE: Final = _object(
+    _all(str, "service function arguments cron zone") | {"missed": _one_of(MISSED)},
+    **_all(int, "at_once per_minute"),
+    due=_up_to(253_402_300_799),  # the end of the year 9999
+    paused=str,
+)
+
+_EPOCH: Final = _up_to(9 * 10**13)
+"""The numbers of executors are epochs, of which `encoding.owner_of` reads 14 digits."""
+_REGISTRY: Final = _object({"epoch": _EPOCH, "node": str}, executors=_list(_pair(int, str)), xa=bool)
+_PARTICIPANT: Final = _object(
+    {"address": str, "is_open": bool} | _all(int, "running limit failures"),
+    **_all(_MS, "failing_since_unix_ms paused_until_unix_ms"),
+    waiting=int,
+    reason=str,
+)
+_ALERTS: Final = _map(_object({"since": _MS, "seen": _MS, "told": _TEXTS}))
+
+
+def is_newer(state: object) -> bool:
+    """Return whether a later release wrote a decoded state. Then its transaction may have any form."""
+    return type(state) is dict and type(state.get("v")) is int and state["v"] > encoding.VERSION
+
+
+def _is_state(value: object) -> bool:
+    return is_newer(value) or _STATE(value) or _TOMBSTONE(value)
+
+
+# --- keys ---------------------------------------------------------------------------------------------------
+
+
+class Kind(NamedTuple):
+    key: str
+    """A regular expression for what follows `keys.PREFIX`, in which NAME is an escaped name."""
+    shape: Shape | None
+    """None if the value is not JSON, but any text."""
+    stand_in: bytes | None = None
+    """A harmless value that is read instead of a damaged one. Without it, a damaged record is left out."""
+    is_essential: bool = False
+    """Whether its transaction, schedule or topic cannot go on without its true value."""
+
+
+def _essential(key: str, shape: Shape | None, stand_in: bytes | None = None) -> Kind:
+    return Kind(key, shape, stand_in, is_essential=True)
+
+
+_POSITION: Final = r"\d{13}/NAME"
+_KINDS: Final = (
+    Kind(f"(?:status/(?:prepared|submitted|aborting)|late)/{_POSITION}", int, b"0"),  # due now
+    _essential("g/NAME/state", _is_state),
+    _essential("g/NAME/request", _REQUEST),
+    _essential("service/NAME/run/NAME", _RUN, b'{"process":"","is_stopped":true}'),  # no worker gets it
+    Kind(f"status/(?:succeed|failed)/{_POSITION}", int, b"%d" % keys.NEWEST_MS),  # never removed
+    Kind(f"(?:model/NAME|tag/NAME|attention|forget)/{_POSITION}", None),
+    _essential("g/NAME/branch/NAME", _BRANCH),
+    _essential(r"g/NAME/journal/\d{8,}", lambda entries: bool(entries) and _ENTRIES(entries)),
+    _essential("g/NAME/(?:result|event)/NAME", None),
+    _essential(r"g/NAME/attempt/\d{8,}", _ATTEMPT),
+    _essential(r"g/NAME/call/\d{8,}", _map(_either(_CALL, _NULL))),
+    _essential("g/NAME/head", _object({}, **_HEAD)),
+    _essential("g/NAME/outcome/NAME/NAME", _OUTCOME),
+    _essential("service/NAME/event/NAME/NAME", _either(_object({"data": str}), lambda value: value == {})),
+    _essential("schedule/NAME", _SCHEDULE),
+    _essential("topic/NAME", _object({"name": str, "urls": _map(str), "version": int})),
+    Kind("service/NAME/queue/NAME", _QUEUE, b'{"running":[],"begun":[]}'),
+    Kind("service/NAME/process/NAME", _object({"patience_ms": int}), b'{"patience_ms":0}'),
+    Kind(r"executor/[1-9]\d{0,18}", _object({"participants": _list(_PARTICIPANT)}), b'{"participants":[]}'),
+    Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
+    Kind("clock|clock-unix", _MS),
+    Kind("models", _EPOCH),
+    Kind("format", _object({"cluster": str}), b'{"cluster":""}'),
+    Kind("alerts", _ALERTS, b"{}"),
+)
+_NAME: Final = r"[-\w.~% !$&'()*+,:;=@\[\]{}<>|^]*"
+"""What `keys.escape` returns."""
+_KEYS: Final = re.compile("|".join(f"({kind.key.replace('NAME', _NAME)})" for kind in _KINDS), re.ASCII)
+
+
+def kind_of(key: str) -> Kind | None:
+    """Return the kind of a key that begins with `keys.PREFIX`; None if the coordinator writes no such key."""
+    found = _KEYS.fullmatch(key, len(keys.PREFIX))
+    if found is None or found.lastindex is None:
+        return None
+    if "%" in key and any(keys.escape(keys.unescape(part)) != part for part in key.split("/")):
+        return None  # another spelling of a name, which would be taken for the true record
+    return _KINDS[found.lastindex - 1]
+
+
+def problem(key: str, value: bytes) -> str:
+    """Return why a record cannot be read; "" if it can."""
+    kind = kind_of(key)
+    if kind is None:
+        return UNKNOWN_KEY
+    try:
+        if kind.shape is None:
+            value.decode()
+            return ""
+        return "" if _fits(encoding.decode(value), kind.shape) else WRONG_SHAPE
+    except (ValueError, RecursionError):
+        return NOT_JSON
+
+
+def has_newer_version(state: bytes) -> bool:
+    """Like `is_newer`, for a stored value that may be damaged."""
+    try:
+        return is_newer(encoding.decode(state))
+    except (ValueError, RecursionError):
+        return False

@@ -1,0 +1,115 @@
+"""Finds the coordinator's records that cannot be read, and says how to repair them."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import pairwise
+from typing import Final
+
+from prometheus_client.parser import text_string_to_metric_families as parse_metrics
+
+from coordinator.storage import keys, schema
+from coordinator.storage.kv import prefix_end
+from coordinator.storage.workflows import SCHEDULES
+from kvstore.client import Client, ClientError, KeyValue
+from quorumlog_cli.doctor.findings import Finding, Section
+
+PAGE_KEYS: Final = 200
+RANGE_KEYS_MAX: Final = 20_000
+RANGE_BYTES_MAX: Final = 64 << 20
+"""How much is read of each range of records. A busy cluster has millions; of the rest, the members report
+those that they have failed to read."""
+NAMED_MAX: Final = 20
+"""The most keys that get a finding of their own."""
+
+_METRIC: Final = "quorumlog_transactions_unreadable_record"
+_LARGE: Final = (keys.GROUP, keys.STATUS, *keys.SEARCH_INDEXES)
+"""These prefixes may have many keys. Each is a range of its own, so that it hides no others."""
+_BOUNDS: Final = sorted(
+    {bound for prefix in (keys.PREFIX, *_LARGE) for bound in (prefix, prefix_end(prefix))}
+)
+
+
+async def find_unreadable(client: Client) -> dict[str, str]:
+    """Return the keys of damaged records, with their problems. If no member answers, there are none."""
+    found: dict[str, str] = {}
+    with suppress(ClientError):
+        for start, end in pairwise(_BOUNDS):
+            await _scan(client, start, end, found)
+    return found
+
+
+async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> None:
+    first, read_keys, read_bytes = start.encode(), 0, 0
+    while read_keys < RANGE_KEYS_MAX and read_bytes < RANGE_BYTES_MAX and len(found) <= NAMED_MAX:
+        page = await client.range(first, end, limit=PAGE_KEYS, serializable=True)
+        for record in page:
+            key = record.key.decode(errors="backslashreplace")
+            if (problem := schema.problem(key, record.value)) and not await _is_newer(client, key):
+                found[key] = problem
+            read_bytes += len(record.value)
+        if not page.more:
+            return
+        first, read_keys = page.kvs[-1].key + b"\0", read_keys + len(page)
+
+
+async def _is_newer(client: Client, key: str) -> bool:
+    """Return whether a key belongs to a transaction that a later release has written."""
+    gid = keys.gid_in(key)
+    state = await client.get(keys.state_key(gid), serializable=True) if gid else None
+    return state is not None and schema.has_newer_version(state.value)
+
+
+def reported_unreadable(metrics: str) -> dict[str, str]:
+    """Return the keys that a member's metrics name as unreadable, with their problems."""
+    lines = [line for line in metrics.splitlines() if line.startswith(_METRIC + "{")]
+    try:
+        labels = [each.labels for family in parse_metrics("\n".join(lines)) for each in family.samples]
+        return {each["key"]: each["problem"] for each in labels}
+    except (ValueError, KeyError):  # a proxy may have answered
+        return {}
+
+
+def is_readable(record: KeyValue) -> bool:
+    return not schema.problem(record.key.decode(errors="replace"), record.value)
+
+
+def diagnose_records(unreadable: Mapping[str, str]) -> Iterator[Finding]:
+    """Yield a finding for each key. `unreadable` has their problems."""
+    for key in sorted(unreadable, key=lambda key: (not _is_essential(key), key))[:NAMED_MAX]:
+        what, advice = _consequence(key)
+        yield Finding(
+            key,
+            f"the coordinator cannot read this record: {unreadable[key]}. {what}",
+            advice,
+            Section.RECORDS,
+            is_urgent=_is_essential(key),
+        )
+    if len(unreadable) > NAMED_MAX:
+        yield Finding(
+            "", "more records cannot be read", "Repair those above, and check again.", Section.RECORDS
+        )
+
+
+def _is_essential(key: str) -> bool:
+    kind = schema.kind_of(key)
+    return kind is not None and kind.is_essential
+
+
+def _consequence(key: str) -> tuple[str, str]:
+    """Return what a damaged record stops, and how to repair it."""
+    delete = f"quorumlog del --repair {shlex.quote(key)}"
+    if schema.kind_of(key) is None:
+        return "It stops nothing", f"Unless a member of a newer version wrote it, delete it: {delete}"
+    if not _is_essential(key):
+        return "It stops nothing", f"Wait until the coordinator replaces it, or delete it: {delete}"
+    restore = "Put back its previous value with `quorumlog put --repair`."
+    if gid := keys.gid_in(key):
+        whole = f"quorumlog del --repair --prefix {shlex.quote(keys.group(gid))}"
+        both = whole if key.startswith(keys.GROUP) else f"{whole}; {delete}"
+        advice = f"{restore} Or delete the transaction, and finish or undo its steps by hand: {both}"
+        return f"It affects only transaction {gid}", advice
+    what = "schedule" if key.startswith(SCHEDULES) else "topic"
+    return f"It affects only that {what}", f"{restore} Or delete it, and create the {what} again: {delete}"
