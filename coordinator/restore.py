@@ -14,6 +14,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import KV, Write, prefix_end, together
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status
@@ -34,7 +35,7 @@ async def record_possible_calls(kv: KV, format_revision: int) -> None:
 
 async def _record(kv: KV, gid: str, condition: Write) -> None:
     stored = None
-    with suppress(encoding.UnknownVersion):
+    with suppress(encoding.UnknownVersion, Unreadable):
         stored = await records.read(kv, gid)
     if stored is None or stored.transaction.model != "saga":
         return

@@ -15,6 +15,10 @@ groups:
         expr: min by (job) (quorumlog_transactions_halted) == 1
         for: 1m
         annotations: {summary: "No member executes transactions. Find out why: quorumlog doctor"}
+      - alert: RecordsUnreadable
+        expr: max by (job) (quorumlog_transactions_unreadable_records) > 0
+        for: 1m
+        annotations: {summary: "{{ $value }} records are damaged. For their keys and repair: quorumlog doctor"}
       - alert: TransactionsPileUp
         expr: max by (job) (sum by (job, instance) (quorumlog_transactions_unfinished)) > 50000
         annotations: {summary: "At 100,000 unfinished transactions, new ones are refused: quorumlog tx top"}

@@ -76,8 +76,8 @@ def _all(shape: Shape, names: str) -> dict[str, Shape]:
 
 # --- values -------------------------------------------------------------------------------------------------
 
-_MS: Final = _up_to(keys.NEWEST_MS)
-"""A time that can be shown as a date."""
+_MS: Final = _up_to(10**14)
+"""A time that can be shown as a date. Workers may report times up to this one."""
 _NULL: Final = type(None)
 _TEXTS: Final = _list(str)
 
@@ -87,14 +87,14 @@ _ATTEMPT: Final = _object(
     | {"started_unix_ms": _MS, "result": _one_of([*Result])},
     status_code=_either(int, _NULL),
     detail=str,
-    retry_unix_ms=int,
+    retry_unix_ms=_MS,
 )
 _CALL: Final = _object(
     {"status": _one_of([*CallStatus]), "attempts": int, "number": int},
-    **_all(int, "failures running retry"),
+    **_all(_MS, "running retry ended"),
+    failures=int,
     executor=_pair(str, int),
     last=_one_of([*Result]),
-    ended=_MS,
     ahead=bool,
 )
 _OPTIONS: Final = _object(
@@ -105,9 +105,14 @@ _OPTIONS: Final = _object(
     orders=_map(_list(int)),
 )
 _HEAD: Final = {"options": _OPTIONS, "timeline": _list(_ATTEMPT)}
-_OF_EVERY_STATE: Final = {"v": int, "model": _one_of(MODELS), "status": _one_of([*Status]), "created": _MS}
+_OF_EVERY_STATE: Final = {
+    "v": int,
+    "model": _one_of(MODELS),
+    "status": _one_of([*Status]),
+    "created": _up_to(keys.NEWEST_MS),
+}
 _STATE: Final = _object(
-    _OF_EVERY_STATE | _all(int, "began due attempts") | {"updated": _MS, "calls": _either(int, _map(_CALL))},
+    _OF_EVERY_STATE | _all(_MS, "began updated due") | {"attempts": int, "calls": _either(int, _map(_CALL))},
     **_HEAD,
     **_all(str, "reason trouble"),
     **_all(bool, "stopped decided"),
@@ -137,7 +142,8 @@ _OUTCOME: Final = _object(
 _ENTRY: Final = _object(
     {"kind": str},
     **_all(str, "id type name undo data error timer worker"),
-    **_all(int, "seen began ended at attempts start deadline"),
+    **_all(_MS, "began ended at"),
+    **_all(int, "seen attempts start deadline"),
 )
 _NEEDED_BY_KIND: Final = {
     **dict.fromkeys(("begun", "done", "refused", "undone", "timer", "fired"), frozenset(["id"])),

@@ -40,11 +40,11 @@ VALUES = [
     b"-1.5",
 ]
 STRAY_KEYS = [
-    *("", "x", "g", "g/", "g/x", "g/slow/", "g/slow/state!", "g/slow/attempt/x", "g/slow/x/state", "g/%73low/state"),
+    *("", "x", "g", "g/", "g/x", "g/slow/", "g/slow/state!", "g/slow/attempt/x", "g/slow/x/state"),
     *("executor/x", "executor/", "executor/01", "status/x", "status/submitted/x", "status/submitted/x/y"),
     *("status/succeed/8/x", "late/x", "attention/x", "model/saga/8x/y", "tag/x", "forget/0000000000001"),
     *("service/", "service/x", "service/shop/x/y", "service/shop/event/x", "service/shop/run/x/y"),
-    *("schedule/a/b", "schedule/%ff", "topic/a/b"),
+    *("g/%73low/state", "schedule/a/b", "schedule/%ff", "topic/a/b"),
 ]  # fmt: skip
 
 
@@ -337,7 +337,7 @@ async def test_workers_get_no_hints_about_a_damaged_workflow_until_it_is_repaire
         await renew(world, "p2")
         with pytest.raises(Unreadable):
             await claim(world, "p2", "flow")
-        assert "flow" not in sum(await poll(world, "p2", own=["flow"]), [])
+        assert not any("flow" in hints for hints in await poll(world, "p2", own=["flow"]))
         world.disk.write(Write(puts={P + key: populated_value(P + key)}))
         assert "flow" in (await poll(world, "p2")).free
 

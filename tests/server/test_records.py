@@ -1,0 +1,77 @@
+"""The commands with which an operator meets the coordinator's records, on a real member."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+
+import pytest
+
+from coordinator.storage import keys, schema
+from kvstore.client import Client, RequestRefused
+from quorumlog_cli.doctor import records
+from tests.ports import free_port
+from tests.server.members import config_for, running, served
+
+STRAY = {
+    keys.FORMAT: schema.NOT_JSON,
+    keys.REGISTRY: schema.NOT_JSON,
+    keys.heartbeat_key(1): schema.NOT_JSON,
+    keys.state_key("order 1"): schema.NOT_JSON,
+    keys.PREFIX + "schedule/nightly": schema.NOT_JSON,
+    keys.PREFIX + "other": schema.UNKNOWN_KEY,
+}
+
+
+async def test_a_member_without_a_coordinator_reserves_its_keys_and_doctor_reads_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(records, "PAGE_KEYS", 2)
+    config = config_for(tmp_path, "--listen-coordinator-urls", "none")
+    async with running(config), Client(config.listen_client_urls) as client:
+        await served(client)
+        with pytest.raises(RequestRefused, match="reserved"):
+            await client.put(keys.FORMAT, "x")
+        newer = {keys.state_key("newer"): '{"v":99}', keys.request_key("newer"): "?"}
+        for key, value in {**dict.fromkeys(STRAY, "30 3 * * *"), **newer, b"quorumlog/tx/\xff": ""}.items():
+            await client.put(key, value, repair=True)
+        assert await records.find_unreadable(client) == STRAY | {r"quorumlog/tx/\xff": schema.UNKNOWN_KEY}
+
+
+@pytest.mark.slow
+async def test_a_member_starts_with_damaged_records_and_doctor_names_them(tmp_path):
+    config = config_for(tmp_path, "--listen-coordinator-urls", f"http://127.0.0.1:{free_port()}")
+
+    async def command(*words: str) -> tuple[int, str]:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "quorumlog", *words, "--endpoints", config.listen_client_urls[0]),
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+        said, _ = await process.communicate()
+        return process.returncode, said.decode()
+
+    async with running(config), Client(config.listen_client_urls) as client:
+        await served(client)
+        for key in STRAY:
+            await client.put(key, "30 3 * * *", repair=True)
+        # Only a node that reads this transaction finds that it has no request.
+        state = {"v": 1, "model": "saga", "status": "submitted", "calls": {}}
+        state |= dict.fromkeys(("began", "created", "updated", "due", "attempts"), 1)
+        await client.put(keys.state_key("half"), json.dumps(state), repair=True)
+        await client.put(f"{keys.STATUS}submitted/{keys.age(1)}/half", "1", repair=True)
+    async with running(config), Client(config.listen_client_urls) as client:
+        await served(client)
+        assert (await command("put", "a", "b"))[0] == 0
+        spared = (
+            f"quorumlog del: note: spared the coordinator's records, the keys that begin with {keys.PREFIX}"
+        )
+        assert {*(await command("del", "", "--prefix"))[1].splitlines()} == {spared, "1"}
+        assert "spared" in (await command("txn", "--then", "del q --prefix"))[1]
+        status, said = await command("doctor", "-o", "json")
+        found = {each["where"]: each for each in json.loads(said)}
+        assert status == 1
+        assert found.keys() >= {*STRAY, keys.state_key("half")} - {keys.REGISTRY}  # which is replaced
+        assert "del --repair --prefix 'quorumlog/tx/g/order 1/'" in found[keys.state_key("order 1")]["advice"]
+        assert not found[keys.PREFIX + "other"]["urgent"]
+        assert (await command("txn", "--repair", "--then", "del quorumlog/tx/ --prefix"))[0] == 0
+        assert await command("doctor") == (0, "all is well\n")
