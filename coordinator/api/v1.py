@@ -124,8 +124,7 @@ class V1:
     async def status(self, request: Request) -> Response:
         state = await self._state_for(request.scope) if request.scope.service else self._coordinator.state()
         problems = {} if request.scope.service else await self._coordinator.unreadable()  # they have no owner
-        unreadable = [{"key": key, "problem": problem} for key, problem in problems.items()]
-        return answer(views.state(state, self._version) | {"unreadable": unreadable})
+        return answer(views.state(state, self._version, problems))
 
     async def _state_for(self, scope: Scope) -> State:
         """Return the state with only a service's transactions, and the participants for which they wait."""

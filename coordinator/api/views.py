@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -222,7 +222,8 @@ def _attempt(attempt: Attempt, secrets: list[str]) -> Json:
     }
 
 
-def state(state: State, version: str) -> Json:
+def state(state: State, version: str, unreadable: Mapping[str, str]) -> Json:
+    """`unreadable` has the keys of damaged records, with their problems."""
     name, epoch = state.executor
     return {
         "node": state.node,
@@ -233,6 +234,7 @@ def state(state: State, version: str) -> Json:
         "unfinished": state.unfinished,
         "attention": state.attention,
         "participants": [_participant(participant) for participant in state.participants],
+        "unreadable": [{"key": key, "problem": problem} for key, problem in unreadable.items()],
     }
 
 

@@ -37,7 +37,7 @@ def _object(required: Mapping[str, Shape], **optional: Shape) -> Shape:
         if type(value) is not dict or not value.keys() >= names:
             return False
         for name, field in value.items():
-            shape = shapes.get(name)
+            shape: Any = shapes.get(name)
             if type(field) is not shape and shape is not None and (type(shape) is type or not shape(field)):
                 return False  # `_fits` is inlined, since a state has dozens of fields
         return True
@@ -105,7 +105,7 @@ _OPTIONS: Final = _object(
     orders=_map(_list(int)),
 )
 _HEAD: Final = {"options": _OPTIONS, "timeline": _list(_ATTEMPT)}
-_OF_EVERY_STATE: Final = {
+_OF_EVERY_STATE: Final[dict[str, Shape]] = {
     "v": int,
     "model": _one_of(MODELS),
     "status": _one_of([*Status]),

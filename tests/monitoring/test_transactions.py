@@ -8,6 +8,8 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from coordinator.storage import keys
+from coordinator.storage.kv import Write
 from coordinator.transaction import Result
 from quorumlog_cli.monitoring.metrics import as_text
 from quorumlog_cli.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
@@ -94,6 +96,7 @@ async def test_every_alert_reads_metrics_that_exist() -> None:
         world.participants.answers["01/action"] = [Result.BAD_ANSWER]
         for number in range(10):
             await world.client.submit(saga_at(f"g{number}", "broken"))
+        world.disk.write(Write(puts={keys.PREFIX + "stray": b""}))
         await asyncio.sleep(60)
         text = as_text(
             [*transaction_metrics(await world.client.statistics(), world.nodes[0].tools.unix_ms())]

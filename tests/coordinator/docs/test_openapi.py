@@ -36,7 +36,7 @@ def test_it_has_every_field() -> None:
     coordinator.places[FULL.gid] = Whereabouts("shop", "p1")
     attempt = Attempt(1, "01", "action", "n1", 1, 1, 1, Result.DONE)
     details = views.details(FULL, [attempt], coordinator, with_payloads=True)
-    state = views.state(coordinator.state(), "1.2.3")
+    state = views.state(coordinator.state(), "1.2.3", {"a key": "its problem"})
     for schema, value in (("Transaction", details), ("Status", state)):
         assert fields_of(value) == described(API["components"]["schemas"][schema]), schema
 

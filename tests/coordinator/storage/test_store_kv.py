@@ -207,6 +207,13 @@ async def test_writes_of_one_turn_share_an_entry_and_each_has_conditions_of_its_
     assert replica.kinds == [CommandKind.TXNS]
 
 
+async def test_keys_that_are_not_ascii_do_not_shorten_a_page(replica: Replica) -> None:
+    await together(replica, [put(key) for key in ("a", "bé", "bè", "bê", "c", "d")])
+    kv = StoreKV(replica.store, replica)
+    assert [item.key for item in await kv.range("a", "z", limit=2)] == ["a", "c"]
+    assert [item.key for item in await kv.range("a", "d", limit=3, backwards=True)] == ["c", "a"]
+
+
 async def test_an_invalid_write_does_not_touch_the_others(replica: Replica) -> None:
     first, invalid, last = await together(replica, [put("a"), Write(puts={"": b"no key"}), put("b")])
     assert (first, last) == (2, 3)
