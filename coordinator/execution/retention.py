@@ -120,14 +120,14 @@ class _Retention:
 
     async def _removal(self, item: Item, *, copies_result: bool = True) -> Write:
         """Return the write that removes a transaction, given its index entry; an empty one if it stays."""
-        loop, steady = asyncio.get_running_loop(), self._tools.clock.steady
-        began_s = loop.time()
         try:
             return await self._readable_removal(item, copies_result)
         except (encoding.UnknownVersion, Unreadable):
             return Write()  # a newer executor will remove it, or a later scan once it is repaired
 
     async def _readable_removal(self, item: Item, copies_result: bool) -> Write:
+        loop, steady = asyncio.get_running_loop(), self._tools.clock.steady
+        began_s = loop.time()
         stored = await records.read(self._tools.kv, keys.gid_of(item.key))
         if stored is None or item.key not in stored.indexes:
             return Write({item.key: item.revision}, deletes=[item.key])  # a stale index entry

@@ -331,13 +331,9 @@ def attempt_from(fields: Mapping[str, Any]) -> Attempt:
     return Attempt(**known)
 
 
-def reading_from(value: bytes) -> Reading | None:
-    """Return a reading of the steady clock; None if it is malformed, since the next heartbeat replaces it."""
-    try:
-        fields = decode(value)
-        return Reading(int(fields["steady"]), int(fields["unix"]))
-    except (ValueError, TypeError, KeyError, OverflowError):
-        return None
+def reading_from(value: bytes) -> Reading:
+    fields = decode(value)
+    return Reading(fields["steady"], fields["unix"])
 
 
 def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:

@@ -117,7 +117,7 @@ _STATE: Final = _object(
     **_all(str, "reason trouble"),
     **_all(bool, "stopped decided"),
     owner=int,
-    finished=_MS,
+    **_all(_MS, "finished created_steady finished_steady"),
     tags=_TEXTS,
     moved=_map(str),
 )
@@ -231,6 +231,7 @@ _KINDS: Final = (
     Kind(r"executor/[1-9]\d{0,18}", _object({"participants": _list(_PARTICIPANT)}), b'{"participants":[]}'),
     Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
     Kind("clock|clock-unix", _MS),
+    Kind("clock-steady", _object(_all(_MS, "steady unix"))),
     Kind("models", _EPOCH),
     Kind("format", _object({"cluster": str}), b'{"cluster":""}'),
     Kind("alerts", _ALERTS, b"{}"),
