@@ -4,16 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import sqlite3
 import ssl
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import aiohttp
 import pytest
 
-from quorumlog import Coordinator, Rejected, Saga, SyncCoordinator, SyncWorkflows, Unavailable, Workflows
+from quorumlog import (
+    Coordinator,
+    Rejected,
+    Saga,
+    SyncCoordinator,
+    SyncWorkflows,
+    Unavailable,
+    Workflows,
+    outbox,
+    xa_branch,
+)
 from quorumlog_cli.server import coordinator as serving
 from raft import ConfigError
 from tests.certificates import make_authority, make_certificate
@@ -159,6 +170,27 @@ async def test_workers_and_the_command_connect() -> None:
             assert reason in error
             assert "nothing was changed" in error
         assert "use https://" in (await tx({}, "list", at=url.replace("https", "http")))[2]
+
+
+@pytest.mark.slow
+async def test_the_relay_and_xa_use_their_arguments() -> None:
+    def connect() -> sqlite3.Connection:
+        return sqlite3.connect("shop.db")
+
+    outbox.create_table(connect)
+    with closing(connect()) as connection, connection:
+        outbox.add(connection, "topic://orders")
+    async with (
+        member("--trusted-ca-file", "ca.crt") as (url, _),
+        outbox.Relay(connect, coordinator=url, **OWN),
+    ):
+        while not (stuck := outbox.status(connect).stuck):  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.02)
+    assert "nobody subscribes" in stuck[0].reason
+    query = {"gid": "a", "trans_type": "xa", "branch_id": "01", "op": "action", "phase2_url": "http://a/"}
+    with pytest.raises(ValueError, match="cannot read missing"):
+        async with xa_branch(connect, query, url, cacert="missing"):
+            pass
 
 
 def test_beyond_loopback_clients_need_a_token_or_a_certificate(tmp_path: Path) -> None:
