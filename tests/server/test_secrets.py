@@ -20,6 +20,8 @@ from aiohttp.test_utils import RawTestServer
 
 from coordinator import alerts
 from coordinator.api import app
+from coordinator.participants import AllowList, Participants
+from coordinator.participants.protocol import Request
 from quorumlog import Coordinator, Message, Saga, Tcc, TransactionError, Workflows, outbox
 from quorumlog_cli.server import notices
 from tests.ports import free_port
@@ -136,6 +138,17 @@ async def test_no_credential_is_shown(tmp_path: Path, monkeypatch, caplog) -> No
     assert any(r"\"Authorization\":\"***\"" in text for text in scene.shown)
     shown = [re.sub(r"^/\S*: ", "", text) for text in (*scene.shown, *caplog.text.splitlines())]
     assert [text for text in shown if MARKER in text] == []
+
+
+async def test_what_a_participant_quotes_is_not_stored() -> None:
+    participants = Participants(AllowList(["127.0.0.1"]))
+    await participants.start()
+    async with RawTestServer(Scene().answer) as server:
+        url = f"http://127.0.0.1:{server.port}/fail{QUERY}"
+        answer = await participants.call(Request(url, "a", "saga", "01", "action", "{}", HEADERS, 60, 1, 1))
+        await participants.close()
+    assert answer.detail.startswith("HTTP 500: *** is wrong in *** /fail?k=***")
+    assert MARKER not in answer.detail
 
 
 @pytest.mark.slow
