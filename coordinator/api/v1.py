@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
 from coordinator.api import views
@@ -17,8 +16,9 @@ from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
-from coordinator.api.searches import FILTERS, find_all, find_unfinished, read_query
-from coordinator.coordinator import Coordinator, State
+from coordinator.api.searches import FILTERS, find_all, read_query
+from coordinator.api.service_view import ServiceView
+from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, NotFound, Unreadable
 from coordinator.participants.protocol import check_query
 from coordinator.repairs import REPAIRS
@@ -60,27 +60,29 @@ class V1:
         page = await self._coordinator.find(
             read_query(Params(request, FILTERS), request.scope, limit=100, limit_max=PAGE_MAX)
         )
-        found = [self._summary(transaction) for transaction in page.transactions]
+        context = self._context(request.scope)
+        found = [views.summary(transaction, context) for transaction in page.transactions]
         return answer({"transactions": found, "next_cursor": page.next_cursor})
 
     async def show(self, request: Request) -> Response:
         with_payloads = Params(request, ("payloads",)).flag("payloads")
-        return answer(await self._details(request.path_params["gid"], with_payloads=with_payloads))
+        gid = request.path_params["gid"]
+        return answer(await self._details(gid, request.scope, with_payloads=with_payloads))
 
     async def retry(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.retry(gid, request.caller, _reason(request))
-        return answer(await self._details(gid))
+        return answer(await self._details(gid, request.scope))
 
     async def roll_back(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.roll_back(gid, request.caller, _reason(request))
-        return answer(await self._details(gid))
+        return answer(await self._details(gid, request.scope))
 
     async def stop(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.stop(gid, request.caller, _reason(request))
-        return answer(await self._details(gid))
+        return answer(await self._details(gid, request.scope))
 
     def _repairing(self, how: str) -> Handler:
         """Return the handler for one of the repairs. All need the step, such as 02/action, and a reason."""
@@ -99,7 +101,7 @@ class V1:
                 except ValueError as error:
                     raise BadRequest(f"url: {error}") from None
             await self._coordinator.repair(gid, CallKey(branch_id, op), how, request.caller, reason, url)
-            return answer(await self._details(gid))
+            return answer(await self._details(gid, request.scope))
 
         return repair
 
@@ -119,43 +121,34 @@ class V1:
     async def _lines(self, query: Query) -> AsyncGenerator[bytes]:
         async for transaction in find_all(self._coordinator, query, query.limit):
             with suppress(Unreadable):  # left out, as in a search
-                yield json.dumps(await self._with_timeline(transaction)).encode() + b"\n"
+                yield json.dumps(await self._with_timeline(transaction, query.scope)).encode() + b"\n"
 
     async def status(self, request: Request) -> Response:
-        state = await self._state_for(request.scope) if request.scope.service else self._coordinator.state()
-        problems = {} if request.scope.service else await self._coordinator.unreadable()  # they have no owner
-        return answer(views.state(state, self._version, problems))
-
-    async def _state_for(self, scope: Scope) -> State:
-        """Return the state with only a service's transactions, and the participants for which they wait."""
-        coordinator, unfinished, attention, awaited = self._coordinator, 0, 0, {}
-        async for transaction in find_unfinished(coordinator, scope):
-            unfinished += 1
-            attention += bool(coordinator.attention(transaction))
-            if participant := coordinator.waits_for(transaction):
-                awaited[participant.address] = participant
-        return replace(
-            coordinator.state(), unfinished=unfinished, attention=attention, participants=(*awaited.values(),)
-        )
+        coordinator, scope = self._coordinator, request.scope
+        if scope.service:  # without the damaged records, whose service is unknown
+            return answer(views.state(await ServiceView(coordinator).state(scope), self._version, {}))
+        return answer(views.state(coordinator.state(), self._version, await coordinator.unreadable()))
 
     async def resume(self, request: Request) -> Response:
         await self._coordinator.resume(request.caller)
         return await self.status(request)
 
-    def _summary(self, transaction: Transaction) -> views.Json:
-        return views.summary(transaction, self._coordinator)
+    def _context(self, scope: Scope) -> views.Context:
+        return ServiceView(self._coordinator) if scope.service else self._coordinator
 
-    async def _details(self, gid: str, *, with_payloads: bool = False) -> views.Json:
+    async def _details(self, gid: str, scope: Scope, *, with_payloads: bool = False) -> views.Json:
         transaction = await self._coordinator.get(gid)
         if transaction is None:
             raise NotFound(f"there is no transaction {gid}")
-        return await self._with_timeline(transaction, with_payloads=with_payloads)
+        return await self._with_timeline(transaction, scope, with_payloads=with_payloads)
 
-    async def _with_timeline(self, transaction: Transaction, *, with_payloads: bool = False) -> views.Json:
+    async def _with_timeline(
+        self, transaction: Transaction, scope: Scope, *, with_payloads: bool = False
+    ) -> views.Json:
         timeline = await self._coordinator.timeline(transaction.gid)
         if transaction.model == "workflow":
             timeline = await self._coordinator.workflows.with_steps(transaction, timeline)
-        return views.details(transaction, timeline, self._coordinator, with_payloads=with_payloads)
+        return views.details(transaction, timeline, self._context(scope), with_payloads=with_payloads)
 
 
 def _reason(request: Request) -> str:

@@ -223,6 +223,7 @@ _KINDS: Final = (
     _essential(r"g/NAME/call/\d{8,}", _map(_either(_CALL, _NULL))),
     _essential("g/NAME/head", _object({}, **_HEAD)),
     _essential("g/NAME/outcome/NAME/NAME", _OUTCOME),
+    Kind("g/NAME/outcomes", _pair(int, int), b"[0,0]"),
     _essential("service/NAME/event/NAME/NAME", _either(_object({"data": str}), lambda value: value == {})),
     _essential("schedule/NAME", _SCHEDULE),
     _essential("topic/NAME", _object({"name": str, "urls": _map(str), "version": int})),

@@ -9,6 +9,7 @@ A workflow gets a journal when a worker that can read one first has it. Until th
 uses these keys:
 
     quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, and its result
+    quorumlog/tx/g/GID/outcomes                  their number and size, for the limit
     quorumlog/tx/service/NAME/event/GID/EVENT    its mailbox: an event that was sent to it
 """
 
@@ -21,6 +22,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from coordinator.cron import Missed
+from coordinator.errors import Conflict
 from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KV, Item, prefix_end
 from coordinator.storage.records import Stored
@@ -28,6 +30,10 @@ from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, 
 
 SERVICES: Final = keys.PREFIX + "service/"
 SCHEDULES: Final = keys.PREFIX + "schedule/"
+
+OUTCOMES_MAX: Final = 30_000
+OUTCOMES_BYTES_MAX: Final = 48 << 20
+"""Of one workflow without a journal, compensations included. They are all read when it is resumed."""
 
 
 def run_prefix(service: str) -> str:
@@ -247,6 +253,23 @@ def _step(item: Item) -> Step:
     fields["status"] = CallStatus(fields["status"])
     branch, op = item.key.rsplit("/", 2)[1:]
     return Step(CallKey(keys.unescape(branch), keys.unescape(op)), Outcome(**fields), item.revision)
+
+
+async def outcome_puts(kv: KV, gid: str, key: CallKey, outcome: Outcome) -> dict[str, bytes]:
+    """Return the puts that store a new outcome and count it. Raises Conflict beyond the limit.
+
+    The count is no condition of the write, or concurrent steps would have to take turns. So it may be low.
+    """
+    value, counter = outcome.encode(), keys.group(gid) + "outcomes"
+    counted = await kv.get(counter)
+    count, size = encoding.decode(counted.value) if counted else (0, 0)
+    is_full = count >= OUTCOMES_MAX or size + len(value) > OUTCOMES_BYTES_MAX
+    if is_full and await kv.get(outcome_key(gid, key)) is None:  # a retry is still answered
+        raise Conflict(
+            f"workflow {gid} has reached the limit of {OUTCOMES_MAX} steps, or of"
+            f" {OUTCOMES_BYTES_MAX >> 20} MiB for their results. Split the workflow"
+        )
+    return {outcome_key(gid, key): value, counter: encoding.encode([count + 1, size + len(value)])}
 
 
 async def steps(kv: KV, gid: str) -> list[Step]:

@@ -50,7 +50,8 @@ class DtmRequests:
             stored = await self._workflow(gid, scope)
             _check_prepared(stored.transaction)
             state = {keys.state_key(gid): stored.revision}
-            if await self._write(Write({**state, place: 0}, {place: outcome.encode()})) is not None:
+            puts = await workflows.outcome_puts(self._tools.kv, gid, key, outcome)
+            if await self._write(Write({**state, place: 0}, puts)) is not None:
                 return
             for step in await workflows.steps(self._tools.kv, gid):
                 if step.key == key:

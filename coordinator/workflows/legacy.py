@@ -57,7 +57,7 @@ class LegacyRequests:
             _check(workflow, claim)
             known = await workflow.get(place)
             if known is None:
-                workflow.puts[place] = value
+                workflow.puts |= await workflows.outcome_puts(self._kv, claim.gid, key, outcome)
                 if outcome.kind == "event" and outcome.data != "[]":  # otherwise the wait has timed out
                     workflow.puts[workflows.event_key(claim.service, claim.gid, outcome.name)] = (
                         workflows.RECEIVED

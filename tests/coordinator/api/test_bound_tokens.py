@@ -7,10 +7,12 @@ import asyncio
 import pytest
 
 from coordinator.api import audit, read_tokens
+from coordinator.api.service_view import HIDDEN_REASON
 from coordinator.scope import Scope
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import Write
 from coordinator.storage.removal import removal_write
+from coordinator.transaction import Result
 from tests.coordinator.api.guarded import Api
 from tests.coordinator.world import World, virtually
 
@@ -134,6 +136,21 @@ async def test_a_revoked_token_is_refused_and_no_token_opens_nothing() -> None:
         await api.ok("shop read", "GET /v1/status")
         api.tokens.clear()
         assert [(await api.ask(who, "GET /v1/status")).status for who in ("shop read", "")] == [401, 401]
+
+
+@virtually
+async def test_the_last_error_of_a_shared_participant_is_hidden() -> None:
+    saga = {"trans_type": "saga", "steps": [{"action": "http://a.example/"}]}
+    async with World() as world:
+        api, world.participants.answers["action"] = Api(world), [Result.BAD_ANSWER]
+        for number in range(8):
+            await api.ok("shop submit", f"POST {DTM}/submit", saga | {"gid": f"g{number}"})
+        await asyncio.sleep(400)
+        await api.ok("billing submit", f"POST {DTM}/submit", saga | {"gid": "own"})
+        for path in "status", "transactions?id=own", "transactions/own", "export?id=own":
+            assert "it says why" in (await api.ask("unbound read", f"GET /v1/{path}")).text
+            text = (await api.ask("billing read", f"GET /v1/{path}")).text
+            assert HIDDEN_REASON in text and "it says why" not in text
 
 
 def audit_lines(caplog) -> list[str]:

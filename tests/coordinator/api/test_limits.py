@@ -145,3 +145,16 @@ async def test_schedules_and_those_that_were_stored_beyond_a_limit(monkeypatch) 
         for name in "ab":
             await api.ok(TOKEN, f"POST /v1/schedules/{name}/remove")
         assert (await schedule(api, "d", "d", arguments=large), await schedule(api, "d", "d")) == (400, 200)
+
+
+@virtually
+async def test_the_steps_of_a_workflow_of_dtm(monkeypatch) -> None:
+    monkeypatch.setattr(workflows, "OUTCOMES_MAX", 2)
+    workflow = {"gid": "g", "trans_type": "workflow", "op": "action", "status": "succeed"}
+    async with World() as world:
+        api = Api(world)
+        await api.ok(TOKEN, "POST /api/dtmsvr/prepareWorkflow", workflow)
+        steps = (workflow | {"branch_id": number} for number in "1232")
+        answers = [await api.ask(TOKEN, "POST /api/dtmsvr/registerBranch", step) for step in steps]
+        assert [answer.status for answer in answers] == [200, 200, 409, 200]
+        assert not await world.client.unreadable()

@@ -8,6 +8,7 @@ from coordinator import coordinator, payloads, schedules
 from coordinator.api import bodies, dtm, dtm_admin, server, workflows
 from coordinator.participants import client
 from coordinator.storage import records, topics
+from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, machine, quotas
 from quorumlog.workflows import execution
 from tests.style.rules import ROOT
@@ -38,6 +39,7 @@ LIMITS = {
     "functions with `at_once` or `per_minute` that one service is using": [quotas.QUEUES_MAX],
     "`at_once`, `per_minute`": [workflows.LIMIT_MAX],
     "steps of one workflow": [execution.STEPS_MAX, execution.DATA_BYTES_MAX, execution.ALL_DATA_BYTES_MAX],
+    "steps and compensations of a workflow that a client of DTM runs": [OUTCOMES_MAX, OUTCOMES_BYTES_MAX],
     "events of one workflow": [machine.EVENTS_MAX, machine.EVENT_BYTES_MAX, machine.ALL_EVENTS_BYTES_MAX],
     "the name of an event": [workflows.EVENT_NAME_CHARACTERS_MAX],
     "schedules": [schedules.SCHEDULES_MAX, schedules.ALL_SCHEDULES_MAX],

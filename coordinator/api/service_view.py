@@ -1,0 +1,43 @@
+"""What a token that is bound to a service sees of the state that all services share."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from coordinator.api.searches import find_unfinished
+from coordinator.coordinator import Coordinator, State
+from coordinator.participants import Participant
+from coordinator.scope import Scope
+from coordinator.transaction import Transaction
+
+HIDDEN_REASON: Final = "its last calls have failed"
+"""Replaces the last error of a participant, which may be its response to another service."""
+
+
+class ServiceView:
+    """Implements `coordinator.api.views.Context`."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self.unix_ms = coordinator.unix_ms
+        self.whereabouts = coordinator.whereabouts
+
+    def waits_for(self, transaction: Transaction) -> Participant | None:
+        found = self._coordinator.waits_for(transaction)
+        return replace(found, reason=HIDDEN_REASON) if found and found.reason else found
+
+    def attention(self, transaction: Transaction) -> str:
+        text, found = self._coordinator.attention(transaction), self._coordinator.waits_for(transaction)
+        return text.replace(found.reason, HIDDEN_REASON) if found and found.reason else text
+
+    async def state(self, scope: Scope) -> State:
+        """Return the state with only a service's transactions, and the participants for which they wait."""
+        unfinished, attention, awaited = 0, 0, {}
+        async for transaction in find_unfinished(self._coordinator, scope):
+            unfinished += 1
+            attention += bool(self.attention(transaction))
+            if participant := self.waits_for(transaction):
+                awaited[participant.address] = participant
+        state = self._coordinator.state()
+        return replace(state, unfinished=unfinished, attention=attention, participants=(*awaited.values(),))
