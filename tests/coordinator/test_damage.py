@@ -82,7 +82,7 @@ async def populate(world: World) -> None:
     await flows.start(Worker("shop", "old", reads_journals=False), order("legacy"))
     await flows.send("legacy", "paid", "1")
     outcome = Outcome("step", "take", CallStatus.SUCCEED, "1", 1, 2)
-    puts = {workflows.outcome_key("legacy", CallKey("01", "action")): outcome.encode()}
+    puts = await workflows.outcome_puts(world.living, "legacy", CallKey("01", "action"), outcome)
     world.disk.write(Write(puts=puts | {keys.result_key("slow", "01"): b"{}"}))
     await flows.schedules.put("nightly", TENTH)
     await client.add_topic_url("news", "http://a.example/", "")

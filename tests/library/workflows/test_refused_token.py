@@ -7,7 +7,9 @@ import asyncio
 import pytest
 
 from quorumlog import OutcomeUnknown, Rejected, Run, Workflows
-from quorumlog.http import Reply
+from quorumlog.http import HttpClient, Reply
+from quorumlog.io import LoopIo
+from quorumlog.nodes import Nodes
 from tests.library.workflows.world import PATIENCE_S, Process, World, virtually
 
 
@@ -55,3 +57,15 @@ async def test_callers_learn_of_it_and_workflows_do_not(caplog) -> None:
         world.is_revoked = False
         assert await parent.run("parent") == "done"
     assert caplog.text.count("the coordinator refuses the token of this worker") == 1
+
+
+@virtually
+async def test_a_refused_retry_does_not_say_that_the_request_had_no_effect(monkeypatch) -> None:
+    replies = [Reply(503, "no majority"), Reply(401, "send a token")]
+
+    async def request(*_, **__) -> Reply:
+        return replies.pop(0)
+
+    monkeypatch.setattr(HttpClient, "request", request)
+    with pytest.raises(OutcomeUnknown, match="a retry was refused: 401"):
+        await Nodes(LoopIo(), ["http://a.example"], "token", 5).post("submit", {"gid": "g"})
