@@ -213,7 +213,17 @@ class Schedules:
         transaction = workflows.new(gid, schedule.service, schedule.function, schedule.arguments)
         transaction.tags = (*transaction.tags, name)
         queue = schedule.function if schedule.at_once or schedule.per_minute else ""
-        run = Run("", 0, (), False, queue, schedule.at_once, schedule.per_minute, turn.begins)
+        run = Run(
+            "",
+            0,
+            (),
+            False,
+            queue,
+            schedule.at_once,
+            schedule.per_minute,
+            turn.begins,
+            function=schedule.function,
+        )
         return await self._create(transaction, schedule.service, run, moved) is not None
 
     async def _free_id(self, gid: str, service: str) -> str | None:

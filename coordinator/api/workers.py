@@ -1,4 +1,4 @@
-"""The protocol of workers, the processes that run workflows (`packages/client/quorumlog/workflows/`).
+"""The protocol of the library's workers and clients of workflows (`packages/client/quorumlog/workflows/`).
 
 A worker sends all its commands in batches, and its heartbeat as a long poll. Both name the cluster that the
 worker last heard from. One that was restored from a backup has another id, and refuses them: what the worker
@@ -17,17 +17,20 @@ from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.answers import answer, status_of
 from coordinator.api.dtm import REASON_CHARACTERS_MAX
-from coordinator.api.fields import Fields
+from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.api.views import Json
 from coordinator.api.workflows import (
+    EVENT_NAME_CHARACTERS_MAX,
+    NAME_CHARACTERS_MAX,
     PATIENCE_MS_MAX,
     TIME_MAX,
     describe_step,
     read_end,
     read_halt,
+    read_limits,
     read_name,
     read_start,
 )
@@ -46,21 +49,30 @@ from coordinator.storage import encoding, journals, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.journals import Entry
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Taken, Worker
+from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Restart, Taken, Worker
+from coordinator.workflows.machine import Functions
 
 COMMANDS_MAX: Final = 500
 ENTRIES_MAX: Final = 1_000
 """In one command."""
 WATCHED_MAX: Final = 2_000
-"""Workflows in each list of a heartbeat."""
+"""Workflows that one long poll names."""
+FUNCTIONS_MAX: Final = 1_000
+"""Workflow functions of one worker."""
+LOCK_KEYS_MAX: Final = 100
+"""The write that ends a workflow deletes them all, and etcd allows 128 changes."""
+PROGRESS_BYTES_MAX: Final = 65_536
 LONG_POLL_MS_MAX: Final = 1_000
 ANSWER_BYTES_MAX: Final = 4 << 20
 """Once a response has about this many bytes, the remaining commands that need more are answered `again`."""
 
-_ENTRY_KINDS: Final = frozenset(
-    ("begun", "done", "refused", "timer", "wait", "closed", "child", "rollback", "undone")
+_COPIED_KINDS: Final = frozenset(("event", "message"))
+"""A worker copies these for the next run of a workflow that continues as new."""
+_STEP_KINDS: Final = frozenset(("begun", "attempt", "done", "refused", "failed", "undone"))
+_ENTRY_KINDS: Final = _STEP_KINDS | _COPIED_KINDS | {"timer", "wait", "lock", "closed", "child", "rollback"}
+_ENTRY_TEXTS: Final = frozenset(
+    ("kind", "id", "type", "name", "origin", "undo", "data", "error", "timer", "patches")
 )
-_ENTRY_TEXTS: Final = frozenset(("kind", "id", "type", "name", "origin", "undo", "data", "error", "timer"))
 _ENTRY_NUMBERS: Final = frozenset(("seen", "began", "ended", "attempts", "unsure", "after_ms", "deadline"))
 
 
@@ -69,7 +81,7 @@ class Workers:
         self._coordinator = coordinator
 
     def routes(self) -> list[Route]:
-        handlers = {"batch": self.batch, "poll": self.poll, "leave": self.leave}
+        handlers = {"batch": self.batch, "poll": self.poll, "await": self.await_ends, "leave": self.leave}
         return [
             Route("POST", f"/v1/workflows/{name}", Role.SUBMIT, Rule.SERVICE_IN_BODY, each)
             for name, each in handlers.items()
@@ -91,17 +103,28 @@ class Workers:
     async def poll(self, request: Request) -> Response:
         body = bodies.read_body(request)
         worker, flows = self._worker(body), self._coordinator.workflows
-        own, awaited = body.texts("own"), body.texts("awaited")
-        if max(len(own), len(awaited)) > WATCHED_MAX:
-            raise BadRequest(f"own and awaited may have {WATCHED_MAX} ids each")
+        own, capacity = _read_ids(body, "own"), body.number("capacity", TIME_MAX)
         wait_s = body.number("wait_ms", LONG_POLL_MS_MAX) / 1000
-        await flows.heartbeats.renew(worker.service, worker.id, body.number("patience_ms", PATIENCE_MS_MAX))
+        await flows.heartbeats.renew(
+            worker.service, worker.id, body.number("patience_ms", PATIENCE_MS_MAX), _read_functions(body)
+        )
         news = await flows.heartbeats.wait_for(
-            worker.service, lambda known: flows.heartbeats.news(known, worker.id, own, awaited), wait_s
+            worker.service, lambda known: flows.heartbeats.news(known, worker.id, own, capacity), wait_s
         )
         return answer(
             {**news._asdict(), "cluster": flows.cluster, "outdated": flows.tools.outdated_members()}
         )
+
+    async def await_ends(self, request: Request) -> Response:
+        """Answer as soon as one of some workflows has ended or halted. This is a hint, and needs no lease."""
+        body = bodies.read_body(request)
+        caller, awaited = self._worker(body), _read_ids(body, "awaited")
+        (ended,) = await self._coordinator.workflows.heartbeats.wait_for(
+            caller.service,
+            lambda known: ([gid for gid in awaited if known.is_over_for(caller.id, gid)],),
+            body.number("wait_ms", LONG_POLL_MS_MAX) / 1000,
+        )
+        return answer({"ended": ended})
 
     async def leave(self, request: Request) -> Response:
         body = bodies.read_body(request)
@@ -169,6 +192,13 @@ class _Batch:
             await self._flows.claim(self._worker, gid, takes_suspect=fields.flag("suspect"))
         )
 
+    async def result(self, gid: str, fields: Fields) -> Json:
+        return await self._describe(await self._flows.result(self._worker, gid))
+
+    async def progress(self, gid: str, fields: Fields) -> Json:
+        data = await self._flows.progress(self._worker.service, gid)
+        return {"is": "progress", "data": data} if self._fits(data) else {"is": "again"}
+
     async def cancel_child(self, gid: str, fields: Fields) -> Json:
         """Roll back a child of the workflow `parent`. The answer is `busy` until the child has ended."""
         parent = fields.text("parent")
@@ -185,6 +215,17 @@ class _Batch:
         if len(entries) > ENTRIES_MAX:
             raise BadRequest(f"a command may have {ENTRIES_MAX} entries")
         status, text = read_end(fields) if fields.text("status") else (None, "")
+        restart, progress = None, fields.text("progress")
+        if "restart" in fields.names:
+            dropped = Fields(fields.mapping("restart"), "restart")
+            restart = Restart(*(dropped.number(name, TIME_MAX) for name in ("entries", "messages", "bytes")))
+            text = fields.text("data")
+            if not isinstance(parse(text, "data"), list):
+                raise BadRequest("data must have the arguments of the next run")
+        if progress:
+            parse(progress, "progress")
+        if len(progress) > PROGRESS_BYTES_MAX:
+            raise BadRequest(f"progress may have {PROGRESS_BYTES_MAX} bytes")
         request = Append(
             self._worker.id,
             claim=fields.number("claim", TIME_MAX),
@@ -199,10 +240,14 @@ class _Batch:
             halt=read_halt(fields, "halt"),
             status=status,
             text=text,
+            suspend=_read_ids(fields, "suspend") if "suspend" in fields.names else None,
+            restart=restart,
         )
-        found = await self._flows.append(self._worker.service, gid, request)
+        found = await self._flows.append(self._worker.service, gid, request, progress)
         if isinstance(found, Ended):
             return await self._describe(found)
+        if not found.run.process:
+            return {"is": "released"}
         return {"is": "appended", **await self._journal(gid, found, request.seen)}
 
     async def history(self, gid: str, fields: Fields) -> Json:
@@ -242,7 +287,13 @@ class _Batch:
             return ended if self._fits(text) else {"is": "again"}
         run, call = found.run, workflows.call_of(transaction)
         assert call is not None
-        if not self._fits(call.arguments):
+        latest = (
+            await self._flows.tools.kv.get(journals.arguments_key(transaction.gid))
+            if run.generation
+            else None
+        )
+        arguments = call.arguments if latest is None else latest.value.decode()
+        if not self._fits(arguments):
             return {"is": "again"}
         return {
             "is": "claimed",
@@ -251,7 +302,8 @@ class _Batch:
             "expiries": run.expiries,
             "due": run.due,
             "function": call.function,
-            "arguments": call.arguments,
+            "arguments": arguments,
+            "generation": run.generation,
             "attention": transaction.last_error,
             **await self._journal(transaction.gid, Appended(run, ()), 0),
         }
@@ -260,7 +312,9 @@ class _Batch:
         """Return the entries from the position `seen` on, as many as fit, and when the next timer is due."""
         run, entries = found
         if seen != run.length - len(entries):
-            entries, size = await journals.read(self._flows.tools.kv, gid, seen, run.length, self._bytes_left)
+            entries, size = await journals.read(
+                self._flows.tools.kv, gid, run.first + seen, run.first + run.length, self._bytes_left
+            )
             self._bytes_left -= size
         journal: Json = {"entries": entries, "length": run.length}
         if run.timers:
@@ -278,6 +332,8 @@ _COMMANDS: Final[Mapping[str, Callable[[_Batch, str, Fields], Awaitable[Json]]]]
     "start": _Batch.start,
     "claim": _Batch.claim,
     "append": _Batch.append,
+    "result": _Batch.result,
+    "progress": _Batch.progress,
     "cancel_child": _Batch.cancel_child,
     "history": _Batch.history,
 }
@@ -293,6 +349,37 @@ def _read_entry(value: object) -> Entry:
             entry[name] = fields.number(name, TIME_MAX)
     if entry.get("kind") not in _ENTRY_KINDS or "id" not in entry:
         raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_ENTRY_KINDS))}")
-    if entry["kind"] == "wait" and "name" not in entry:
-        raise BadRequest("a wait needs the name of its event")
+    kind = entry["kind"]
+    if kind in ("wait", "lock", "event", "message") and "name" not in entry:
+        raise BadRequest(f"an entry of the kind {kind} needs a name")
+    if kind == "message" and not (entry["id"].isascii() and entry["id"].isdigit()):
+        raise BadRequest("the id of a message is its number")
+    if kind == "lock":
+        locked = Fields({"keys": parse(entry["name"], "name")}, "lock").texts("keys")
+        if not 0 < len({*locked}) == len(locked) <= LOCK_KEYS_MAX:
+            raise BadRequest(f"a lock has 1 to {LOCK_KEYS_MAX} different keys")
+        for key in locked:
+            read_name(Fields({"key": key}, "lock"), "key", EVENT_NAME_CHARACTERS_MAX)
     return entry
+
+
+def _read_ids(fields: Fields, name: str) -> list[str]:
+    if len(ids := fields.texts(name)) > WATCHED_MAX:
+        raise BadRequest(f"{name} may have {WATCHED_MAX} ids")
+    return ids
+
+
+def _read_functions(body: Fields) -> Functions:
+    """Return the functions that a worker announces. One with a name that no start accepts is left out."""
+    announced = body.mapping("functions")
+    if len(announced) > FUNCTIONS_MAX:
+        raise BadRequest(f"a worker may have {FUNCTIONS_MAX} workflow functions")
+    functions = {}
+    for name, limits in announced.items():
+        if not (isinstance(limits, list) and len(limits) == 2):
+            raise BadRequest("functions must give at_once and per_minute for each name")
+        if len(name) <= NAME_CHARACTERS_MAX:
+            functions[name] = [
+                *read_limits(Fields({"at_once": limits[0], "per_minute": limits[1]}, "functions"))
+            ]
+    return functions

@@ -1,4 +1,4 @@
-"""The endpoints with which any program sends an event to a workflow or cancels it.
+"""The endpoints with which any program starts a workflow, sends it an event or a message, or cancels it.
 
 Also reads the fields that the protocols of workers have in common (`workers.py`, `legacy_workers.py`).
 """
@@ -17,12 +17,13 @@ from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.api.views import Json
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, Forbidden
+from coordinator.errors import BadRequest, Forbidden, IdTaken
 from coordinator.scope import SERVICE_CHARACTERS_MAX
 from coordinator.storage import workflows
 from coordinator.storage.workflows import Run, Step
+from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Status
-from coordinator.workflows import Start
+from coordinator.workflows import Start, Taken, Worker
 
 NAME_CHARACTERS_MAX: Final = SERVICE_CHARACTERS_MAX
 """The same limit holds for the names of workers, functions and schedules."""
@@ -31,6 +32,8 @@ PATIENCE_MS_MAX: Final = 3_600_000
 TIME_MAX: Final = 10**14
 LIMIT_MAX: Final = 1_000
 """The largest concurrency or rate limit of a function. Each start writes the list of workflows that count."""
+_NO_WORKER: Final = "\n"
+"""No worker can have this id, so a start with it claims nothing."""
 _ENDS: Final = {"succeed": Status.SUCCEED, "failed": Status.FAILED, "aborting": Status.ABORTING}
 
 
@@ -40,15 +43,42 @@ class Workflows:
 
     def routes(self) -> list[Route]:
         return [
+            Route("POST", "/v1/workflows/start", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.start),
+            Route("POST", "/v1/workflows/message", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message),
             Route("POST", "/v1/workflows/send", Role.SUBMIT, Rule.IN_HANDLER, self.send),
             Route("POST", "/v1/workflows/cancel", Role.SUBMIT, Rule.IN_HANDLER, self.cancel),
         ]
 
+    async def start(self, request: Request) -> Response:
+        """Store a workflow for the workers of its service. This is idempotent."""
+        body = bodies.read_body(request)
+        client, start = (
+            Worker(read_name(body, "service"), _NO_WORKER),
+            read_start(body, read_name(body, "service")),
+        )
+        flows, gid = self._coordinator.workflows, start.transaction.gid
+        match parse(body.text("arguments"), "arguments"):
+            case [list(), dict()] as arguments:
+                with TRANSLATING_ERRORS:
+                    found = await flows.start(client, start, request.scope)
+            case _:
+                raise BadRequest('arguments must be JSON like [[1, 2], {"name": 3}]: positional and named')
+        if isinstance(found, Taken) and parse(found.arguments, "arguments") != arguments:
+            raise IdTaken(f"there is another transaction with the id {gid}: other arguments")
+        return answer({})
+
+    async def send_message(self, request: Request) -> Response:
+        body = bodies.read_body(request)
+        name = read_name(body, "name", EVENT_NAME_CHARACTERS_MAX)
+        message_id = read_name(body, "message_id", EVENT_NAME_CHARACTERS_MAX)
+        await self._coordinator.workflows.send_message(
+            read_name(body, "service"), bodies.read_gid(body), name, _read_data(body), message_id
+        )
+        return answer({})
+
     async def send(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        data = body.text("data").removeprefix("\ufeff") or "null"
-        parse(data, "data")
-        event = read_event_name(body)
+        data, event = _read_data(body), read_event_name(body)
         await self._coordinator.workflows.send(await self._own_gid(request), event, data)
         return answer({})
 
@@ -67,6 +97,12 @@ class Workflows:
             raise Forbidden(f"the token is bound to the service {own}")
         await self._coordinator.workflows.of_service(gid, own or body.text("service") or None)
         return gid
+
+
+def _read_data(body: Fields) -> str:
+    data = body.text("data").removeprefix("\ufeff") or "null"
+    parse(data, "data")
+    return data
 
 
 def read_name(body: Fields, field: str, characters_max: int = NAME_CHARACTERS_MAX) -> str:
@@ -89,7 +125,14 @@ def read_start(body: Fields, service: str) -> Start:
     function, arguments = read_name(body, "function"), body.text("arguments")
     parse(arguments, "arguments")
     at_once, per_minute = read_limits(body)
-    run = Run("", 0, queue=function if at_once or per_minute else "", at_once=at_once, per_minute=per_minute)
+    run = Run(
+        "",
+        0,
+        queue=function if at_once or per_minute else "",
+        at_once=at_once,
+        per_minute=per_minute,
+        function=function,
+    )
     return Start(workflows.new(bodies.read_gid(body), service, function, arguments), run)
 
 

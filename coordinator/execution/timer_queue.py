@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from sys import intern
 from typing import Final
 
 from coordinator.errors import Unreadable
@@ -145,7 +146,7 @@ class TimerQueue:
             self._set(gid, self._next[gid])
 
     def _update(self, key: str, value: bytes, revision: int) -> None:
-        gid, due = keys.gid_of(key), int(value)
+        gid, due = intern(keys.gid_of(key)), min(NEVER, int(value))  # many workflows share these objects
         self.updates += 1
         if not self._stored:
             self.changed.set()
@@ -158,6 +159,8 @@ class TimerQueue:
 
     def _set(self, gid: str, at: int) -> None:
         self._next[gid] = at
+        if at >= NEVER:
+            return
         if self.is_mine(gid, self._owners.get(gid, 0)):
             heapq.heappush(self._heap, (at, gid))
             self.changed.set()

@@ -2,13 +2,18 @@
 
     quorumlog/tx/g/GID/journal/POSITION    the entries that one write has appended, the first at POSITION
     quorumlog/tx/g/GID/event/NAME          a digest of the event with this name, to recognize duplicates
+    quorumlog/tx/g/GID/message/ID          the same for the message with this id
+    quorumlog/tx/g/GID/sent/NUMBER         the id of a recent message, by which that key is deleted later
+    quorumlog/tx/g/GID/progress            what the function has last published
+    quorumlog/tx/g/GID/arguments           those of its current run, if it has continued as new
 
-Entries never change. `Run.length` says how many there are.
+Entries never change. `Run.length` says how many there are, and `Run.first` at which position they begin.
 """
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from hashlib import sha256
 from typing import Any, TypeAlias
 
@@ -24,7 +29,28 @@ Entry: TypeAlias = dict[str, Any]
 
 
 def chunk_key(gid: str, position: int) -> str:
-    return f"{keys.group(gid)}journal/{position:08}"
+    """Keys sort by their positions, also beyond eight digits."""
+    return (
+        f"{keys.group(gid)}journal/{position:08}"
+        if position < 99_999_999
+        else f"{keys.group(gid)}journal/99999999{position:020}"
+    )
+
+
+def message_key(gid: str, message_id: str) -> str:
+    return f"{keys.group(gid)}message/{keys.escape(message_id)}"
+
+
+def sent_key(gid: str, number: int) -> str:
+    return f"{keys.group(gid)}sent/{number}"
+
+
+def progress_key(gid: str) -> str:
+    return keys.group(gid) + "progress"
+
+
+def arguments_key(gid: str) -> str:
+    return keys.group(gid) + "arguments"
 
 
 def event_key(gid: str, name: str) -> str:
@@ -75,28 +101,52 @@ async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[
 async def steps(kv: KV, gid: str) -> list[Step]:
     """Return the steps in a journal that have ended, in that order, as operators see them."""
     prefix = f"{keys.group(gid)}journal/"
-    found, waits, events, fired = [], {}, set(), set()
+    found, waits = [], _Waits()
     claim: Entry = {}
     for item in await kv.range(prefix, prefix_end(prefix)):
         for entry in encoding.decode(item.value):
-            kind, ended = entry["kind"], []
+            kind = entry["kind"]
             if "worker" in entry:  # a claim, or the first entry of the worker that has started it
                 claim = entry
-            if kind in ("done", "refused", "undone") or (kind == "timer" and "deadline" not in entry):
-                ended = [entry]
-            elif kind == "event":
-                events.add(entry["name"])
-            elif kind == "wait":
-                waits[entry["id"]] = entry
-            elif kind == "fired":
-                fired.add(entry["id"])
-            if kind in ("event", "wait", "fired"):
-                over = [
-                    each for each in waits.values() if each["name"] in events or each.get("timer") in fired
-                ]
-                ended = [waits.pop(each["id"]) | {"ended": entry.get("at", 0)} for each in over]
-            found += [_step(each, claim, item.revision) for each in ended]
+            if kind in ("done", "refused", "failed", "undone") or (
+                kind == "timer" and "deadline" not in entry
+            ):
+                found.append(_step(entry, claim, item.revision))
+            elif kind in ("wait", "lock", "event", "message", "fired", "granted"):
+                found += [_step(each, claim, item.revision) for each in waits.ended_by(entry)]
     return found
+
+
+class _Waits:
+    """Finds the ends of the waits for events, messages and locks, which have no entry of their own."""
+
+    def __init__(self) -> None:
+        self._waits: dict[str, Entry] = {}
+        self._events: set[str] = set()
+        self._messages: Counter[str] = Counter()
+        self._over: set[str] = set()
+        """The timers that have fired, and the locks that were granted."""
+
+    def ended_by(self, entry: Entry) -> list[Entry]:
+        match entry["kind"]:
+            case "wait" | "lock":
+                self._waits[entry["id"]] = entry
+            case "event":
+                self._events.add(entry["name"])
+            case "message":
+                self._messages[entry["name"]] += 1
+            case _:
+                self._over.add(entry["id"])
+        ended = [wait["id"] for wait in self._waits.values() if self._take(wait)]
+        return [self._waits.pop(each) | {"ended": entry.get("at", 0)} for each in ended]
+
+    def _take(self, wait: Entry) -> bool:
+        if wait.get("timer", wait["id"]) in self._over:
+            return True
+        if wait.get("type") == "message" and self._messages[wait["name"]]:
+            self._messages[wait["name"]] -= 1
+            return True
+        return wait.get("type") == "event" and wait["name"] in self._events
 
 
 def _step(entry: Entry, claim: Entry, revision: int) -> Step:
@@ -104,7 +154,7 @@ def _step(entry: Entry, claim: Entry, revision: int) -> Step:
     outcome = Outcome(
         kind=entry.get("type", ""),
         name=entry.get("name", ""),
-        status=CallStatus.FAILED if entry["kind"] == "refused" else CallStatus.SUCCEED,
+        status=CallStatus.FAILED if entry["kind"] in ("refused", "failed") else CallStatus.SUCCEED,
         data=entry.get("data", ""),
         began_unix_ms=began,
         ended_unix_ms=max(began, entry.get("ended", 0)),

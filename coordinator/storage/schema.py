@@ -141,13 +141,15 @@ _OUTCOME: Final = _object(
 )
 _ENTRY: Final = _object(
     {"kind": str},
-    **_all(str, "id type name undo data error timer worker"),
+    **_all(str, "id type name undo data error timer worker patches"),
     **_all(_MS, "began ended at"),
     **_all(int, "seen attempts start deadline"),
 )
 _NEEDED_BY_KIND: Final = {
-    **dict.fromkeys(("begun", "done", "refused", "undone", "timer", "fired"), frozenset(["id"])),
-    "wait": frozenset(["id", "name"]),
+    **dict.fromkeys(
+        ("begun", "done", "refused", "failed", "undone", "timer", "fired", "granted"), frozenset(["id"])
+    ),
+    **dict.fromkeys(("wait", "lock", "message"), frozenset(["id", "name"])),
     "event": frozenset(["name"]),
 }
 _ENTRIES: Final = _list(
@@ -155,10 +157,11 @@ _ENTRIES: Final = _list(
 )
 _RUN: Final = _object(
     {"process": str},
-    **_all(str, "queue parent"),
+    **_all(str, "queue parent function lock_wait"),
     **_all(int, "starts at_once per_minute due length size appended expiries events event_bytes"),
-    **_all(bool, "is_stopped is_deadlocked is_unread has_journal is_aborting"),
-    tried=_TEXTS,
+    **_all(int, "messages generation first"),
+    **_all(bool, "is_stopped is_flagged is_unread has_journal is_aborting is_suspended keeps_slot"),
+    **_all(_TEXTS, "tried children locks"),
     timers=_map(int),
 )
 _QUEUE: Final = _object({"running": _TEXTS, "begun": _list(int)})
@@ -218,7 +221,10 @@ _KINDS: Final = (
     Kind(f"(?:model/NAME|tag/NAME|attention|forget)/{_POSITION}", None),
     _essential("g/NAME/branch/NAME", _BRANCH),
     _essential(r"g/NAME/journal/\d{8,}", lambda entries: bool(entries) and _ENTRIES(entries)),
-    _essential("g/NAME/(?:result|event)/NAME", None),
+    _essential("g/NAME/(?:result|event|message|sent)/NAME", None),
+    _essential("g/NAME/arguments", list),
+    Kind("g/NAME/progress", lambda _: True),
+    Kind("lock/NAME/NAME/NAME", None, b""),
     _essential(r"g/NAME/attempt/\d{8,}", _ATTEMPT),
     _essential(r"g/NAME/call/\d{8,}", _map(_either(_CALL, _NULL))),
     _essential("g/NAME/head", _object({}, **_HEAD)),
@@ -228,7 +234,11 @@ _KINDS: Final = (
     _essential("schedule/NAME", _SCHEDULE),
     _essential("topic/NAME", _object({"name": str, "urls": _map(str), "version": int})),
     Kind("service/NAME/queue/NAME", _QUEUE, b'{"running":[],"begun":[]}'),
-    Kind("service/NAME/process/NAME", _object({"patience_ms": int}), b'{"patience_ms":0}'),
+    Kind(
+        "service/NAME/process/NAME",
+        _object({"patience_ms": int}, functions=_map(_pair(int, int))),
+        b'{"patience_ms":0}',
+    ),
     Kind(r"executor/[1-9]\d{0,18}", _object({"participants": _list(_PARTICIPANT)}), b'{"participants":[]}'),
     Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
     Kind("clock|clock-unix", _MS),

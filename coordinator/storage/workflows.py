@@ -3,6 +3,8 @@
     quorumlog/tx/service/NAME/run/GID            the state of an unfinished workflow
     quorumlog/tx/service/NAME/queue/FUNCTION     with limits: which of its workflows have a slot
     quorumlog/tx/service/NAME/process/ID         the lease of a worker, which its heartbeats renew
+    quorumlog/tx/lock/NAME/KEY/GID               a workflow holds or awaits a lock. Release 7a785aa would take
+                                                 such a key below `service/` for a lease
     quorumlog/tx/schedule/NAME                   when a workflow begins by itself
 
 A workflow gets a journal when a worker that can read one first has it. Until then, and with DTM's clients, it
@@ -30,6 +32,19 @@ from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, 
 
 SERVICES: Final = keys.PREFIX + "service/"
 SCHEDULES: Final = keys.PREFIX + "schedule/"
+LOCKS: Final = keys.PREFIX + "lock/"
+
+
+def parts_of(key: str) -> list[str]:
+    """Split a key below `SERVICES` or `LOCKS` into its kind, its service, and the rest. They are escaped."""
+    if key.startswith(LOCKS):
+        return key.removeprefix(keys.PREFIX).split("/")
+    service, kind, *rest = key.removeprefix(SERVICES).split("/")
+    return [kind, service, *rest]
+
+
+def ticket_key(service: str, lock: str, gid: str) -> str:
+    return f"{LOCKS}{keys.escape(service)}/{keys.escape(lock)}/{keys.escape(gid)}"
 
 OUTCOMES_MAX: Final = 30_000
 OUTCOMES_BYTES_MAX: Final = 48 << 20
@@ -81,8 +96,10 @@ class Run(NamedTuple):
     """If a schedule has begun it: for which time, in Unix time."""
     parent: str = ""
     """The workflow that waits for it."""
-    is_deadlocked: bool = False
-    """Whether it is queued behind parents that wait for their children."""
+    function: str = ""
+    """The name of its function; "" if release 7a785aa has written this last."""
+    is_flagged: bool = False
+    """Whether the coordinator has found that it would wait forever (`coordinator.workflows.watchdog`)."""
     is_unread: bool = False
     """Whether the coordinator has added something that the owner may not know yet."""
     has_journal: bool = False
@@ -99,7 +116,24 @@ class Run(NamedTuple):
     expiries: int = 0
     """How many owners' leases have expired since it last made progress."""
     events: int = 0
+    """The events and messages in the journal."""
     event_bytes: int = 0
+    messages: int = 0
+    """The number of the last message."""
+    is_suspended: bool = False
+    """Whether it only waits, so that no worker should take it until its wait is over."""
+    children: tuple[str, ...] = ()
+    """While it is suspended: the workflows whose end wakes it."""
+    keeps_slot: bool = False
+    """Whether it has a slot without an owner, since it was suspended or continues as new."""
+    locks: tuple[str, ...] = ()
+    """The keys for which it has tickets (`coordinator.workflows.locks`)."""
+    lock_wait: str = ""
+    """The id of the step that waits for these keys; "" once it has them."""
+    generation: int = 0
+    """How often it has continued as new."""
+    first: int = 0
+    """The number of entries that this has dropped. They still count in the keys of the journal."""
 
     def encode(self) -> bytes:
         names = self._fields if self.has_journal else self._fields[: self._fields.index("has_journal")]
@@ -199,12 +233,13 @@ def queue_key(service: str, function: str) -> str:
 
 
 _RUN_FIELDS: Final = frozenset(Run._fields)
+_RUN_TUPLES: Final = frozenset(("tried", "children", "locks"))
 
 
 def run(value: bytes) -> Run:
     fields = {name: value for name, value in encoding.decode(value).items() if name in _RUN_FIELDS}
-    if "tried" in fields:
-        fields["tried"] = tuple(fields["tried"])
+    for name in _RUN_TUPLES.intersection(fields):
+        fields[name] = tuple(fields[name])
     return Run(**fields)
 
 

@@ -7,7 +7,9 @@
     leases       decides when a lease has expired
     index        workers, workflows and queues in memory, for hints
     quotas       limits the number of services, workers and queues, and removes unused ones
-    deadlocks    finds children that can never get a slot
+    runs         the states in that index, with the timers of suspended workflows
+    locks        the queues of the keys that workflows lock
+    watchdog     flags workflows that would wait forever; deadlocks finds those that wait in a circle
     responses    what workers are answered
     legacy       the adapter for workers of release 7a785aa
     dtm          workflows that are run by DTM's clients
@@ -15,7 +17,7 @@
 docs/internals/workflows.md has the design.
 """
 
-from coordinator.workflows.machine import Append
+from coordinator.workflows.machine import Append, Restart
 from coordinator.workflows.requests import Start, Worker, Workflows
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
 
@@ -25,6 +27,7 @@ __all__ = [
     "Busy",
     "Claimed",
     "Ended",
+    "Restart",
     "Start",
     "Taken",
     "Whereabouts",

@@ -1,43 +1,91 @@
-"""Finds child workflows that can never get a slot, because the parents that wait for them hold all slots."""
+"""Finds workflows that wait for each other in a circle.
+
+Locks alone cannot form one (`locks.py`). But a parent keeps its lock and its slot while it waits for a child,
+and the child may wait for either.
+"""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from typing import TypeAlias
 
-from coordinator.storage.workflows import Run
-from coordinator.workflows import machine
 from coordinator.workflows.index import Index
 
+_Node: TypeAlias = str | tuple[str, str]
+"""A workflow, or the full queue of a service and a function."""
 
-def find_deadlocked(index: Index) -> set[str]:
-    """Return the queued children whose queue is stuck.
 
-    A queue is stuck if it is full, and each holder of a slot waits, directly or not, for a workflow in a
-    queue that is stuck.
-    """
-    queued: defaultdict[tuple[str, str], dict[str, Run]] = defaultdict(dict)
+def find_deadlocked(index: Index) -> dict[str, str]:
+    """Return the workflows that can never get their slot or their lock, each with a text for the operator."""
+    waits: defaultdict[_Node, set[_Node]] = defaultdict(set)
+    queued: dict[str, str] = {}
+    locking: list[str] = []
     for name, service in index.services.items():
-        for gid, run in service.by_worker.get("", {}).items():
-            if run.parent and run.at_once and machine.needs_slot(run) and not run.is_stopped:
-                queued[name, run.queue][gid] = run
-    holders = {key: index.service(key[0]).queue(key[1]).running for key in queued}
-    stuck = {
-        key for key, runs in queued.items() if all(len(holders[key]) >= run.at_once for run in runs.values())
-    }
-    while True:
-        waiting = {
-            parent for key in stuck for run in queued[key].values() for parent in _ancestors(index, run)
-        }
-        moving = {key for key in stuck if not waiting.issuperset(holders[key])}
-        if not moving:
-            return {gid for key in stuck for gid, run in queued[key].items() if index.find(run.parent)}
-        stuck -= moving
+        for later, earlier in service.locks.waits():
+            waits[later].add(earlier)
+            locking.append(later)
+        for gid, run in service.queued_children():
+            queue = name, run.queue
+            if queue not in waits:
+                waits[queue].update(service.queue(run.queue).running)
+            if len(waits[queue]) >= run.at_once and index.find(run.parent):
+                waits[gid].add(queue)
+                queued[gid] = (
+                    f"it waits for a slot of {run.queue}, but all {run.at_once} are held by workflows that"
+                    f" wait for queued children, as {run.parent} does for this one. Give the children a"
+                    " function of their own, or raise at_once; then cancel the parents and start them again"
+                )
+    for gid in [*queued, *locking]:
+        for parent, child in _ancestors(index, gid):
+            waits[parent].add(child)
+    stuck = _stuck(waits)
+    found = {gid: text for gid, text in queued.items() if gid in stuck}
+    in_circles = _in_circles(stuck)
+    for gid in filter(in_circles.__contains__, locking):
+        other = min(each for each in stuck[gid] if isinstance(each, str))
+        found[gid] = (
+            f"deadlock: it waits for a lock behind {other}, which in turn waits for this workflow, through a"
+            " child. A child cannot get a key that its parent holds. Cancel one of them"
+        )
+    return found
 
 
-def _ancestors(index: Index, run: Run) -> Iterator[str]:
-    seen = set()
-    while run.parent not in seen and (found := index.find(run.parent)):
-        seen.add(run.parent)
-        yield run.parent
-        _, run = found
+def _ancestors(index: Index, gid: str) -> Iterator[tuple[str, str]]:
+    """Yield each ancestor of a workflow, with its child on the way there."""
+    seen = {gid}
+    while (found := index.find(gid)) and (parent := found[1].parent) and parent not in seen:
+        yield parent, gid
+        seen.add(gid := parent)
+
+
+def _stuck(waits: Mapping[_Node, set[_Node]]) -> dict[_Node, set[_Node]]:
+    """Return what waits forever, and for which others of these.
+
+    A workflow can end once all that it waits for can. A queue moves once any holder of a slot can end.
+    """
+    waiters: defaultdict[_Node, list[_Node]] = defaultdict(list)
+    for node, others in waits.items():
+        for other in others:
+            waiters[other].append(node)
+    left = {node: len(others) if isinstance(node, str) else 1 for node, others in waits.items() if others}
+    moving = [node for node in waiters if node not in left]
+    while moving:
+        for node in waiters[moving.pop()]:
+            left[node] -= 1
+            if not left[node]:
+                moving.append(node)
+    stuck = {node for node, count in left.items() if count > 0}
+    return {node: waits[node] & stuck for node in stuck}
+
+
+def _in_circles(stuck: Mapping[_Node, set[_Node]]) -> set[_Node]:
+    """Leave out what is merely stuck behind a circle: cancelling that would not help."""
+    waiters = Counter(other for others in stuck.values() for other in others)
+    outside = [node for node in stuck if not waiters[node]]
+    while outside:
+        for other in stuck[outside.pop()]:
+            waiters[other] -= 1
+            if not waiters[other]:
+                outside.append(other)
+    return {node for node in stuck if waiters[node]}

@@ -1,24 +1,31 @@
-"""What a node knows in memory about workers, unfinished workflows and queues.
+"""What a node knows in memory about workers, unfinished workflows, queues and locks.
 
-It may be behind the store. So it only suggests what a worker should ask for, and decides nothing.
+It may be behind the store. So it only suggests what a worker should ask for, and decides nothing but what
+`locks.py` explains.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import islice
 from math import inf
-from typing import Final
+from sys import intern
+from typing import Any, Final
 
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Change, Item
 from coordinator.storage.workflows import Queue, Run
 from coordinator.workflows import machine
 from coordinator.workflows.leases import Heartbeat, LeaseClock
-from coordinator.workflows.machine import Lease
+from coordinator.workflows.locks import Locks
+from coordinator.workflows.machine import Functions, Lease
+from coordinator.workflows.runs import Runs
 
 MINUTE_MS: Final = 60_000
+CLAIM_HINT_DELAY_S: Final = 0.5
+"""A worker is told of its own claim only after this time. Unless the answer was lost, it knows already."""
 
 
 def free_slots(run: Run, queue: Queue, now: int) -> float:
@@ -30,6 +37,11 @@ def free_slots(run: Run, queue: Queue, now: int) -> float:
     )
 
 
+def _line_of(run: Run) -> tuple[str, bool]:
+    """Return the function of a workflow, or "" if it is not known, and whether it may need a slot."""
+    return run.function or run.queue, not run.starts or machine.needs_slot(run)
+
+
 class Service:
     """The workers of one service, and its unfinished workflows."""
 
@@ -38,11 +50,16 @@ class Service:
         self.unreadable = unreadable
         """Workflows with damaged records. They get no hints, since a worker would ask for them forever."""
         self.heartbeats: dict[str, Heartbeat] = {}
-        self.runs: dict[str, Run] = {}
+        self.runs = Runs()
         self.by_worker: dict[str, dict[str, Run]] = {}
-        """The same by their owner, which may be ""."""
-        self.unread: dict[str, Run] = {}
-        """Those of them that have news for their owner."""
+        """Those that have an owner."""
+        self._unread: dict[str, float] = {}
+        """Those of them that have news for their owner, and from when on to say so."""
+        self._ready: dict[tuple[str, bool], OrderedDict[str, Run]] = {}
+        """Those that wait for a worker, in the order of arrival, by `_line_of`."""
+        self.flagged: set[str] = set()
+        """Those with `Run.is_flagged`."""
+        self.locks = Locks()
         self.mailboxes: dict[str, dict[str, bool]] = {}
         """For workflows without a journal: the names of their events, and whether each was received."""
         self.queues: dict[str, Queue] = {}
@@ -50,15 +67,17 @@ class Service:
         self.limited: Counter[str] = Counter()
         """The number of unfinished workflows of each function that has limits."""
         self.changed = asyncio.Event()
-        """Set when there may be news for a worker."""
+        """Set when there may be news for a worker or a client."""
 
     @property
     def is_empty(self) -> bool:
-        return not (self.runs or self.heartbeats or self.mailboxes or self.queues)
+        return not (self.heartbeats or self.runs or self.mailboxes or self.queues or self.locks)
 
     @property
     def is_in_use(self) -> bool:
-        return bool(self.runs or self.heartbeats)
+        return bool(self.heartbeats or self.runs)
+
+    # --- workers --------------------------------------------------------------------------------------------
 
     def lease(self, worker: str) -> Lease:
         return self._clock.lease(self.heartbeats.get(worker))
@@ -66,71 +85,195 @@ class Service:
     def is_alive(self, worker: str) -> bool:
         return self.lease(worker) is Lease.HELD
 
+    def workers(self) -> list[str]:
+        """Return those that are alive."""
+        return sorted(filter(self.is_alive, self.heartbeats))
+
+    def functions_of(self, worker: str) -> Functions | None:
+        """Return what a worker has announced; None for one of release 7a785aa, which takes any workflow."""
+        return self.heartbeats[worker].functions if worker in self.heartbeats else None
+
+    def workers_for(self, function: str) -> list[str]:
+        """Return the living workers that have announced a function."""
+        return [worker for worker in self.workers() if function in (self.functions_of(worker) or ())]
+
+    # --- workflows ------------------------------------------------------------------------------------------
+
     def queue(self, function: str) -> Queue:
         """Return a function's queue, with only the workflows that still have their slot."""
         queue = self.queues.get(function, Queue())
-        return Queue(tuple(filter(self.has_owner, queue.running)), queue.begun)
+        return Queue(tuple(filter(self.has_slot, queue.running)), queue.begun)
 
-    def has_owner(self, gid: str) -> bool:
-        return gid in self.runs and bool(self.runs[gid].process)
+    def has_slot(self, gid: str) -> bool:
+        return gid in self.runs and machine.has_slot(self.runs[gid])
 
-    def is_over_for(self, worker: str, gid: str) -> bool:
-        """Return whether a worker can stop waiting for a workflow, and should ask about it: it has ended, is
+    def is_ready(self, gid: str) -> bool:
+        """Return whether a workflow waits for a worker. A suspended one does once its wait is over."""
+        return gid in self.runs and gid in self._ready.get(_line_of(self.runs[gid]), ())
+
+    def is_halted_for(self, run: Run, caller: str) -> bool:
+        """Return whether to stop waiting for a workflow: nobody runs it, and the caller cannot. For a client,
+        which runs none, no worker can."""
+        if run.process or not (run.is_stopped or run.tried):
+            return False
+        if caller in self.heartbeats and run.function in (self.functions_of(caller) or [run.function]):
+            return machine.is_barred(run, caller)
+        workers = self.workers_for(run.function)
+        return run.is_stopped or (bool(workers) and all(worker in run.tried for worker in workers))
+
+    def is_over_for(self, caller: str, gid: str) -> bool:
+        """Return whether a process can stop waiting for a workflow, and should ask about it: it has ended, is
         halted, or belongs to another service."""
-        return gid not in self.runs or machine.is_halted_for(self.runs[gid], worker)
+        if gid in self.runs.suspended:
+            return False
+        return gid not in self.runs or self.is_halted_for(self.runs[gid], caller)
 
     def unread_of(self, worker: str) -> list[str]:
         """Return the workflows of a worker that have news for it."""
-        running = self.by_worker.get(worker, {})
-        return [gid for gid in self.unread if gid in running and gid not in self.unreadable]
+        running, now_s = self.by_worker.get(worker, {}), self._clock.now_s
+        return [
+            gid
+            for gid, from_s in self._unread.items()
+            if from_s <= now_s and gid in running and gid not in self.unreadable
+        ]
 
     def free(self, worker: str, now: int, accepts: Callable[[Run], bool]) -> Iterator[tuple[str, int]]:
-        """Yield the workflows that a worker can take over, each with the number of workers it has lost."""
-        slots: dict[str, float] = {}
+        """Yield the workflows that a worker can take, each with the number of workers it has lost.
+
+        Functions take turns, so that the backlog of one holds up no other.
+        """
+        functions = self.functions_of(worker)
+
+        def knows(function: str) -> bool:
+            return functions is None or not function or function in functions
+
+        def can_take(gid: str, run: Run) -> bool:
+            return accepts(run) and not machine.is_barred(run, worker) and gid not in self.unreadable
+
         for owner, runs in self.by_worker.items():
             lease = self.lease(owner)
             for gid, run in () if lease is Lease.HELD else runs.items():
-                if machine.is_barred(run, worker) or not accepts(run) or gid in self.unreadable:
-                    continue
-                if machine.needs_slot(run):
-                    if run.queue not in slots:
-                        slots[run.queue] = free_slots(run, self.queue(run.queue), now)
-                    if slots[run.queue] <= 0:
-                        continue
-                    slots[run.queue] -= 1
-                yield gid, machine.expiries(run, lease)
+                if knows(run.function) and can_take(gid, run):
+                    yield gid, machine.expiries(run, lease)
+        lines = [
+            self._with_slots(((gid, run) for gid, run in line.items() if can_take(gid, run)), functions, now)
+            for (function, _), line in self._ready.items()
+            if knows(function)
+        ]
+        while lines:
+            for line in [*lines]:
+                if found := next(line, None):
+                    yield found
+                else:
+                    lines.remove(line)
 
-    def receive_run(self, gid: str, run: Run | None) -> None:
-        before = self.runs.get(gid)
-        if run is not None and run.queue:
+    def _with_slots(
+        self, line: Iterator[tuple[str, Run]], functions: Functions | None, now: int
+    ) -> Iterator[tuple[str, int]]:
+        """Yield as many workflows from the head of a line as there are free slots."""
+        for gid, run in line:
+            first = machine.with_limits(run, functions)
+            slots = free_slots(first, self.queue(first.queue), now) if machine.needs_slot(first) else inf
+            if slots > 0:
+                yield gid, run.expiries
+                yield from (
+                    (gid, run.expiries) for gid, run in islice(line, None if slots == inf else int(slots) - 1)
+                )
+            return
+
+    def queued_children(self) -> Iterator[tuple[str, Run]]:
+        """Yield the children that wait for a slot of a concurrency limit."""
+        for (_, is_queued), line in self._ready.items():
+            for gid, run in line.items() if is_queued else ():
+                if run.parent and (limited := self.with_limits(run)).at_once:
+                    yield gid, limited
+
+    def with_limits(self, run: Run) -> Run:
+        """Return a workflow with the limits that a worker will apply to it."""
+        workers = self.workers_for(run.function) if not (run.starts or run.queue) else ()
+        return machine.with_limits(run, self.functions_of(workers[0])) if workers else run
+
+    def unserved(self) -> Iterator[tuple[str, Iterable[str]]]:
+        """Yield each function that no running worker defines, with workflows that wait for it."""
+        announced = [self.functions_of(worker) for worker in self.workers()]
+        if not announced or None in announced:
+            return
+        known = {"", *(function for functions in announced for function in functions or ())}
+        yield from ((function, line) for (function, _), line in self._ready.items() if function not in known)
+        for owner, runs in self.by_worker.items():
+            for gid, run in () if self.is_alive(owner) else runs.items():
+                if run.function not in known and run.has_journal:
+                    yield run.function, [gid]
+
+    # --- changes --------------------------------------------------------------------------------------------
+
+    def wake_due(self, now_ms: int) -> None:
+        """Offer the suspended workflows whose timers are due. `now_ms` is by the steady clock."""
+        for gid in self.runs.pop_due(now_ms):
+            self.wake(gid)
+
+    def wake(self, gid: str) -> None:
+        """Tell the owner of a workflow to ask about it, or offer it to the workers if it has none."""
+        run = self.runs[gid]
+        if run.process:
+            self._unread[gid] = 0.0
+        elif not run.is_stopped:
+            self._ready.setdefault(_line_of(run), OrderedDict())[gid] = run
+        self.changed.set()
+
+    def receive_run(self, gid: str, before: Run | None, run: Run | None, stored: bytes) -> None:
+        if before is not None:
+            self._forget(gid, before, run)
+        if run is None:
+            self.runs.remove(gid)
+            return
+        self.runs.put(gid, run, stored)
+        if run.queue:
             self.limited[run.queue] += 1
-        if before is not None and before.queue:
+        if run.is_flagged:
+            self.flagged.add(gid)
+        if run.process:
+            self.by_worker.setdefault(run.process, {})[gid] = run
+        if run.process and run.is_unread and (before is None or before.process != run.process):
+            self._unread[gid] = self._clock.now_s + CLAIM_HINT_DELAY_S
+        elif run.is_unread if run.process else not run.is_suspended:
+            self.wake(gid)
+        if run.lock_wait:
+            self._wake_if_locked(gid)
+
+    def _forget(self, gid: str, before: Run, run: Run | None) -> None:
+        """Remove the traces of a workflow's former state. It keeps its place in a line that it stays in."""
+        if before.queue:
             self.limited[before.queue] -= 1
             if not self.limited[before.queue]:
                 del self.limited[before.queue]
-        if before is not None and (run is None or run.process != before.process):
-            of_worker = self.by_worker[before.process]
-            del of_worker[gid], self.runs[gid]
-            if not of_worker:
-                del self.by_worker[before.process]
+        self.flagged.discard(gid)
+        self._unread.pop(gid, None)
+        if before.process and (run is None or run.process != before.process):
+            _remove(self.by_worker, before.process, gid)
+        elif not before.process:
+            is_ready = run is not None and not (run.process or run.is_stopped or run.is_suspended)
+            if run is None or not is_ready or _line_of(run) != _line_of(before):
+                _remove(self._ready, _line_of(before), gid)
+        if run is None or not run.process:
             self.changed.set()
-        self.unread.pop(gid, None)
-        if run is not None:
-            self.runs[gid] = self.by_worker.setdefault(run.process, {})[gid] = run
-            if run.is_unread and run.process:
-                self.unread[gid] = run
-            if run.is_unread or not run.process:
-                self.changed.set()
+
+    def receive_ticket(self, key: str, gid: str, item: Item | Change) -> None:
+        first = self.locks.receive(key, gid, None if item.value is None else item.revision)
+        if first is not None and first in self.runs:
+            self._wake_if_locked(first)
+
+    def _wake_if_locked(self, gid: str) -> None:
+        run = self.runs[gid]
+        if run.lock_wait and self.locks.token(gid, run.locks):
+            self.wake(gid)
 
     def receive_event(self, gid: str, name: str, value: bytes | None) -> None:
-        mailbox = self.mailboxes.setdefault(gid, {})
-        if value is not None:
-            mailbox[name] = value == workflows.RECEIVED
+        if value is None:
+            _remove(self.mailboxes, gid, name)
+        else:
+            self.mailboxes.setdefault(gid, {})[name] = value == workflows.RECEIVED
             self.changed.set()
-            return
-        mailbox.pop(name, None)
-        if not mailbox:
-            del self.mailboxes[gid]
 
     def receive_queue(self, function: str, item: Item | Change) -> None:
         if item.value is None:
@@ -143,10 +286,20 @@ class Service:
         if item.value is None:
             self.heartbeats.pop(worker, None)
         else:
-            timeout_ms = encoding.decode(item.value)["patience_ms"]
-            self.heartbeats[worker] = Heartbeat(item.revision, timeout_ms, self._clock.now_s)
+            fields = encoding.decode(item.value)
+            self.heartbeats[worker] = Heartbeat(
+                item.revision, fields["patience_ms"], self._clock.now_s, fields.get("functions")
+            )
         if not self.is_alive(worker) and worker in self.by_worker:
             self.changed.set()
+
+
+def _remove(groups: dict[Any, Any], group: object, member: str) -> None:
+    """Remove a member from its group, and the group if that is then empty."""
+    if group in groups:
+        groups[group].pop(member, None)
+        if not groups[group]:
+            del groups[group]
 
 
 class Index:
@@ -156,35 +309,68 @@ class Index:
         self.clock = LeaseClock(monotonic_s)
         self._unreadable = unreadable
         self.services: dict[str, Service] = {}
+        self._parents: dict[str, dict[str, None]] = {}
+        """For each child: the suspended workflows that wait for its end."""
 
     def service(self, name: str) -> Service:
         return self.services.get(name) or Service(self.clock, self._unreadable)
 
+    @property
+    def suspended(self) -> int:
+        """The number of suspended workflows."""
+        return sum(len(service.runs.suspended) for service in self.services.values())
+
     def find(self, gid: str) -> tuple[str, Run] | None:
         """Return the service and the state of an unfinished workflow."""
         for name, service in self.services.items():
-            if run := service.runs.get(gid):
-                return name, run
+            if gid in service.runs:
+                return name, service.runs[gid]
         return None
 
     def load(self, items: Iterable[Item]) -> None:
-        """Start over with all keys below `workflows.SERVICES`."""
+        """Start over with all keys below `workflows.SERVICES` and `workflows.LOCKS`."""
         self.services.clear()
+        self._parents.clear()
         self.clock.tick()
-        for item in items:
-            self.receive(item)
+        for item in sorted(items, key=lambda item: item.revision):
+            self._receive(item)
+        self._wake_parents(self._parents)
 
     def receive(self, item: Item | Change) -> None:
-        """Apply a change of a key below `workflows.SERVICES`."""
-        name, kind, last, *event = map(keys.unescape, item.key.removeprefix(workflows.SERVICES).split("/"))
+        """Apply a change of such a key."""
+        self._wake_parents(self._receive(item))
+
+    def _receive(self, item: Item | Change) -> Iterable[str]:
+        """Return the workflows that may have ended while a parent waits for them."""
+        kind, name, last, *rest = map(keys.unescape, workflows.parts_of(item.key))
         service = self.services[name] = self.service(name)
+        children: Iterable[str] = ()
         if kind == "run":
-            service.receive_run(last, None if item.value is None else workflows.run(item.value))
+            children = self._receive_run(service, intern(last), item.value)
+        elif kind == "lock":
+            service.receive_ticket(last, rest[0], item)
         elif kind == "event":
-            service.receive_event(last, event[0], item.value)
+            service.receive_event(last, rest[0], item.value)
         elif kind == "queue":
             service.receive_queue(last, item)
         else:
             service.receive_heartbeat(last, item)
         if service.is_empty:
             del self.services[name]
+        return children
+
+    def _receive_run(self, service: Service, gid: str, stored: bytes | None) -> Iterable[str]:
+        before, run = service.runs.get(gid), None if stored is None else workflows.run(stored)
+        service.receive_run(gid, before, run, stored or b"")
+        for child in before.children if before else ():
+            _remove(self._parents, child, gid)
+        for child in run.children if run else ():
+            self._parents.setdefault(child, {})[gid] = None
+        return run.children if run else (gid,)
+
+    def _wake_parents(self, children: Iterable[str]) -> None:
+        for child in children:
+            if child in self._parents and not self.find(child):
+                for parent in self._parents[child]:
+                    if found := self.find(parent):
+                        self.services[found[0]].wake(parent)

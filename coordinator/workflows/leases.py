@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from coordinator.workflows.machine import Lease
+from coordinator.workflows.machine import Functions, Lease
 
 OUTAGE_S: Final = 1.25
 """While there are unfinished workflows, executors write every 0.4 s and workers every second. A longer
@@ -19,6 +19,8 @@ class Heartbeat(NamedTuple):
     timeout_ms: int
     """How long the worker may be silent; 0 if it has shut down."""
     seen_s: float
+    functions: Functions | None = None
+    """None for a worker of release 7a785aa, which announces none."""
 
 
 class LeaseClock:

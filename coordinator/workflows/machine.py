@@ -7,9 +7,10 @@ the state is unchanged, and otherwise has it decided again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import json
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from coordinator.errors import Conflict, Replaced
 from coordinator.storage.journals import Entry
@@ -26,10 +27,14 @@ EVENT_BYTES_MAX: Final = 400_000
 """The limit of one event as JSON. It is also that of a step's result."""
 ALL_EVENTS_BYTES_MAX: Final = 6 << 20
 EVENTS_MAX: Final = 10_000
+"""Events and messages in one journal."""
 JOURNAL_BYTES_MAX: Final = 48 << 20
 """More than the library's limits allow a worker to append. A rollback may exceed it."""
 _ENTRY_BYTES: Final = 200
 """About what an entry takes besides its texts."""
+
+Functions: TypeAlias = Mapping[str, Sequence[int]]
+"""The workflow functions that a worker has announced, each with `at_once` and `per_minute`."""
 
 
 class Lease(Enum):
@@ -61,9 +66,21 @@ class Decision(NamedTuple):
     status: Status | None = None
     """Its new status. With a final one, `run` is deleted."""
     text: str = ""
-    """With a new status: the result as JSON, or the reason for the rollback."""
+    """With a new status: the result as JSON, or the reason for the rollback. With a new generation: its
+    arguments."""
     attention: str | None = None
     """Why it needs an operator from now on; "" if it no longer does."""
+
+
+class Restart(NamedTuple):
+    """What a workflow drops when it continues as new."""
+
+    entries: int
+    """The first entries of its journal. The worker has appended copies of those that it still needs."""
+    messages: int
+    """The messages among them that it has received."""
+    size: int
+    """Their bytes."""
 
 
 class Append(NamedTuple):
@@ -85,6 +102,10 @@ class Append(NamedTuple):
     """Gives the workflow up: this worker cannot resume it, or none may until an operator says so."""
     status: Status | None = None
     text: str = ""
+    suspend: Sequence[str] | None = None
+    """Gives the workflow up until it has a new entry, or one of these children has ended."""
+    restart: Restart | None = None
+    """Gives the workflow up, so that any worker begins it again with `text` as its arguments."""
 
 
 # --- ownership ----------------------------------------------------------------------------------------------
@@ -95,14 +116,24 @@ def is_barred(run: Run, worker: str) -> bool:
     return run.is_stopped or worker in run.tried
 
 
-def is_halted_for(run: Run, worker: str) -> bool:
-    """Return whether a worker's callers should stop waiting: nobody runs it, and this worker cannot."""
-    return not run.process and is_barred(run, worker)
+def has_slot(run: Run) -> bool:
+    """Return whether a workflow counts against `at_once`. One whose worker has died still does."""
+    return bool(run.process) or run.keeps_slot
 
 
 def needs_slot(run: Run) -> bool:
-    """Return whether a workflow must pass its function's limits. One whose worker died keeps its slot."""
-    return bool(run.queue) and not run.process
+    """Return whether a workflow must pass its function's limits."""
+    return bool(run.queue) and not has_slot(run)
+
+
+def with_limits(run: Run, functions: Functions | None) -> Run:
+    """Give a workflow that has not begun the limits that a worker has announced. A client knows none."""
+    if run.starts or run.is_aborting or functions is None or run.function not in functions:
+        return run
+    at_once, per_minute = functions[run.function]
+    return run._replace(
+        queue=run.function if at_once or per_minute else "", at_once=at_once, per_minute=per_minute
+    )
 
 
 def expiries(run: Run, owner: Lease) -> int:
@@ -110,7 +141,7 @@ def expiries(run: Run, owner: Lease) -> int:
     return run.expiries + (owner is Lease.EXPIRED and run.has_journal)
 
 
-def claim(run: Run, worker: str, owner: Lease, *, has_slot: bool, takes_suspect: bool) -> Decision:
+def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect: bool) -> Decision:
     """Give a workflow to a worker if it is free. `owner` is the lease of the worker that has it now.
 
     The worker owns it if the new state names it. `Run.starts` is then its claim, a fencing token.
@@ -124,10 +155,12 @@ def claim(run: Run, worker: str, owner: Lease, *, has_slot: bool, takes_suspect:
             " exhausts memory, ends its process or blocks the event loop. Then run `quorumlog tx retry`"
         )
         return Decision(run._replace(process="", is_stopped=True), attention=attention)
-    if (lost >= SUSPECT_FROM and not takes_suspect) or (needs_slot(run) and not has_slot):
+    if (lost >= SUSPECT_FROM and not takes_suspect) or (needs_slot(run) and not gets_slot):
         return Decision(run)
-    cleared = "" if run.is_deadlocked else None
-    run = run._replace(process=worker, starts=run.starts + 1, appended=0, expiries=lost, is_deadlocked=False)
+    cleared = "" if run.is_flagged else None
+    run = run._replace(
+        process=worker, starts=run.starts + 1, appended=0, expiries=lost, is_flagged=False, keeps_slot=False
+    )
     entry = {"kind": "claim", "worker": worker, "start": run.starts}
     return _notify(run, [entry])._replace(attention=cleared)
 
@@ -145,23 +178,21 @@ def convert(claimed: Decision, reason: str, unix_ms: int) -> Decision:
     return _notify(run, [*entries, *claimed.entries])._replace(attention=claimed.attention)
 
 
-def mark_deadlock(run: Run, *, is_deadlocked: bool) -> Decision:
-    """Flag a queued workflow that can never get a slot, or clear that flag."""
-    if run.is_deadlocked == is_deadlocked or (is_deadlocked and not needs_slot(run)):
+def flag(run: Run, attention: str) -> Decision:
+    """Say why a workflow would wait forever for a slot, a lock or a worker; "" if it no longer does."""
+    if run.is_flagged == bool(attention):
         return Decision(run)
-    attention = (
-        f"it waits for a slot of {run.queue}, but all {run.at_once} are held by workflows that wait for"
-        f" queued children, as {run.parent} does for this one. Give the children a function of their own, or"
-        " raise at_once; then cancel the parents and start them again"
-    )
-    return Decision(run._replace(is_deadlocked=is_deadlocked), attention=attention if is_deadlocked else "")
+    return Decision(run._replace(is_flagged=bool(attention)), attention=attention)
 
 
 # --- the owner's requests -----------------------------------------------------------------------------------
 
 
-def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool]) -> Decision:
-    """Apply a request of the owner, and fire the timers that are due. Raises Replaced and Conflict."""
+def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool], token: int = 0) -> Decision:
+    """Apply a request of the owner, and end the waits that are over. Raises Replaced and Conflict.
+
+    `token` is the fencing token if the workflow is first in the queues of its lock.
+    """
     if (request.worker, request.claim) != (run.process, run.starts):
         raise Replaced("another worker has taken the workflow over")
     if request.number > run.appended + 1 or request.seen > run.length:
@@ -169,7 +200,7 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool])
     if request.seen == run.length and run.is_unread:
         run = run._replace(is_unread=False)
     if request.number != run.appended + 1:
-        return _fire_timers(Decision(run), now)
+        return end_waits(Decision(run), now, token)
     decision = _record(run, request, now)
     run = decision.run
     if request.halt:
@@ -177,22 +208,58 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool])
         run = run._replace(process="", tried=tried, is_stopped=request.halt == "everywhere")
         return decision._replace(run=run)
     if request.status is Status.ABORTING and not run.is_aborting:
-        decision = decision._replace(
-            run=run._replace(is_aborting=True), status=request.status, text=request.text
-        )
+        decision = decision._replace(run=_aborting(run), status=request.status, text=request.text)
     elif request.status is Status.FAILED or (request.status is Status.SUCCEED and not run.is_aborting):
         return decision._replace(status=request.status, text=request.text, attention="")
-    return _fire_timers(decision, now)
+    elif request.restart is not None and not run.is_aborting:
+        return decision._replace(run=_restarted(run, request.restart), text=request.text, attention="")
+    decision = end_waits(decision, now, token)
+    run = decision.run
+    if request.suspend is not None and request.seen == run.length and not run.is_aborting:
+        return decision._replace(
+            run=_released(run)._replace(is_suspended=True, children=tuple(request.suspend))
+        )
+    return decision
+
+
+def _released(run: Run) -> Run:
+    return run._replace(process="", keeps_slot=bool(run.queue), expiries=0, is_unread=False, appended=0)
+
+
+def _restarted(run: Run, dropped: Restart) -> Run:
+    if dropped.entries > run.length:
+        raise Conflict("a workflow cannot drop more entries than its journal has")
+    return _released(run)._replace(
+        generation=run.generation + 1,
+        first=run.first + dropped.entries,
+        length=run.length - dropped.entries,
+        size=0,
+        events=max(run.events - dropped.messages, 0),
+        event_bytes=max(run.event_bytes - dropped.size, 0),
+        timers={},
+        locks=(),
+        lock_wait="",
+        is_flagged=False,
+    )
+
+
+def _aborting(run: Run) -> Run:
+    """A workflow that is rolled back keeps the lock that it has, and waits for none."""
+    return run._replace(is_aborting=True, locks=() if run.lock_wait else run.locks, lock_wait="")
 
 
 def _record(run: Run, request: Append, now: Now) -> Decision:
-    """Append the owner's entries, and start and drop its timers."""
+    """Append the owner's entries, start and drop its timers, and queue it for its lock."""
     timers, size = dict(run.timers), run.size
     for entry in request.entries:
         size += _ENTRY_BYTES + sum(len(field) for field in entry.values() if isinstance(field, str))
         if entry["kind"] == "timer":
             after_ms = entry["deadline"] - now.unix_ms if entry.get("deadline") else entry.get("after_ms", 0)
             timers[entry["id"]] = now.steady_ms + after_ms
+        elif entry["kind"] == "lock" and not run.is_aborting:
+            if run.locks:
+                raise Conflict("a workflow locks all its keys at once")
+            run = run._replace(locks=tuple(json.loads(entry["name"])), lock_wait=entry["id"])
     for timer in request.dropped_timers:
         timers.pop(timer, None)
     is_rollback = run.is_aborting or request.status is Status.ABORTING
@@ -211,6 +278,16 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     return Decision(run, entries, attention=request.attention)
 
 
+def end_waits(decision: Decision, now: Now, token: int) -> Decision:
+    """Grant the lock if `token` is not 0, and fire the timers that are due."""
+    run = decision.run
+    if token and run.lock_wait:
+        entry = {"kind": "granted", "id": run.lock_wait, "data": str(token), "at": now.unix_ms}
+        granted = _notify(run._replace(lock_wait=""), [entry])
+        decision = decision._replace(run=granted.run, entries=[*decision.entries, entry])
+    return _fire_timers(decision, now)
+
+
 def _fire_timers(decision: Decision, now: Now) -> Decision:
     run = decision.run
     due = sorted((deadline, timer) for timer, deadline in run.timers.items() if deadline <= now.reached_ms)
@@ -223,27 +300,43 @@ def _fire_timers(decision: Decision, now: Now) -> Decision:
 
 
 def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
-    """Append entries of the coordinator. The owner is told of them until it confirms that it has them."""
-    return Decision(run._replace(length=run.length + len(entries), is_unread=True), entries)
+    """Append entries of the coordinator. The owner is told of them until it confirms that it has them. A
+    suspended workflow is offered to the workers again."""
+    return Decision(
+        run._replace(length=run.length + len(entries), is_unread=True, is_suspended=False, children=()),
+        entries,
+    )
 
 
 # --- requests of others -------------------------------------------------------------------------------------
 
 
-def send(run: Run, name: str, data: str, now: Now) -> Decision:
-    """Accept an event whose name is new. Timers that are due fire first. Raises Conflict."""
+def send_event(run: Run, name: str, data: str, now: Now) -> Decision:
+    """Accept an event whose name is new. Raises Conflict."""
+    return _deliver(run, {"kind": "event", "name": name, "data": data}, now)
+
+
+def send_message(run: Run, name: str, data: str, now: Now) -> Decision:
+    """Accept a message whose id is new, and give it the next number. Raises Conflict."""
+    run = run._replace(messages=run.messages + 1)
+    return _deliver(run, {"kind": "message", "id": str(run.messages), "name": name, "data": data}, now)
+
+
+def _deliver(run: Run, entry: Entry, now: Now) -> Decision:
+    """Timers that are due fire first."""
+    kind, size = entry["kind"], len(entry["data"].encode())
     if run.is_aborting:
-        raise Conflict("it is being rolled back, and receives no more events")
-    size = len(data.encode())
+        raise Conflict(f"it is being rolled back, and receives no more {kind}s")
     if size > EVENT_BYTES_MAX:
-        raise Conflict(f"an event may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
+        raise Conflict(f"one {kind} may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
     if run.events >= EVENTS_MAX or run.event_bytes + size > ALL_EVENTS_BYTES_MAX:
         raise Conflict(
-            f"it has reached the limit of {EVENTS_MAX} events, or of {ALL_EVENTS_BYTES_MAX >> 20} MiB for all"
+            f"it has reached the limit of {EVENTS_MAX} events and messages, or of"
+            f" {ALL_EVENTS_BYTES_MAX >> 20} MiB for all. Received ones count until it continues as new"
         )
     before = _fire_timers(Decision(run), now)
     run = before.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
-    sent = _notify(run, [{"kind": "event", "name": name, "data": data, "at": now.unix_ms}])
+    sent = _notify(run, [entry | {"at": now.unix_ms}])
     return Decision(sent.run, [*before.entries, *sent.entries])
 
 
@@ -251,15 +344,15 @@ def cancel(run: Run, reason: str) -> Decision:
     """Begin the rollback. The owner keeps the workflow: only it can wait for the steps that are running."""
     if not run.starts:  # no worker has had it, so there is nothing to compensate
         return Decision(run, status=Status.FAILED, text=reason, attention="")
-    queue = run.queue if run.process else ""  # a rollback does not wait for a slot
-    run = _unbarred(run)._replace(is_aborting=True, queue=queue, is_deadlocked=False)
+    queue = run.queue if has_slot(run) else ""  # a rollback does not wait for a slot
+    run = _aborting(_unbarred(run))._replace(queue=queue, is_flagged=False)
     cancelled = _notify(run, [{"kind": "cancel", "data": reason}])
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
 
 
 def retry(run: Run) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff."""
-    retried = _notify(_unbarred(run)._replace(is_deadlocked=False), [{"kind": "retry"}])
+    retried = _notify(_unbarred(run)._replace(is_flagged=False), [{"kind": "retry"}])
     return retried._replace(attention="")
 
 

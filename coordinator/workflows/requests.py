@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced, Unreadable
+from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced, TooNew, Unreadable
 from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.scope import UNBOUND, Scope
@@ -27,6 +28,9 @@ from coordinator.workflows.store import NOTHING, NotRunning, Workflow, WorkflowS
 
 MAILBOX_EVENTS_MAX: Final = 100
 """Events that a workflow without a journal has not received yet."""
+MESSAGE_IDS_MAX: Final = 10_000
+"""A workflow remembers the ids of this many messages, also when it continues as new."""
+BLOCKED_SHOWN_MAX: Final = 5
 
 
 class NotOfService(NotFound, Denied):
@@ -64,12 +68,15 @@ class Workflows:
         existing: Callable[[str], Awaitable[Stored]],
         why_full: Callable[[], str],
         unreadable: Container[str] = (),
+        is_loaded: Callable[[], bool] = lambda: True,
     ) -> None:
         """`write` carries out a write, and `existing` returns the current state of a transaction. `why_full`
-        says why there may be no new ones. `unreadable` has those with damaged records."""
+        says why there may be no new ones. `unreadable` has those with damaged records. `is_loaded` returns
+        whether the index has missed no change."""
         self.tools = tools
         self.cluster = cluster
         self._existing = existing
+        self._is_loaded = is_loaded
         self.index = Index(tools.clock.monotonic_s, unreadable)
         quotas = Quotas(tools, self.index, scheduled=lambda: self.schedules.services(), write=write)
         self.store = WorkflowStore(tools, write, why_full, quotas)
@@ -82,7 +89,11 @@ class Workflows:
     async def load(self) -> None:
         """Read everything that is kept in memory again."""
         await self.schedules.load()
-        self.index.load(await self.tools.kv.range(workflows.SERVICES, prefix_end(workflows.SERVICES)))
+        ranges = [
+            await self.tools.kv.range(each, prefix_end(each))
+            for each in (workflows.LOCKS, workflows.SERVICES)
+        ]
+        self.index.load(item for items in ranges for item in items)
 
     def now(self) -> machine.Now:
         steady = self.tools.clock.steady
@@ -93,7 +104,10 @@ class Workflows:
     async def start(
         self, worker: Worker, request: Start, scope: Scope = UNBOUND
     ) -> Claimed | Ended | Busy | Taken:
-        """Create a workflow unless it exists, and claim it if it is free. Raises IdTaken."""
+        """Create a workflow unless it exists, and claim it if it is free. Raises IdTaken.
+
+        A client has no lease, and so claims nothing.
+        """
         transaction, gid = request.transaction, request.transaction.gid
         has_journal = worker.reads_journals and not self.tools.outdated_members()
         run = request.run._replace(has_journal=has_journal)
@@ -107,6 +121,8 @@ class Workflows:
             revision = await self.store.create(new, worker.service, run, condition)
             if revision is not None and run.process:
                 return Claimed(run, new, revision)
+            if revision is not None and not self._has_lease(worker):
+                return Busy()
             await self.store.catch_up()
         stored = await self._existing(gid)
         known = stored.transaction
@@ -161,15 +177,9 @@ class Workflows:
                 return Decision(run)
             if run.process == worker.id and not run.has_journal:
                 return Decision(run._replace(is_unread=False))
-            queue = await self._queue_with(workflow) if machine.needs_slot(run) else None
-            owner = await self._lease_of_owner(workflow) if run.process != worker.id else Lease.HELD
-            decision = machine.claim(
-                run, worker.id, owner, has_slot=queue is not None, takes_suspect=takes_suspect
-            )
+            decision = await self._decide_claim(worker, workflow, run, takes_suspect=takes_suspect)
             if decision.run.starts == run.starts:
                 return decision
-            if queue is not None:
-                workflow.puts[workflows.queue_key(worker.service, run.queue)] = queue.encode()
             if converts:
                 return machine.convert(decision, transaction.rollback_reason, self.tools.unix_ms())
             return decision._replace(run=decision.run._replace(is_unread=run.has_journal))
@@ -181,7 +191,48 @@ class Workflows:
         transaction = (await before.stored()).transaction
         if decision.run.process == worker.id:
             return Claimed(decision.run, transaction, revision or before.revision)
-        return Busy(transaction.last_error if machine.is_halted_for(decision.run, worker.id) else "")
+        return self._busy(worker, decision.run, transaction)
+
+    async def _decide_claim(
+        self, worker: Worker, workflow: Workflow, run: Run, *, takes_suspect: bool
+    ) -> Decision:
+        """Decide for a worker that has a lease, and can read the workflow. `run` may have a new parent."""
+        service = self.index.service(worker.service)
+        owner = await self._lease_of_owner(workflow) if run.process != worker.id else Lease.HELD
+        functions = service.functions_of(worker.id)
+        if owner is Lease.HELD:
+            return Decision(run)
+        if functions is not None and not run.function:
+            call = workflows.call_of((await workflow.stored()).transaction)
+            run = run._replace(function=call.function if call else "")
+        if run.is_suspended:
+            service.wake_due(self.now().reached_ms)
+        if (functions is not None and run.function not in functions) or (
+            run.is_suspended and not service.is_ready(workflow.gid)
+        ):
+            return Decision(run)
+        limited = machine.with_limits(run, functions)
+        queue = await self._queue_with(workflow, limited) if machine.needs_slot(limited) else None
+        decision = machine.claim(
+            limited, worker.id, owner, gets_slot=queue is not None, takes_suspect=takes_suspect
+        )
+        if decision.run == limited:
+            return Decision(run)
+        if queue is not None and decision.run.process:
+            workflow.puts[workflows.queue_key(worker.service, limited.queue)] = queue.encode()
+        if run.has_journal and decision.run.process:
+            return machine.end_waits(decision, self.now(), self._token(workflow))
+        return decision
+
+    def _busy(self, caller: Worker, run: Run, transaction: Transaction) -> Busy:
+        is_halted = self.index.service(caller.service).is_halted_for(run, caller.id)
+        return Busy(transaction.last_error if is_halted else "")
+
+    def _token(self, workflow: Workflow) -> int:
+        """Return the fencing token if a workflow waits for a lock that it can have now; otherwise 0."""
+        if not (workflow.run.lock_wait and self._is_loaded()):
+            return 0
+        return self.index.service(workflow.service).locks.token(workflow.gid, workflow.run.locks)
 
     def _has_lease(self, worker: Worker) -> bool:
         """Without one, a worker would lose a new workflow at once. Its next heartbeat gets it as a hint."""
@@ -197,37 +248,40 @@ class Workflows:
         known = service.heartbeats.get(owner)
         return service.lease(owner) if known and known.revision == item.revision else Lease.HELD
 
-    async def _queue_with(self, workflow: Workflow) -> Queue | None:
+    async def _queue_with(self, workflow: Workflow, run: Run) -> Queue | None:
         """Return the queue of a workflow's function with a slot taken for it; None if none is free."""
-        run, now, service = workflow.run, self.tools.clock.now(), self.index.service(workflow.service)
+        now, service = self.tools.clock.now(), self.index.service(workflow.service)
         item = await workflow.get(workflows.queue_key(workflow.service, run.queue))
         queue = Queue() if item is None else workflows.queue(item.value)
         # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
         running = [
             gid
             for gid in queue.running
-            if service.has_owner(gid) or await self._has_owner(workflow.service, gid)
+            if service.has_slot(gid) or await self._has_slot(workflow.service, gid)
         ]
         if free_slots(run, Queue(tuple(running), queue.begun), now) <= 0:
             return None
         begun = [at for at in queue.begun if now - at < MINUTE_MS] + [now] * (run.starts == 0)
         return Queue((*running, workflow.gid) if run.at_once else (), tuple(begun) if run.per_minute else ())
 
-    async def _has_owner(self, service: str, gid: str) -> bool:
-        """Return whether the store has an owner for a workflow. One that cannot be read holds no slot."""
+    async def _has_slot(self, service: str, gid: str) -> bool:
+        """Return whether a workflow has its slot according to the store. One that cannot be read has none."""
         try:
             found = await self.tools.kv.get(workflows.run_key(service, gid))
         except Unreadable:
             return False
-        return found is not None and bool(workflows.run(found.value).process)
+        return found is not None and machine.has_slot(workflows.run(found.value))
 
-    async def append(self, service: str, gid: str, request: Append) -> Appended | Ended:
-        """Apply a request of a workflow's owner. Raises Replaced."""
+    async def append(self, service: str, gid: str, request: Append, progress: str = "") -> Appended | Ended:
+        """Apply a request of a workflow's owner, which may publish its `progress`. Raises Replaced."""
 
         async def decide(workflow: Workflow) -> Decision:
             if not workflow.run.has_journal:
                 raise Replaced(f"workflow {gid} has no journal: it was restored from a backup")
-            return machine.append(workflow.run, request, self.now(), self.index.service(service).is_alive)
+            if progress and request.number == workflow.run.appended + 1:
+                workflow.puts[journals.progress_key(gid)] = progress.encode()
+            is_alive = self.index.service(service).is_alive
+            return machine.append(workflow.run, request, self.now(), is_alive, self._token(workflow))
 
         try:
             before, decision, _ = await self.store.apply(service, gid, decide)
@@ -239,7 +293,17 @@ class Workflows:
         if decision.status is not None and decision.status.is_final:
             result = decision.text if decision.status is Status.SUCCEED else ""
             return Ended((await before.stored()).transaction, result)
-        return Appended(decision.run, decision.entries)
+        run = decision.run
+        if (
+            run.process
+            and run.lock_wait
+            and not before.run.lock_wait
+            and self.index.service(service).locks.token(gid, run.locks)
+        ):
+            return await self.append(
+                service, gid, Append(request.worker, request.claim, request.seen)
+            )  # grants it
+        return Appended(run, decision.entries)
 
     async def _outcome(self, worker: Worker, gid: str) -> Ended | Busy:
         """Return the outcome of a workflow that was not running. Raises NotFound."""
@@ -275,6 +339,56 @@ class Workflows:
 
     # --- requests of others ---------------------------------------------------------------------------------
 
+    async def result(self, caller: Worker, gid: str) -> Ended | Busy:
+        """Return the outcome of a workflow, if it has one. Raises NotFound."""
+        stored = await self.of_service(gid, caller.service)
+        if stored.transaction.status.is_final:
+            return Ended(stored.transaction, await workflows.result(self.tools.kv, stored))
+        run = self.index.service(caller.service).runs.get(gid)
+        return Busy() if run is None else self._busy(caller, run, stored.transaction)
+
+    async def progress(self, service: str, gid: str) -> str:
+        """Return what a workflow has last published, as JSON. Raises NotFound."""
+        await self.of_service(gid, service)
+        item = await self.tools.kv.get(journals.progress_key(gid))
+        return "null" if item is None else item.value.decode()
+
+    async def send_message(self, service: str, gid: str, name: str, data: str, message_id: str) -> None:
+        """Send a message to a workflow of `service`. An id that was used before must have an equal message.
+        Raises Conflict."""
+        key, digest = (
+            journals.message_key(gid, message_id),
+            journals.event_digest(f"[{json.dumps(name)}, {data}]"),
+        )
+
+        async def was_sent() -> bool:
+            known = await self.tools.kv.get(key)
+            if known is not None and known.value != digest:
+                raise Conflict(f"workflow {gid} already has a different message with this id")
+            return known is not None
+
+        async def decide(workflow: Workflow) -> Decision:
+            if await was_sent():
+                return Decision(workflow.run)
+            if not workflow.run.has_journal:
+                raise TooNew(f"workflow {gid} can get messages only once a worker of this release has run it")
+            try:
+                decision = machine.send_message(workflow.run, name, data, self.now())
+            except Conflict as error:
+                raise Conflict(f"workflow {gid} did not get the message: {error}") from None
+            place = journals.sent_key(gid, decision.run.messages % MESSAGE_IDS_MAX)
+            if oldest := await self.tools.kv.get(place):
+                workflow.deletes.append(journals.message_key(gid, oldest.value.decode()))
+            workflow.puts |= {key: digest, place: message_id.encode()}
+            return decision
+
+        try:
+            await self.store.apply(service, gid, decide)
+        except NotRunning:
+            await self.of_service(gid, service)
+            if not await was_sent():
+                raise Conflict(f"workflow {gid} receives no more messages: it has ended") from None
+
     async def send(self, gid: str, name: str, data: str) -> None:
         """Send an event. A name that was used before must have an equal value. Raises Conflict."""
         digest = journals.event_digest(data)
@@ -285,7 +399,7 @@ class Workflows:
             if await self._was_sent(workflow.service, gid, name, digest):
                 return Decision(workflow.run)
             try:
-                decision = machine.send(workflow.run, name, data, self.now())
+                decision = machine.send_event(workflow.run, name, data, self.now())
             except Conflict as error:
                 raise Conflict(f"workflow {gid} did not get the event: {error}") from None
             if workflow.run.has_journal:
@@ -354,14 +468,24 @@ class Workflows:
             return None
         name, run = found
         service = self.index.service(name)
-        if run.is_stopped:
-            return Whereabouts(name, "", "operator")
-        if service.is_alive(run.process):
-            return Whereabouts(name, run.process)
-        is_queued = (
-            machine.needs_slot(run) and free_slots(run, service.queue(run.queue), self.tools.clock.now()) <= 0
+        limited = service.with_limits(run)
+        where = Whereabouts(
+            name,
+            run.process if service.is_alive(run.process) else "",
+            locks=run.locks,
+            blocked_by=service.locks.ahead_of(gid, run.locks),
+            blocks=service.locks.behind(gid, run.locks, BLOCKED_SHOWN_MAX),
         )
-        return Whereabouts(name, "", "turn" if is_queued else "")
+        if run.is_stopped:
+            return where._replace(waits_for="operator")
+        if where.blocked_by:
+            return where._replace(waits_for="lock")
+        if run.is_suspended and not service.is_ready(gid):
+            return where._replace(waits_for="wait")
+        now = self.tools.clock.now()
+        if machine.needs_slot(limited) and free_slots(limited, service.queue(limited.queue), now) <= 0:
+            return where._replace(waits_for="turn")
+        return where
 
     async def with_steps(self, transaction: Transaction, timeline: Sequence[Attempt]) -> list[Attempt]:
         """Add its steps to a workflow that is to be shown, and to its timeline."""

@@ -55,8 +55,6 @@ class News(NamedTuple):
     """The same, but they may be what killed their workers."""
     changed: list[str]
     """Its own that have new entries, or that it has lost."""
-    ended: list[str]
-    """Those that it waits for, and that have ended or halted."""
 
 
 class Whereabouts(NamedTuple):
@@ -65,5 +63,11 @@ class Whereabouts(NamedTuple):
     service: str
     process: str
     """The worker; "" if none runs it."""
-    waits_for: Literal["", "operator", "turn"] = ""
-    """What it needs before a worker can run it."""
+    waits_for: Literal["", "operator", "turn", "lock", "wait"] = ""
+    """What it needs before it can go on. "wait" is the timer, message or child of a suspended workflow."""
+    locks: Sequence[str] = ()
+    """The keys that it holds, or waits for."""
+    blocked_by: Sequence[str] = ()
+    """The workflows that are first for those that it waits for."""
+    blocks: Sequence[str] = ()
+    """The next few that wait for one of its keys."""

@@ -36,6 +36,7 @@ class Workflow:
         """That of `run`."""
         self.puts: dict[str, bytes] = {}
         """Further keys to write with the decision."""
+        self.deletes: list[str] = []
         self._item = item
         self._conditions = {item.key: item.revision}
         self._stored: Stored | None = None
@@ -57,15 +58,25 @@ class Workflow:
 
     def write_for(self, decision: Decision) -> Write:
         """Return the write of the state and the entries. It has no operations if nothing has changed."""
-        run, puts, deletes = decision.run, dict(self.puts), []
+        run, puts, deletes = decision.run, dict(self.puts), [*self.deletes]
+        locks, dropped = run.locks, []
         if decision.status is not None and decision.status.is_final:
             deletes.append(self._item.key)
+            locks = ()
         elif run != self.run and (run.has_journal or run.encode() != self.run.encode()):
             puts[self._item.key] = run.encode()
         if decision.entries and run.has_journal:
-            first = run.length - len(decision.entries)
+            first = run.first + run.length - len(decision.entries)
             puts[journals.chunk_key(self.gid, first)] = encoding.encode(decision.entries)
-        return Write(self._conditions, puts, deletes)
+        if locks != self.run.locks:  # it asks for all at once, and releases all at once
+            puts |= {workflows.ticket_key(self.service, key, self.gid): b"" for key in locks}
+            deletes += (workflows.ticket_key(self.service, key, self.gid) for key in self.run.locks)
+        if run.generation != self.run.generation:
+            puts[journals.arguments_key(self.gid)] = decision.text.encode()
+            dropped = [
+                (journals.chunk_key(self.gid, self.run.first), journals.chunk_key(self.gid, run.first))
+            ]
+        return Write(self._conditions, puts, deletes, dropped if run.first != self.run.first else ())
 
 
 class Applied(NamedTuple):

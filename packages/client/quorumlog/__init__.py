@@ -5,7 +5,7 @@
   FastAPI. It runs behind a `Barrier`, which makes it idempotent. It raises `Refused` to reject the work.
 * With a secret in QUORUMLOG_SIGNING_SECRET, the library signs its calls and verifies those that it gets.
   `sign_call` and `verify_call` do the same for your own code.
-* `Workflows` runs durable functions, which resume after a crash.
+* `Workflows` runs durable functions, which resume after a crash. `WorkflowClient` starts them from elsewhere.
 * `quorumlog.outbox` is a transactional outbox, and `quorumlog.reservations` has ready-made TCC participants.
 * `quorumlog.tables` has the DDL of the library's tables, for your migrations.
 * `quorumlog.testing` crashes your workflows and sagas at every point, and checks what is left.
@@ -29,6 +29,7 @@ from .errors import (
     Rejected,
     RolledBack,
     RollingBack,
+    StepFailed,
     Stopped,
     TransactionError,
     Unavailable,
@@ -53,7 +54,18 @@ from .responses import Response, answer_call, answer_check_back
 from .signing import sign_call, verify_call
 from .transactions import Message, Saga, Tcc, Xa
 from .values import from_json
-from .workflows import Run, Schedule, SyncRun, SyncWorkflow, SyncWorkflows, Workflow, Workflows
+from .workflows import (
+    Retry,
+    Run,
+    Schedule,
+    SyncRun,
+    SyncWorkflow,
+    SyncWorkflowClient,
+    SyncWorkflows,
+    Workflow,
+    WorkflowClient,
+    Workflows,
+)
 from .xa import xa_branch
 
 __all__ = [
@@ -70,20 +82,24 @@ __all__ = [
     "Refused",
     "Rejected",
     "Response",
+    "Retry",
     "RolledBack",
     "RollingBack",
     "Run",
     "Saga",
     "Schedule",
+    "StepFailed",
     "Stopped",
     "SyncCoordinator",
     "SyncRun",
     "SyncWorkflow",
+    "SyncWorkflowClient",
     "SyncWorkflows",
     "Tcc",
     "TransactionError",
     "Unavailable",
     "Workflow",
+    "WorkflowClient",
     "Workflows",
     "Xa",
     "aiohttp_check_back",

@@ -35,6 +35,28 @@ class NotVerified(Exception):
     """
 
 
+class StepFailed(Exception):
+    """A step of a workflow has failed or timed out in the last attempt that its `Retry` allows.
+
+    Unlike after `Refused`, the step may have had its effect. The workflow may catch this. Otherwise it is
+    rolled back, and the step is compensated too. `__cause__` has the class and the message of the last error,
+    as the journal has recorded them.
+    """
+
+    def __init__(self, step: str, attempts: int, cause: str) -> None:
+        super().__init__(step, attempts, cause)
+        self.step = step
+        """The name of the step."""
+        self.attempts = attempts
+        self.cause = cause
+        """The last error, such as "TimeoutError: no result within 5 s"."""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.step} has failed after {self.attempts} attempt{'s' * (self.attempts != 1)}: {self.cause}"
+        )
+
+
 class TransactionError(Exception):
     """The base class of all errors that the initiator of a transaction or workflow gets."""
 

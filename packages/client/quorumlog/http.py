@@ -21,6 +21,8 @@ about 1 MiB."""
 IDLE_MAX: Final = 64
 """Idle connections per server. Each holds a file descriptor."""
 
+NO_ANSWER_IN_TIME: Final = "no answer in time"
+
 _URL_CHARACTERS: Final = "/%:@!$&'()*+,;=~?"
 
 
@@ -141,7 +143,7 @@ class HttpClient:
                 await self._keep(server, connection)
                 return reply
         except TimeoutError:
-            return Reply(0, "no answer in time", was_sent, is_unreachable=not was_sent)
+            return Reply(0, NO_ANSWER_IN_TIME, was_sent, is_unreachable=not was_sent)
         except (OSError, h11.RemoteProtocolError) as error:
             if failure := handshake_failure(error):
                 return Reply(0, failure, is_retry, is_unreachable=not is_retry, is_tls_failure=True)

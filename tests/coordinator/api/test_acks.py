@@ -25,7 +25,7 @@ SAGA = {"gid": "g", "trans_type": "saga", "steps": [{"action": "http://a.example
 WITHOUT_REPORT = {
     "/api/dtmsvr/newGid",
     "/api/json-rpc",  # it has its own test
-    *(f"/v1/workflows/{name}" for name in ("poll", "renew", "leave")),
+    *(f"/v1/workflows/{name}" for name in ("poll", "await", "renew", "leave")),
 }
 
 

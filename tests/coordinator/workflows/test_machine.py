@@ -17,7 +17,7 @@ DONE = {"kind": "done", "id": "01"}
 
 
 def claim(run: Run, owner: Lease, worker: str = "b", *, has_slot=False, takes_suspect=False) -> Decision:
-    return machine.claim(run, worker, owner, has_slot=has_slot, takes_suspect=takes_suspect)
+    return machine.claim(run, worker, owner, gets_slot=has_slot, takes_suspect=takes_suspect)
 
 
 def at(now: int) -> Now:
@@ -91,7 +91,7 @@ def test_a_duplicate_appends_nothing_and_a_gap_ends_the_claim() -> None:
 
 
 def test_news_stay_unread_until_the_owner_confirms_them() -> None:
-    run = append(machine.send(OWNED, "paid", "3", at(0)).run, entries=[DONE]).run
+    run = append(machine.send_event(OWNED, "paid", "3", at(0)).run, entries=[DONE]).run
     assert append(run, number=0, seen=1).run.is_unread
     assert not append(run, number=0, seen=2).run.is_unread
 
@@ -107,7 +107,7 @@ def test_timers_fire_once_in_the_order_of_their_deadlines_unless_dropped() -> No
 
 @pytest.mark.parametrize(("now", "expected"), [(9, ["event"]), (10, ["fired", "event"])])
 def test_a_deadline_that_has_passed_comes_before_an_event(now: int, expected: list[str]) -> None:
-    sent = machine.send(append(OWNED, entries=[timer("01", 10)]).run, "paid", "3", at(now))
+    sent = machine.send_event(append(OWNED, entries=[timer("01", 10)]).run, "paid", "3", at(now))
     assert (kinds(sent), sent.run.length) == (expected, 1 + len(expected))
 
 
@@ -123,7 +123,7 @@ def test_a_deadline_that_has_passed_comes_before_an_event(now: int, expected: li
 )
 def test_an_event_that_could_not_be_received_is_refused(run: Run, data: str, message: str) -> None:
     with pytest.raises(Conflict, match=message):
-        machine.send(run, "paid", data, at(0))
+        machine.send_event(run, "paid", data, at(0))
 
 
 def test_a_cancel_keeps_the_owner_and_wins_against_a_later_success() -> None:
@@ -157,8 +157,7 @@ def test_a_full_journal_still_takes_a_rollback() -> None:
 
 
 def test_the_flag_of_a_deadlock_ends_with_it() -> None:
-    assert machine.mark_deadlock(OWNED, is_deadlocked=True) == Decision(OWNED)
-    flagged = machine.mark_deadlock(QUEUED, is_deadlocked=True)
+    flagged = machine.flag(QUEUED, "it waits for a slot")
     assert "waits for a slot of order" in flagged.attention
-    assert machine.mark_deadlock(flagged.run, is_deadlocked=False) == Decision(QUEUED, attention="")
+    assert machine.flag(flagged.run, "") == Decision(QUEUED, attention="")
     assert claim(flagged.run, Lease.RELEASED, has_slot=True).attention == ""

@@ -252,7 +252,9 @@ class Process:
     async def listen(self, thread: Future[Any]) -> Any:
         return thread.result()  # virtual time stands still until it is in a step
 
-    async def _call_service(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
+    async def _call_service(
+        self, url: str, params: Mapping[str, str], payload: str, timeout_s: float
+    ) -> Reply:
         await self._happens("call begins")
         self._world.posts.append((url, params, payload))
         answers = self._world.answers.get(url, [Reply(200, "")])

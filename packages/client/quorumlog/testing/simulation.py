@@ -14,14 +14,15 @@ from unittest.mock import patch
 
 from ..errors import Rejected, Unavailable
 from ..http import Reply
-from ..workflows import SyncWorkflows, Workflows, blocking, journal
+from ..workflows import SyncWorkflows, Workflows, background, journal
 from ..workflows.attempts import Attempts
 from ..workflows.connection import Answer
 from ..workflows.execution import Execution
 from ..workflows.journal import Ended
 from ..workflows.scopes import Operation
+from ..workflows.service_client import Call
 from ..workflows.signals import Gone
-from ..workflows.worker import END_S_MAX, Call, Worker
+from ..workflows.worker import GRACE_S, Worker
 from .clocks import BiasedRandom, Clocks, in_step
 from .coordinator import Coordinator
 from .faults import Action, Event, Fault, Injector, Kind, writes_of
@@ -64,7 +65,7 @@ class Simulation:
         with (
             patch.object(Workflows, "worker", property(lambda flows: self._process.worker_of(flows))),
             patch.object(SyncWorkflows, "opened", lambda flows, context=None: flows._flows),
-            patch.object(blocking, "_begin", self.world.run_for_thread),
+            patch.object(background, "begin", self.world.run_for_thread),
             patch.object(journal, "TIMER_S_MAX", inf),  # clocks do not drift here
         ):
             try:
@@ -162,10 +163,10 @@ class _Process:
         """Run a workflow and all that it starts. Return its outcome; None if this process is killed."""
 
         async def run_all() -> Ended:
-            ended = await self.worker_of(flows).result(call)
+            ended = await self.worker_of(flows).outcome(call)
             await self._coordinator.until_all_have_ended()
             if self.steps:  # the losers of a race may outlive their workflow
-                await asyncio.wait(self.steps, timeout=END_S_MAX)
+                await asyncio.wait(self.steps, timeout=GRACE_S)
             return ended
 
         running = asyncio.create_task(run_all())

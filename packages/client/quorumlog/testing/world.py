@@ -114,7 +114,7 @@ class SimulatedWorld:
             outcome.set_result(task.result())
         return outcome
 
-    async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
+    async def post(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
         if url not in self._services:
             self._give_up(f"nobody answers at {url}: name it in `services`")
         answer = self._services[url](VerifiedQuery(params), payload.encode())

@@ -6,9 +6,10 @@ and decides which worker owns it. docs/internals/workflows.md has the design.
 The API:
 
     service.py     `Workflows` and `Workflow`
+    client.py      `WorkflowClient`, which runs no workflows; blocking_client.py has it without asyncio
     run.py         `Run`: the steps that a workflow can execute
-    options.py     limits and schedules
-    blocking.py    the same API for programs without asyncio
+    options.py     limits, retry policies and schedules
+    blocking.py    the same API for programs without asyncio, on the event loop of background.py
 
 One workflow:
 
@@ -16,7 +17,8 @@ One workflow:
     replay.py      hands the entries of its journal to the function, in order
     journal.py     appends and fetches entries; entries.py defines them
     scopes.py      what the function has asked for; branches.py runs concurrent branches
-    attempts.py    executes and retries a step
+    attempts.py    executes and retries a step; timeouts.py limits an attempt
+    inbox.py       its events and messages
     health.py      reports whether it needs attention
     identity.py    detects changed steps
     arguments.py   encodes arguments and results; refusals.py does so for refusals
@@ -27,7 +29,9 @@ One workflow:
 
 One worker:
 
-    worker.py      its lease, its claims, and the callers that wait for results
+    worker.py      its lease and its claims
+    service_client.py  starts, signals and cancels workflows; results.py waits for their ends
+    suspension.py  gives up workflows that only wait, unless foreign.py finds a wait outside the journal
     connection.py  sends the commands of all its workflows in batches
     world.py       the clock, threads and other services
     steps.py       the thread pool for steps that block
@@ -36,8 +40,21 @@ One worker:
 """
 
 from .blocking import SyncRun, SyncWorkflow, SyncWorkflows
-from .options import Schedule
+from .blocking_client import SyncWorkflowClient
+from .client import WorkflowClient
+from .options import Retry, Schedule
 from .run import Run
 from .service import Workflow, Workflows
 
-__all__ = ["Run", "Schedule", "SyncRun", "SyncWorkflow", "SyncWorkflows", "Workflow", "Workflows"]
+__all__ = [
+    "Retry",
+    "Run",
+    "Schedule",
+    "SyncRun",
+    "SyncWorkflow",
+    "SyncWorkflowClient",
+    "SyncWorkflows",
+    "Workflow",
+    "WorkflowClient",
+    "Workflows",
+]

@@ -7,9 +7,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from itertools import chain, repeat
-from typing import Any
+from typing import Any, Final
 
 from ..values import from_json, has_model, parameter_types, result_type, signature_of, to_json
+
+NAME_CHARACTERS_MAX: Final = 256
+
+
+def check_name(name: object, what: str) -> None:
+    """Raise ValueError unless the coordinator accepts a name. `what` is its meaning, for the message."""
+    if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARACTERS_MAX and name.isprintable()):
+        raise ValueError(f"{what} must be a string of 1 to {NAME_CHARACTERS_MAX} printable characters")
 
 
 class HasFunction:
@@ -46,6 +54,10 @@ def undo_result_type(undo: Callable[..., Any], of_step: Any) -> Any:
 def decode_result(text: str, annotation: Any) -> Any:
     """Return a stored result. None is possible whatever the annotation says. Raises InvalidValue."""
     return None if text == "null" else from_json(text, annotation)
+
+
+def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
+    """Stands for a workflow function of which only the name is known."""
 
 
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""Executes one step or compensation, and retries it until its outcome is definite."""
+"""Executes one step or compensation, and retries it as its policy allows."""
 
 from __future__ import annotations
 
@@ -17,17 +17,19 @@ from ..redaction import redact
 from ..values import NotStorable
 from .children import CALLER
 from .entries import Entry
-from .refusals import encode_class, text_of
+from .identity import CHILD
+from .refusals import encode_class, failure_fields, text_of
 from .scopes import Operation, Work
 from .signals import Gone, Halted, ResultLost
+from .timeouts import Timeout
 
 if TYPE_CHECKING:
     from .execution import Execution
 
 Result = TypeVar("Result")
 
-BACKOFF_S_MIN: Final = 0.5
-BACKOFF_S_MAX: Final = 60.0
+OVERDUE_MAX: Final = 10
+"""Attempts of one step that have timed out, and are still running in threads. The next waits for one."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -44,6 +46,9 @@ class Attempts:
         self.is_undo = undo is not None
         self.awaited_children = 0
         self.only_waits = work.only_waits
+        self.timeout: Timeout | None = None
+        """That of the current attempt."""
+        self._overdue: set[asyncio.Task[Any]] = set()
         self._work = work
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
@@ -56,6 +61,12 @@ class Attempts:
     def is_working(self) -> bool:
         """Whether the user's code is running, and does more than wait for a child workflow."""
         return not (self.only_waits or self._backoff or self.awaited_children)
+
+    @property
+    def only_awaits_child(self) -> bool:
+        """Whether the step is `child.run`, and waits for the child. It can then be repeated at no cost."""
+        is_plain = self._work.timeout_s is None and self._work.retry.attempts is None
+        return is_plain and self.awaited_children > 0 and self.operation.entry.origin == CHILD
 
     @property
     def has_ended(self) -> bool:
@@ -86,33 +97,52 @@ class Attempts:
 
     async def _run(self) -> Entry | None:
         CALLER.set(self)
-        operation, world, attempts = self.operation, self.execution.world, 0
+        operation, world, limit = self.operation, self.execution.world, self._work.retry.attempts
+        attempts = operation.attempts if limit else 0
+        is_resumed = operation.id in self.execution.replay.recorded
+        if limit and attempts >= limit:
+            lost = RuntimeError("its worker stopped during the last attempt")
+            return self._outcome(world.unix_ms(), attempts, failure_fields(lost))
         while not self._is_stopped:
-            is_unsure, operation.may_have_run = operation.may_have_run, True
             attempts, began = attempts + 1, world.unix_ms()
             try:
-                fields = await self._attempt(is_unsure=is_unsure)
-            except Gone:  # the threads have closed
-                return None
+                if limit and (attempts > 1 or is_resumed):  # the entry `begun` stands for the first
+                    await self.execution.record_attempt(operation, attempts)
+                    if self._is_stopped:
+                        raise Gone
+                is_unsure, operation.may_have_run = operation.may_have_run, True
+                return self._outcome(began, attempts, await self._attempt(is_unsure=is_unsure))
+            except Gone:  # it has not run: the claim is over, or the worker is shutting down
+                if limit:
+                    self.execution.withdraw_attempt(operation, attempts)
+                break
             except Halted:
                 raise
             except Exception as error:
+                if attempts == limit or not self._is_stopped:
+                    self._note_failure(error)
+                if attempts == limit:
+                    return self._outcome(began, attempts, failure_fields(error))
                 if not self._is_stopped:
-                    await self._back_off(error)
-            else:
-                entry = Entry("undone", operation.id, "undo", self._name) if self.is_undo else operation.entry
-                return entry._replace(began=began, ended=world.unix_ms(), attempts=attempts, **fields)
+                    await self._back_off()
         return None
+
+    def _outcome(self, began: int, attempts: int, fields: dict[str, Any]) -> Entry:
+        entry = (
+            Entry("undone", self.operation.id, "undo", self._name) if self.is_undo else self.operation.entry
+        )
+        return entry._replace(began=began, ended=self.execution.world.unix_ms(), attempts=attempts, **fields)
 
     async def _attempt(self, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
         step = f"{self.operation.entry.type} {self._name}"
         try:
-            result = await uncancelled(lambda: self.execution.attempt(self, self._work.action))
+            result = await self._call()
         except (Refused, RolledBack) as error:
             if self.is_undo:
                 raise
-            is_unsure |= self._is_interrupted
+            is_child = self.operation.entry.origin == CHILD  # all attempts have asked the same workflow
+            is_unsure = (is_unsure and not is_child) or self._is_interrupted
             undo = self.operation.entry.undo * is_unsure
             return {
                 "kind": "refused",
@@ -137,8 +167,20 @@ class Attempts:
                 " `tx rollback`"
             ) from None
 
-    async def _back_off(self, error: Exception) -> None:
-        """Log a failed attempt, flag the workflow after too many, and wait."""
+    def _call(self) -> Awaitable[Any]:
+        attempt = uncancelled(lambda: self.execution.attempt(self, self._work.action))
+        if self._work.timeout_s is None:
+            return attempt
+        self.timeout = Timeout(self._work.timeout_s)
+        return self.timeout.run(attempt, self._note_overdue)
+
+    def _note_overdue(self, task: asyncio.Task[Any]) -> None:
+        self._overdue.add(task)
+        task.add_done_callback(self._overdue.discard)
+        self.execution.note_overdue(task, self._name)
+
+    def _note_failure(self, error: Exception) -> None:
+        """Log a failed attempt, and flag the workflow after too many."""
         self._failures += 1
         call = f"{self.operation.id}/{'compensate' if self.is_undo else 'action'}, {self._name}"
         text = f"{type(error).__name__}: {redact(text_of(error))}"
@@ -149,14 +191,19 @@ class Attempts:
         if self._failures == self.execution.attempts_max:
             attention = f"{call}: {self._failures} failures in a row, the last one: {text}"
             self.execution.health.flag(self.operation.id, attention)
+
+    async def _back_off(self) -> None:
+        retry = self._work.retry
         self._backoff = asyncio.Event()
         self.execution.progressed()
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(
-                    backoff_s(self._failures - 1, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
+                    backoff_s(self._failures - 1, first_s=retry.first_s, max_s=retry.max_s)
                 ):
                     await self._backoff.wait()
+            if len(self._overdue) >= OVERDUE_MAX:
+                await asyncio.wait(self._overdue, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._backoff = None
 

@@ -7,10 +7,8 @@ The declarations under TYPE_CHECKING describe the forwarded methods to type chec
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import inspect
-import os
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import Context, copy_context
@@ -22,6 +20,7 @@ from typing import (
     Concatenate,
     Final,
     Generic,
+    NoReturn,
     ParamSpec,
     Self,
     TypeVar,
@@ -31,9 +30,10 @@ from typing import (
 
 from ..acks import Ack
 from ..databases import WrongUse
-from ..loops import start_loop
+from . import background
 from .arguments import HasFunction
 from .branches import Race
+from .options import FOREVER, Retry
 from .run import STEP_IN_STEP, Run
 from .service import Workflow, Workflows
 from .steps import may_wait_for
@@ -53,7 +53,7 @@ Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 THREADS_MAX: Final = 1_000
-"""Concurrent workflows in one worker (`places.py`). Each holds a thread, even while it sleeps."""
+"""Concurrent workflows in one worker (`places.py`). Each holds a thread, until it ends or is suspended."""
 
 
 def _blocking(method: Any, call: Callable[..., Any]) -> Any:
@@ -71,6 +71,11 @@ class SyncRun:
         post(url, payload=None, *, undo="", returns=Any)   call another service
         sleep(seconds)                                     sleep durably, across restarts
         event(name, *, timeout_s=None)                     wait for an event, or raise TimeoutError
+        receive(name, *, timeout_s=None, returns=Any)      wait for the next message
+        lock(*keys)                                        exclude other workflows, and get a fencing token
+        set_progress(value)                                publish how far the workflow is
+        patched(name)                                      whether to take the new path of a change
+        continue_as_new(*args, **kwargs)                   begin again, with an empty journal
         now(), uuid()                                      the time and a random UUID, the same on replay
         id, due, logger                                    its id, its scheduled time, a replay-aware logger
     """
@@ -101,8 +106,30 @@ class SyncRun:
             work: Callable[[Any, *Arguments], Result],
             *arguments: *Arguments,
             undo: Callable[..., object] | None = None,
+            timeout_s: float | None = None,
+            retry: Retry = ...,
+            name: str = "",
         ) -> Result: ...
-        def post(self, url: str, payload: Any = None, *, undo: str = "", returns: Any = Any) -> Any: ...
+        def post(
+            self,
+            url: str,
+            payload: Any = None,
+            *,
+            undo: str = "",
+            returns: Any = Any,
+            timeout_s: float = ...,
+            retry: Retry = ...,
+            name: str = "",
+        ) -> Any: ...
+        @overload
+        def receive(self, name: str, *, timeout_s: float | None = None, returns: type[Result]) -> Result: ...
+        @overload
+        def receive(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
+        def receive(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
+        def lock(self, *keys: str) -> int: ...
+        def set_progress(self, value: Any) -> None: ...
+        def patched(self, name: str) -> bool: ...
+        def continue_as_new(self, *args: Any, **kwargs: Any) -> NoReturn: ...
         def sleep(self, seconds: float) -> None: ...
         def event(self, name: str, *, timeout_s: float | None = None) -> Any: ...
         def now(self) -> datetime: ...
@@ -117,12 +144,15 @@ class SyncRun:
         function: Callable[[*Arguments], Result],
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
+        timeout_s: float | None = None,
+        retry: Retry = FOREVER,
+        name: str = "",
     ) -> Result:
         """Call a function as a step, record its result, and return it.
 
         The step runs at least once: it runs again if the worker crashes before its result is recorded, so
-        make it idempotent. If it raises anything but `Refused`, it is retried with exponential backoff from
-        0.5 to 60 seconds, without limit. There is no timeout.
+        make it idempotent. If it raises anything but `Refused`, or times out, it is retried with exponential
+        backoff. By default there is no timeout, and no limit of attempts.
 
         Args:
             function: The function to call. One defined with `def` runs in a thread. Its name identifies the
@@ -131,6 +161,11 @@ class SyncRun:
             undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
                 keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
                 whether the step took effect. By default there is no compensation.
+            timeout_s: The timeout of each attempt, in seconds. A thread cannot be stopped, so the workflow
+                goes on without it, and only a rollback waits for it.
+            retry: The retry policy, such as `Retry(attempts=3)`. A compensation is always retried until it
+                succeeds.
+            name: Identifies the step on replay instead of its function, which you can then rename or move.
 
         Returns:
             The result after a round trip through JSON, restored by the return annotation of `function`.
@@ -139,9 +174,13 @@ class SyncRun:
         Raises:
             Refused: `function` raised it to say that it did nothing and must not be retried. Unless the
                 workflow catches it, the workflow is rolled back.
+            StepFailed: The last attempt has failed or timed out. The step may have had its effect, so it is
+                compensated too if the workflow is rolled back, as it is unless it catches this.
             TypeError: `function` or `undo` does not accept these arguments.
         """
-        return self._wait(self._run.step(function, *arguments, undo=undo))
+        return self._wait(
+            self._run.step(function, *arguments, undo=undo, timeout_s=timeout_s, retry=retry, name=name)
+        )
 
     def gather(self, *functions: Callable[[SyncRun], Result]) -> tuple[Result, ...]:
         """Run `functions` concurrently, and return their results as a tuple in the same order.
@@ -218,6 +257,9 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     `help(Workflow)` describes in full:
 
         start(gid, *args, **kwargs)            start a workflow without waiting for its result
+        result(gid)                            wait for a workflow that has been started
+        progress(gid)                          return what it has published with `set_progress`
+        send_message(gid, name, value=None)    send it a message; `message_id=` makes that idempotent
         send(gid, event, value=None)           send an event to a workflow
         cancel(gid, reason="")                 roll a workflow back
         schedule(name, when, *args, **kwargs)  start workflows on a `Schedule`
@@ -248,7 +290,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
         """
-        return may_wait_for(_begin(self.workflow.run(gid, *args, **kwargs)))
+        return may_wait_for(background.begin(self.workflow.run(gid, *args, **kwargs)))
 
     def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
@@ -266,7 +308,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
             Unavailable, OutcomeUnknown: The coordinator did not answer. Retry with the same id.
             Exception: Whatever the workflow function itself raises, if it runs in this process.
         """
-        return _result(self.submit(gid, *args, **kwargs))
+        return background.result(self.submit(gid, *args, **kwargs))
 
     if TYPE_CHECKING:
         name: str
@@ -277,12 +319,18 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
         ) -> None: ...
         def unschedule(self, name: str) -> None: ...
         def send(self, gid: str, event: str, value: Any = None) -> Ack: ...
+        def result(self, gid: str) -> Result: ...
+        def progress(self, gid: str, *, returns: Any = Any) -> Any: ...
+        def send_message(
+            self, gid: str, name: str, value: Any = None, *, message_id: str | None = None
+        ) -> Ack: ...
         def cancel(self, gid: str, reason: str = "") -> Ack: ...
     else:
 
         def __getattr__(self, name: str) -> Any:
             def call(method: Any, *args: Any, **kwargs: Any) -> Any:
-                return _result(_begin(getattr(self.workflow, name)(*args, **kwargs)))
+                begun = background.begin(getattr(self.workflow, name)(*args, **kwargs))
+                return background.result(may_wait_for(begun) if name == "result" else begun)
 
             return _blocking(getattr(self._workflow, name), call)
 
@@ -301,15 +349,15 @@ class SyncWorkflows:
     Without `with`, the worker starts at `open` or on first use, and stops when the program exits. While it
     runs, it also resumes the workflows of workers that have died. Under a server that forks, such as
     gunicorn, each process is a separate worker. A worker runs up to 1,000 workflows at a time, each in a
-    thread.
+    thread. Suspended ones do not count.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Configure a worker: `SyncWorkflows(name, urls=None, *, token=None, ...)`, as for `Workflows`.
 
         Args:
-            name: The name of the service. All workers with this name share its workflows, and must define the
-                same functions.
+            name: The name of the service. All workers with this name share its workflows, and each gets only
+                those whose function it defines.
             urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
                 environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
             token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
@@ -324,16 +372,17 @@ class SyncWorkflows:
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
             signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
                 variable QUORUMLOG_SIGNING_SECRET, if it is set.
+            grace_s, running_max, suspend_after_s: As for `Workflows`.
 
         Raises:
-            ValueError: `patience_s` is less than 2, or a secret is malformed.
+            ValueError: `patience_s` is less than 2, another number is out of range, or a secret is malformed.
         """
         self._flows = Workflows(*args, **kwargs)
         """Holds the registered functions, and is never started: each process runs a copy."""
         self._opened: Workflows | None = None
         self._lock, self._closing = Lock(), RLock()
         self._is_closing = False
-        _after_fork(self._forget)
+        background.after_fork(self._forget)
 
     def _forget(self) -> None:
         self._opened, self._lock, self._closing, self._is_closing = None, Lock(), RLock(), False
@@ -345,9 +394,9 @@ class SyncWorkflows:
             self, function: Callable[Concatenate[SyncRun, Parameters], Result], /
         ) -> SyncWorkflow[Parameters, Result]: ...
         @overload
-        def workflow(self, *, at_once: int = 0, per_minute: int = 0) -> _Decorator: ...
+        def workflow(self, *, at_once: int = 0, per_minute: int = 0, suspend: bool = True) -> _Decorator: ...
 
-    def workflow(self, function: Callable[..., Any] | None = None, **limits: int) -> Any:
+    def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:
         """Register a function `def name(run, ...)` as a workflow, and return it as a `SyncWorkflow`.
 
         Use it as `@flows.workflow`, or with limits as `@flows.workflow(at_once=5, per_minute=100)`. The
@@ -360,12 +409,13 @@ class SyncWorkflows:
                 Further ones wait in a queue. The default, 0, means no limit.
             per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
                 means no limit.
+            suspend: False keeps these workflows in their worker, each with its thread, during long waits.
 
         Raises:
             TypeError: The function is a coroutine function or a generator.
-            ValueError: Another workflow has the same name, or a limit is negative.
+            ValueError: Another workflow has the same name, or a limit is out of range.
         """
-        decorate = _Decorator(self, self._flows.workflow(**limits))
+        decorate = _Decorator(self, self._flows.workflow(**options))
         return decorate if function is None else decorate(function)
 
     def open(self) -> Self:
@@ -383,11 +433,11 @@ class SyncWorkflows:
 
         Its workflows get `context`. By default they get an empty one, and not that of the first request.
         """
-        _check_no_loop()
+        background.check_no_loop()
         with self._lock:
             if self._opened is None:
                 opened = self._flows.anew(THREADS_MAX)
-                _result((context or Context()).run(_begin, opened.__aenter__()))
+                background.result((context or Context()).run(background.begin, opened.__aenter__()))
                 self._opened = opened
                 atexit.register(self.close)
             return self._opened
@@ -395,7 +445,7 @@ class SyncWorkflows:
     def close(self) -> None:
         """Stop the worker, and leave its unfinished workflows to other workers or to the next start.
 
-        Running steps get three seconds to finish. Closing it again does nothing.
+        Running steps get `grace_s` to finish. Closing it again does nothing.
         """
         with self._closing:
             if self._opened is None or self._is_closing:  # a signal handler may re-enter this method
@@ -403,7 +453,7 @@ class SyncWorkflows:
             self._is_closing = True
             atexit.unregister(self.close)
             try:
-                _result(_begin(self._opened.__aexit__()))
+                background.result(background.begin(self._opened.__aexit__()))
             finally:
                 # Not earlier, or a step that is still running could start the worker again.
                 self._opened, self._is_closing = None, False
@@ -431,51 +481,3 @@ class _Decorator:
                 " Workflows"
             )
         return SyncWorkflow(self._flows, self._decorate(_as_coroutine(function)))
-
-
-def _after_fork(forget: Callable[[], None]) -> None:
-    """Call `forget` in each forked child, which inherits none of this process's threads."""
-    if hasattr(os, "register_at_fork"):  # not on Windows
-        os.register_at_fork(after_in_child=forget)
-
-
-class _Loop:
-    """The event loop of all blocking workers in this process. Its thread lives as long as the process."""
-
-    def __init__(self) -> None:
-        self._forget()
-        _after_fork(self._forget)
-
-    def _forget(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._lock = Lock()
-
-    def get(self) -> asyncio.AbstractEventLoop:
-        with self._lock:
-            if self._loop is None:
-                self._loop, _ = start_loop("workflows")
-            return self._loop
-
-
-_LOOP: Final = _Loop()
-
-
-def _begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
-    """Schedule a coroutine on the workers' event loop."""
-    return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
-
-
-def _check_no_loop() -> None:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return
-    raise RuntimeError("this would block the event loop: use Workflows, and await its methods")
-
-
-def _result(future: Future[Result]) -> Result:
-    try:
-        return future.result()
-    except BaseException:  # such as Ctrl-C
-        future.cancel()
-        raise

@@ -14,7 +14,7 @@ from .children import CALLER
 from .execution import Execution
 from .refusals import reason_to_roll_back
 from .scopes import Scope
-from .signals import Cancelled, Halted
+from .signals import Cancelled, Continued, Halted
 
 Result = TypeVar("Result")
 
@@ -30,13 +30,17 @@ class Branch:
     is_undo: Final = False
     has_ended: Final = False
 
-    def __init__(self, execution: Execution, scope: Scope, prefix: str = "") -> None:
+    def __init__(
+        self, execution: Execution, scope: Scope, prefix: str = "", parent: Branch | None = None
+    ) -> None:
         self.execution = execution
+        self.is_root = parent is None
         self.scope = scope
         self._prefix = prefix
         self._count = 0
         self._children: Counter[str] = Counter()
         self._task: asyncio.Task[Any] | None = None
+        self._patches: dict[str, bool] = dict(parent._current()[0]._patches) if parent else {}
 
     def peek(self, ahead: int = 1) -> str:
         """Return the id that a later step will have."""
@@ -58,6 +62,21 @@ class Branch:
             self._begin_task(step_id)
         return step_id
 
+    def patched(self, name: str) -> bool:
+        """Return whether this branch takes the new path of a patch. That holds for the rest of it."""
+        branch, _ = self._current()
+        self.execution.has_patches = True
+        if name not in branch._patches:
+            branch._patches[name] = self.execution.replay.was_patched(name, branch._prefix, branch._count + 1)
+        return branch._patches[name]
+
+    @property
+    def patches(self) -> str:
+        """The patches that the next step records."""
+        if not self.execution.has_patches:
+            return ""
+        return " ".join(name for name, is_new in self._current()[0]._patches.items() if is_new)
+
     def note_child(self, gid: str) -> None:
         """Derive the ids of a task that begins by awaiting a child workflow from the child's id.
 
@@ -76,7 +95,7 @@ class Branch:
         return branch, asyncio.current_task() is not branch._task and not self.execution.replay.legacy.has_run
 
     def _begin_task(self, name: str) -> None:
-        own = Branch(self.execution, self.scope, f"{name}-")
+        own = Branch(self.execution, self.scope, f"{name}-", self)
         own._task = asyncio.current_task()
         _OF_TASK.set((self, own))
 
@@ -86,6 +105,9 @@ class Branch:
         CALLER.set(self)
         try:
             result = await function()
+        except Continued:
+            self._check_end("it continues as new")
+            raise
         except Exception as error:
             self._check_end(f"its function raises {type(error).__name__}: {error}")
             raise
@@ -134,7 +156,9 @@ class Fork(Generic[Result]):
         self.finished: asyncio.Queue[int] = asyncio.Queue(len(functions))
         """The indexes of the branches in the order in which they have ended."""
         self.tasks = [
-            execution.spawn(self._run(index, function, Branch(execution, self._scope, f"{branch_id}.")))
+            execution.spawn(
+                self._run(index, function, Branch(execution, self._scope, f"{branch_id}.", parent))
+            )
             for index, (function, branch_id) in enumerate(zip(functions, ids, strict=True))
         ]
 

@@ -1,4 +1,4 @@
-"""A worker's connection to the coordinator. One request carries the commands of all its workflows."""
+"""A process's connection to the coordinator. One request carries the commands for all its workflows."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 import secrets
 from collections import deque
 from collections.abc import Mapping, Sequence
+from contextvars import Context
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable
@@ -119,7 +120,7 @@ class Connection:
     def _add_sender(self) -> None:
         if len(self._senders) < BATCHES_MAX and not self._is_gathering:
             self._is_gathering = True
-            sender = asyncio.create_task(self._send_batches())
+            sender = asyncio.create_task(self._send_batches(), context=Context())
             self._senders.add(sender)
 
     async def _send_batches(self) -> None:

@@ -11,7 +11,7 @@ class Entry(NamedTuple):
 
     kind: str
     id: str = ""
-    """The id of the step, such as 02, or 03.01 in a concurrent branch."""
+    """The id of the step, such as 02, or 03.01 in a concurrent branch. For a message: its number."""
     type: str = ""
     """The type of the step, usually the method of `Run` that asked for it."""
     name: str = ""
@@ -26,9 +26,10 @@ class Entry(NamedTuple):
     """A result or an event as JSON, or the reason for a refusal or a rollback. In the beginning of a task's
     first step: a digest of the arguments."""
     error: str = ""
-    """The class and attributes of a refusal, if it is a subclass of `Refused` (`refusals.py`)."""
+    """The class and attributes of a refusal, if it is a subclass of `Refused`, or the class of the error
+    with which a step has failed (`refusals.py`)."""
     unsure: int = 0
-    """1 if the step was refused, but an earlier attempt may have had an effect."""
+    """1 if the step did not succeed, but an attempt may have had an effect."""
     timer: str = ""
     """For a wait with a timeout: the id of its timer."""
     after_ms: int = 0
@@ -39,6 +40,8 @@ class Entry(NamedTuple):
     """For operators, like `ended` and `attempts`: when the last attempt began, in Unix time."""
     ended: int = 0
     attempts: int = 0
+    patches: str = ""
+    """The names for which `Run.patched` was true in the step's branch, separated by spaces."""
 
     def to_json(self) -> dict[str, Any]:
         return {"id": self.id} | {
@@ -52,5 +55,6 @@ class Entry(NamedTuple):
 
 _FIELDS: Final = frozenset(Entry._fields)
 
-ASKED_KINDS: Final = frozenset(("begun", "done", "refused", "timer", "wait"))
+OUTCOME_KINDS: Final = frozenset(("done", "refused", "failed"))
+ASKED_KINDS: Final = OUTCOME_KINDS | {"begun", "timer", "wait", "lock"}
 """The kinds that record that the function has asked for a step."""

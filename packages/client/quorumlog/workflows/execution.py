@@ -3,8 +3,10 @@
 the function                       then
 ---------------------------------  -------------------------------------------------------------------
 returns                            the workflow has succeeded, unless a cancel came first
-raises Refused, or is cancelled    running steps end, children are cancelled, steps are compensated in
-                                   reverse order, and it has failed
+raises Refused or StepFailed,      running steps end, children are cancelled, steps are compensated in
+or is cancelled                    reverse order, and it has failed
+continues as new                   running steps end, and any worker begins it again, with a new journal
+only waits, for long               it is suspended (`suspension.py`), and replayed when the wait is over
 raises anything else, or diverges  it halts, and waits for a worker with other code or for an operator
 """
 
@@ -12,9 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, NoReturn, TypeVar
@@ -29,7 +32,7 @@ from .journal import Ended, Journal
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
 from .scopes import Operation, Work
-from .signals import Cancelled, Gone, Halted, ResultLost
+from .signals import Cancelled, Continued, Gone, Halted, ResultLost
 from .world import World
 
 Result = TypeVar("Result")
@@ -38,10 +41,17 @@ DATA_BYTES_MAX: Final = 400_000
 """The limit of one result. The coordinator accepts requests of 1 MiB, and escaping may double it."""
 ALL_DATA_BYTES_MAX: Final = 6 << 20
 STEPS_MAX: Final = 10_000
+AWAITED_MAX: Final = 1_000
+"""A workflow that waits for more children is not suspended."""
 STALL_S: Final = 10.0
 """A replay that waits this long for its function needs attention. It goes on waiting."""
 UNWIND_S: Final = 5.0
 """How long a cancelled function has to end, before its steps are compensated all the same."""
+
+_OVERDUE: Final = (
+    "its rollback waits for the step {name}, which has timed out but is still running. A thread cannot be"
+    " stopped: end what it waits for, or restart the worker"
+)
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -72,7 +82,18 @@ class Execution:
         """The tasks of the function and of its branches."""
         self.awaited_children = 0
         """How many workflows its function is waiting for outside steps."""
-        self._is_open = self._is_leaving = self._has_begun = False
+        self.awaited: Counter[str] = Counter()
+        """The children that it is waiting for, also in steps. "" stands for any other workflow."""
+        self.overdue: dict[asyncio.Task[Any], str] = {}
+        """The attempts that have timed out but not ended, each with the name of its step."""
+        self.lock: tuple[frozenset[str], int] | None = None
+        """The keys that the function has asked to lock, and its fencing token once it has them."""
+        self.has_patches = False
+        self.may_suspend = True
+        self.is_suspending = False
+        """Whether it has asked to be suspended, and that has not been declined."""
+        self.on_progress: Callable[[Execution], None] = lambda _: None
+        self._is_open = self._is_leaving = self._has_begun = self._has_ended = False
         self._halted: Exception | None = None
         self._children: dict[str, bool] = {}
         """The workflows that it has waited for, and whether the journal has each."""
@@ -91,8 +112,28 @@ class Execution:
     @property
     def is_busy(self) -> bool:
         """Whether a step or a write is in flight, which a graceful shutdown waits for."""
-        return any(each.is_working for each in self.running.values()) or not (
-            self.journal.is_idle or self.journal.is_closed
+        is_writing = not (self.journal.is_idle or self.journal.is_closed)
+        return is_writing or bool(self.overdue) or any(each.is_working for each in self.running.values())
+
+    @property
+    def steps(self) -> list[asyncio.Task[Any]]:
+        """The tasks that execute its steps, also those that have timed out."""
+        return [*(each.task for each in self.running.values()), *self.overdue]
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether its function has begun, and only waits: for a timer, a message, a child or a backoff."""
+        return self._has_begun and self._only_waits()
+
+    @property
+    def can_suspend(self) -> bool:
+        """Whether a replay would bring a waiting workflow to where it is, as far as the engine can tell."""
+        if not self.may_suspend or self._is_leaving or self.replay.is_paused or self.replay.rollback:
+            return False
+        if self.overdue or self.health.is_flagged or "" in self.awaited or len(self.awaited) > AWAITED_MAX:
+            return False
+        return self.journal.is_idle and all(
+            each.only_waits or each.only_awaits_child for each in self.running.values()
         )
 
     # --- the life of an execution ---------------------------------------------------------------------------
@@ -147,12 +188,14 @@ class Execution:
         if replay.is_replaying:
             self._check_for_stall(-1)
         await self._until(lambda: task.done() or replay.rollback is not None)
-        replay.is_paused = True
+        self._has_ended = replay.is_paused = True
         await self._until(lambda: replay.is_caught_up)
         if replay.rollback is not None:
             reason = replay.rollback.data
         elif error := (RuntimeError("its task was cancelled") if task.cancelled() else task.exception()):
-            reason_or_none = reason_to_roll_back(error)
+            reason_or_none = (
+                await self._continue(error) if isinstance(error, Continued) else reason_to_roll_back(error)
+            )
             if reason_or_none is None:
                 raise error if isinstance(error, Exception) else RuntimeError(f"it has raised {error!r}")
             reason = reason_or_none
@@ -170,6 +213,26 @@ class Execution:
         await self._until(lambda: False)
         raise AssertionError
 
+    async def _continue(self, request: Continued) -> str:
+        """Begin a new journal. Raises Gone once that is stored, and returns "" if a cancel came first."""
+        replay = self.replay
+        self._stop_steps(interrupt=False)  # the losers of a race
+        await self._until(
+            lambda: (
+                replay.rollback is not None
+                or (not self.running and self.journal.is_idle and replay.is_caught_up)
+            )
+        )
+        if replay.rollback is None:
+            self.journal.continue_as_new(request.arguments, replay.inbox)
+            await self._until(lambda: replay.rollback is not None)
+        return ""
+
+    def suspend(self) -> None:
+        """Ask to give up a workflow that only waits. No step starts until the coordinator has answered."""
+        self.is_suspending = self.replay.is_paused = True
+        self.journal.suspend([*self.awaited])
+
     async def _halt(self, error: Exception) -> NoReturn:
         """Give the workflow up, after its running steps have ended. Raises what its callers get."""
         self._halted = error
@@ -182,7 +245,7 @@ class Execution:
         self._stop_steps(interrupt=True)
         self.journal.flag(text)
         with suppress(Gone):
-            await self._until(lambda: not self.running, unless_halted=False)
+            await self._until(lambda: not (self.running or self.overdue), unless_halted=False)
             self.journal.flag(text)
             self.journal.release("everywhere" if isinstance(error, ResultLost) else "here")
             await self._until(lambda: False, unless_halted=False)
@@ -195,6 +258,9 @@ class Execution:
         self._is_leaving = True
         if self._is_open:
             self.replay.is_paused = True
+            for each in self.replay.operations.values():
+                if not (each.may_have_run or each.result.done() or each.id in self.replay.recorded):
+                    self.withdraw_attempt(each, 1)
         self._stop_steps(interrupt=False)
 
     def abandon(self) -> None:
@@ -231,7 +297,8 @@ class Execution:
         """Store the decision to roll back, and wait until no step runs and the function has ended."""
         replay = self.replay
         if replay.rollback is None:
-            if not (self.running or self._children or not self.journal.is_idle or self._compensations()):
+            is_busy = self.running or self.overdue or self._children or not self.journal.is_idle
+            if not (is_busy or self._compensations()):
                 return
             replay.record_closures()
             self.journal.append(Entry("rollback", data=reason))
@@ -245,6 +312,17 @@ class Execution:
             async with asyncio.timeout(UNWIND_S):
                 await self._until(lambda: not self.tasks)
         self._stop_function()
+        await self._wait_for_overdue()
+
+    async def _wait_for_overdue(self) -> None:
+        """Wait for the threads of attempts that have timed out. They could overtake their compensation."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STALL_S):
+                await self._until(lambda: not self.overdue)
+        if self.overdue:
+            self.health.flag("overdue", _OVERDUE.format(name=next(iter(self.overdue.values()))))
+            await self._until(lambda: not self.overdue)
+            self.health.flag("overdue", "")
 
     def _compensations(self) -> list[tuple[Operation, str, bool]]:
         """Return the steps to compensate, in order, each with its result and whether it has succeeded.
@@ -336,6 +414,38 @@ class Execution:
             self.journal.append(Entry("child", name=gid))
         await self._until(lambda: self._children[gid], unless_halted=False)
 
+    @contextmanager
+    def awaiting(self, child: str) -> Iterator[None]:
+        self.awaited[child] += 1
+        try:
+            yield
+        finally:
+            self.awaited[child] -= 1
+            if not self.awaited[child]:
+                del self.awaited[child]
+
+    async def record_attempt(self, operation: Operation, number: int) -> None:
+        """Store that another attempt of a step begins. Raises Gone."""
+        self.append(Entry("attempt", operation.id, attempts=number))
+        await self._until(lambda: operation.attempts == number, unless_halted=False)
+
+    def withdraw_attempt(self, operation: Operation, number: int) -> None:
+        """Store that a recorded attempt is not made after all, so that it does not count against a limit."""
+        if operation.work is not None and operation.work.retry.attempts is not None:
+            self.append(Entry("attempt", operation.id, attempts=number - 1))
+
+    def note_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
+        """Keep an attempt that has timed out, until it has ended."""
+
+        def forget(_: object) -> None:
+            del self.overdue[attempt]
+            if not attempt.cancelled():
+                attempt.exception()  # its step has counted it as failed already
+            self.progressed()
+
+        self.overdue[attempt] = name
+        attempt.add_done_callback(forget)
+
     def encode(self, value: Any, what: str, annotation: Any) -> str:
         """Return a result as JSON. Raises Halted if that would change it, or if it is too large."""
         try:
@@ -379,6 +489,9 @@ class Execution:
         self._children |= {entry.name: True for entry in entries if entry.kind == "child"}
         if any(entry.kind in ("cancel", "retry") for entry in entries):
             self.health.note_cleared()
+        if self.is_suspending and not self.is_over:  # the coordinator has declined
+            self.is_suspending, self.replay.is_paused = False, self._is_leaving or self._has_ended
+            self.replay.schedule()
         if entries and not self.is_over:
             self.replay.receive(entries)
         else:
@@ -417,6 +530,7 @@ class Execution:
                 waiter.set_result(None)
         if self._is_open and not self.is_over:
             self.health.watch(self._only_waits, self._has_steps)
+            self.on_progress(self)
 
     def _only_waits(self) -> bool:
         """Return whether it only waits: for a slot, a timer, an event, a child or the end of a backoff."""

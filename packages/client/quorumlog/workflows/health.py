@@ -25,6 +25,10 @@ class Health:
         self._is_in_doubt = expiries > 0
         self._check: asyncio.TimerHandle | None = None
 
+    @property
+    def is_flagged(self) -> bool:
+        return bool(self._reasons)
+
     def flag(self, cause: str, attention: str) -> None:
         """Set the reason that belongs to a cause, such as a step's id. "" clears it."""
         if attention:

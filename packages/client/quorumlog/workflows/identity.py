@@ -14,6 +14,10 @@ from ..values import NotStorable, to_json
 from .arguments import workflow_of
 from .entries import Entry
 
+NAMED: Final = "named"
+"""The origin of a step that was given a name. Only that identifies it."""
+CHILD: Final = "workflow"
+"""The origin of a method of another workflow."""
 _LAMBDA: Final = "lambda:"
 
 
@@ -26,7 +30,7 @@ def identify(function: Callable[..., Any]) -> tuple[str, str]:
         function = function.func
     name = getattr(function, "__name__", None) or type(function).__name__
     if workflow := workflow_of(function):
-        return f"{workflow.function.__name__}.{name}", "workflow"
+        return f"{workflow.function.__name__}.{name}", CHILD
     if name == "<lambda>":
         return name, _LAMBDA + " ".join(function.__code__.co_names)
     if inspect.ismethod(function):
@@ -50,16 +54,16 @@ def is_same_step(recorded: Entry, asked: Entry) -> bool:
 
 def _is_same_function(recorded: str, asked: str) -> bool:
     """A function may move to another module or class. It is another one only if the old one still exists."""
-    if recorded == asked:
+    if recorded == asked or NAMED in (recorded, asked):
         return True
     if recorded.startswith(_LAMBDA):
         before, now = ({*origin.removeprefix(_LAMBDA).split()} for origin in (recorded, asked))
         return before <= now or now <= before
-    found = _look_up(recorded)
-    return found is None or found is _look_up(asked)
+    found = look_up(recorded)
+    return found is None or found is look_up(asked)
 
 
-def _look_up(origin: str) -> object:
+def look_up(origin: str) -> object:
     """Return the function or class at an origin, if its module is loaded. This imports nothing."""
     module, _, path = origin.partition(":")
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))

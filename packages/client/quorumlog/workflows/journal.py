@@ -7,6 +7,8 @@ import json
 import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
+from contextvars import Context
+from math import inf
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from ..backoff import backoff_s
@@ -14,6 +16,7 @@ from ..errors import TransactionError
 from . import legacy
 from .connection import Answer, Connection
 from .entries import Entry
+from .inbox import Inbox
 from .legacy import Legacy
 from .signals import Gone, Halted
 
@@ -82,6 +85,16 @@ class Journal:
         """Whether everything has been stored, and has come back."""
         return not (self._is_sending or self._entries or self._fields)
 
+    @property
+    def seen(self) -> int:
+        """How many entries have come from the coordinator."""
+        return self._seen
+
+    @property
+    def timer_s(self) -> float:
+        """The time until the next timer is due, or must be checked."""
+        return self._timer.when() - asyncio.get_running_loop().time() if self._timer else inf
+
     async def open(self) -> tuple[Legacy, list[Entry]]:
         """Return all that the journal has. From then on, the reader gets the new entries. Raises Gone."""
         answer = self._claimed
@@ -129,6 +142,25 @@ class Journal:
         """The coordinator ignores a success after a cancel. Then `ended` stays None."""
         self._send(status=status, data=text)
 
+    def set_progress(self, data: str) -> None:
+        self._send(progress=data)
+
+    def suspend(self, children: Sequence[str]) -> None:
+        """Give the workflow up until it has a new entry, or one of `children` has ended.
+
+        The coordinator declines if the journal has grown. Then the journal stays open.
+        """
+        self._send(suspend=children)
+
+    def continue_as_new(self, arguments: str, inbox: Inbox) -> None:
+        """Drop the entries so far, except what the inbox has left, and give the workflow up for its next run.
+
+        The coordinator declines after a cancel. Then the journal stays open.
+        """
+        self._entries += inbox.remaining()
+        dropped = {"entries": self._seen, "messages": inbox.received, "bytes": inbox.received_bytes}
+        self._send(restart=dropped, data=arguments)
+
     def release(self, where: Literal["here", "everywhere"]) -> None:
         """Give the workflow up, since this worker or every worker is unable to resume it."""
         self._send(halt=where)
@@ -167,7 +199,8 @@ class Journal:
         elif answer["is"] == "error" and answer["status"] not in (404, 410) and "halt" not in command:
             self._number -= "number" in command
             self._entries.clear()
-            self._fields.pop("status", None)
+            for name in ("status", "restart"):
+                self._fields.pop(name, None)
             self._reader.halt(Halted(f"the coordinator has refused a request: {answer['error']}"))
         else:
             self.ended = Ended.of(answer) if answer["is"] == "ended" else None
@@ -210,9 +243,10 @@ class Journal:
     def _set_timer(self, answer: Answer) -> None:
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
         if "timer_ms" in answer:
             delay_s = min((answer["timer_ms"] + 1) / 1000, TIMER_S_MAX)
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self.refresh)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self.refresh, context=Context())
 
 
 def _size_of(entry: Entry) -> int:

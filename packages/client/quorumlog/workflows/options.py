@@ -1,8 +1,11 @@
-"""When and how often workflows may start."""
+"""The options of workflows and steps: limits, retry policies and schedules."""
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final, Literal, NamedTuple
 
 
 class Limits(NamedTuple):
@@ -10,6 +13,43 @@ class Limits(NamedTuple):
 
     at_once: int = 0
     per_minute: int = 0
+
+
+class Definition(NamedTuple):
+    """A workflow function, as a worker has registered it."""
+
+    function: Callable[..., Awaitable[Any]]
+    limits: Limits = Limits()
+    may_suspend: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Retry:
+    """The retry policy of a step: how often it is attempted, and the exponential backoff in between.
+
+    Attributes:
+        attempts: The most attempts, the first included. After the last one, the step raises `StepFailed`. An
+            attempt during which the worker dies counts too, so 1 means at most once. The default, None,
+            retries until the step succeeds or is refused.
+        first_s: The backoff after the first failure, in seconds. It doubles each time, and has jitter.
+        max_s: The longest backoff.
+
+    Raises:
+        ValueError: A value is out of range.
+    """
+
+    attempts: int | None = None
+    first_s: float = 0.5
+    max_s: float = 60.0
+
+    def __post_init__(self) -> None:
+        if self.attempts is not None and self.attempts not in range(1, 1_001):
+            raise ValueError("attempts must be from 1 to 1,000, or None for no limit")
+        if not (0 <= self.first_s < inf and 0 <= self.max_s < inf):
+            raise ValueError("first_s and max_s must be numbers of seconds, and not negative")
+
+
+FOREVER: Final = Retry()
 
 
 class Schedule(NamedTuple):

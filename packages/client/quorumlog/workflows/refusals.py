@@ -1,4 +1,4 @@
-"""Records a step's refusal, and raises it again from the journal, as the same subclass of `Refused`."""
+"""Records why a step was refused or has failed, and restores the exception from the journal."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from ..errors import Refused, RolledBack
+from ..errors import Refused, RolledBack, StepFailed
 from ..redaction import redact
 from ..values import NotStorable, to_json
 from .entries import Entry
+from .identity import look_up
 from .signals import Cancelled, Halted
 
 TEXT_CHARACTERS_MAX: Final = 10_000
@@ -37,7 +38,7 @@ def reason_to_roll_back(error: BaseException) -> str | None:
     if isinstance(error, BaseExceptionGroup):
         reasons = [reason_to_roll_back(each) for each in error.exceptions]
         return None if None in reasons else next(filter(None, reasons), "")
-    return text_of(error) if isinstance(error, Refused | RolledBack | Cancelled) else None
+    return text_of(error) if isinstance(error, Refused | StepFailed | RolledBack | Cancelled) else None
 
 
 def encode_class(error: Exception) -> str:
@@ -75,6 +76,36 @@ def decode_refusal(entry: Entry) -> Refused:
     error.args = tuple(fields.pop("args", [entry.data]))
     vars(error).update(fields)
     return error
+
+
+def failure_fields(error: Exception) -> dict[str, Any]:
+    """Return the fields of the entry for a step whose last attempt has ended with `error`."""
+    kind = type(error)
+    return {
+        "kind": "failed",
+        "data": redact(text_of(error)),
+        "error": f"{kind.__module__}:{kind.__qualname__}",
+        "unsure": 1,
+    }
+
+
+def decode_failure(entry: Entry) -> StepFailed:
+    """Return the exception of a step that has failed."""
+    name = entry.error.partition(":")[2].rpartition(".")[2]
+    failure = StepFailed(entry.name, entry.attempts, f"{name}: {entry.data}" if entry.data else name)
+    failure.__cause__ = _restore(look_up(entry.error), entry.data) or Exception(failure.cause)
+    return failure
+
+
+def _restore(kind: object, text: str) -> Exception | None:
+    """Return an exception of this class with only its message; None if it needs its attributes."""
+    if isinstance(kind, type) and issubclass(kind, Exception):
+        with suppress(Exception):
+            error = kind.__new__(kind)
+            error.args = (text,)
+            str(error)
+            return error
+    return None
 
 
 def _find(module: str, name: str) -> type[Refused] | None:

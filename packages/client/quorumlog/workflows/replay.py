@@ -15,13 +15,15 @@ comes back. So what the function does depends on the journal alone.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
-from .entries import ASKED_KINDS, Entry
+from .entries import ASKED_KINDS, OUTCOME_KINDS, Entry
 from .identity import describe, is_same_step
+from .inbox import Inbox
 from .legacy import Frontier, Legacy
 from .scopes import Operation, Scope
 from .signals import Halted
@@ -72,10 +74,10 @@ class Replay:
         self._offset, self._recorded_length = len(legacy.entries), len(self._unread)
         self._is_scheduled = False
         self._ready: list[Operation] = []
-        self._events: dict[str, tuple[int, str]] = {}
+        self.inbox = Inbox()
         self._fired: dict[str, int] = {}
         self._waits: dict[str, Operation] = {}
-        """The waits for events whose entry has been handed over."""
+        """The waits for events and messages whose entry has been handed over."""
         self._closing: dict[str, Scope] = {}
         """The scopes that the function has closed, in this run."""
         self._to_close: list[Scope] = []
@@ -90,6 +92,7 @@ class Replay:
         self.recorded: dict[str, Entry] = {}
         """The first entry of each step that the journal had at the claim."""
         self._has_result: set[str] = set()
+        self._attempts: dict[str, int] = {}
         self._recorded_branches: dict[str, Entry] = {}
         self._closures: dict[str, Entry] = {}
         self._asked_at: defaultdict[int, list[Entry]] = defaultdict(list)
@@ -107,7 +110,9 @@ class Replay:
             elif entry.kind == "closed":
                 self._closures[entry.id] = entry
                 self._asked_at[gate].append(entry)
-            if entry.kind in ("done", "refused") or (
+            if entry.kind in ("begun", "attempt"):
+                self._attempts[entry.id] = entry.attempts if entry.kind == "attempt" else 1
+            if entry.kind in OUTCOME_KINDS or (
                 is_legacy and (entry.kind == "fired" or entry.type == "timer")
             ):
                 self._has_result.add(entry.id)
@@ -167,6 +172,7 @@ class Replay:
         operation.may_have_run = (
             self._frontier.may_have_run(operation.id) if recorded is None else recorded.kind == "begun"
         )
+        operation.attempts = self._attempts.get(operation.id, 0)
         self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
         if operation.scope.is_closed:
             self._cancel(operation)
@@ -194,6 +200,16 @@ class Replay:
             return False
         self._deferred[task] = operation
         return True
+
+    def was_patched(self, name: str, prefix: str, number: int) -> bool:
+        """Return whether a branch takes the new path of a patch, given the id of its next step.
+
+        It does unless it has been further, and the first entry from there on was written without the patch.
+        """
+        for entry in self.recorded.values():
+            if entry.id.startswith(prefix) and _first_number(entry.id.removeprefix(prefix)) >= number:
+                return name in entry.patches.split()
+        return not self._frontier.may_have_run(f"{prefix}{number:02}")
 
     def check_unused(self, step_id: str, instead: str, *, may_be_a_branch: bool = False) -> None:
         """Raise Halted if the journal has a step with this id, although the function does something else."""
@@ -288,14 +304,12 @@ class Replay:
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:
-        """A step with a compensation, or after a closure, runs only once the journal has its beginning."""
+        """Some steps, and any after a closure, run only once the journal has their beginning."""
         if operation.result.done():
             return
         if self._to_record:
             self.record_closures()
-        needs_entry = (
-            operation.work is None or operation.work.undo is not None or self._closures_in_flight > 0
-        )
+        needs_entry = operation.work is None or operation.work.needs_record or self._closures_in_flight > 0
         if needs_entry and not operation.is_begun:
             self._effects.append(operation.entry)
         elif not operation.is_running:
@@ -307,13 +321,15 @@ class Replay:
     def _hand_over(self, entry: Entry) -> None:
         position, self.position = self.position, self.position + 1
         is_new = position >= self._recorded_length
-        if position >= self._offset and entry.kind in ("done", "refused", "fired", "wait"):
+        if position >= self._offset and entry.kind in ("done", "refused", "failed", "fired", "wait"):
             self._frontier.note(entry.id)
         match entry.kind:
             case "begun":
                 self.operations[entry.id].is_begun = True
                 self._ready.append(self.operations[entry.id])
-            case "done" | "refused":
+            case "attempt" if is_new:
+                self.operations[entry.id].attempts = entry.attempts
+            case "done" | "refused" | "failed":
                 self.outcomes[entry.id] = position, entry
                 self.operations[entry.id].is_running = False
                 self._resolve(self.operations[entry.id], entry)
@@ -321,9 +337,11 @@ class Replay:
                 self._resolve(self.operations[entry.id], entry)
             case "wait":
                 self._waits[entry.id] = self.operations[entry.id]
-            case "event":
-                self._events.setdefault(entry.name, (position, entry.data))
-            case "fired":
+            case "event" | "message":
+                self.inbox.add(position, entry)
+            case "granted":
+                self._resolve(self.operations[entry.id], entry)
+            case "fired" if entry.id in self.operations:  # or it is from before `continue_as_new`
                 self._fired.setdefault(entry.id, position)
                 self._resolve(self.operations[entry.id], entry)
             case "closed":
@@ -333,16 +351,16 @@ class Replay:
                 self._close(self.root)
             case "retry" if is_new:
                 self._effects.retry_now()
-        if entry.kind in ("wait", "event", "fired"):
+        if entry.kind in ("wait", "event", "message", "fired"):
             self._end_waits()
 
     def _end_waits(self) -> None:
-        """A wait ends with its event or with its timer, whichever is first in the journal."""
+        """A wait ends with its event or message, or with its timer: whichever is first in the journal."""
         for wait in [*self._waits.values()]:
-            name, timer = wait.entry.name, wait.entry.timer
-            event, fired = self._events.get(name), self._fired.get(timer)
-            if event is not None and (fired is None or event[0] < fired):
-                self._resolve(wait, Entry("done", data=f"[{event[1]}]"))
+            timer, fired = wait.entry.timer, self._fired.get(wait.entry.timer)
+            data = None if wait.result.done() else self.inbox.take(wait.entry, before=fired)
+            if data is not None:
+                self._resolve(wait, Entry("done", data=f"[{data}]"))
                 if timer and fired is None:
                     self._effects.drop_timers([timer])
             elif fired is not None:
@@ -379,6 +397,12 @@ class Replay:
         if not (operation.result.done() or was_abandoned):
             operation.result.set_result(entry)
             self.schedule()
+
+
+def _first_number(step_id: str) -> int:
+    """Return 3 for 03, 03.01 and 03-01; 0 for an id that is derived from a child's (`Branch.note_child`)."""
+    found = re.match(r"\d{2,6}(?=$|[.-])", step_id)
+    return int(found[0]) if found else 0
 
 
 def _branches_of(step_id: str) -> Iterator[str]:

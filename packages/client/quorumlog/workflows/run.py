@@ -5,33 +5,35 @@ from __future__ import annotations
 import json
 import logging
 import math
+import re
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, MutableMapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, TypeVar, TypeVarTuple, overload
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar, TypeVarTuple, overload
 from urllib.parse import urlsplit
 
 from ..answers import verdict
 from ..barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
 from ..databases import Source, WrongUse, check_source, use
 from ..errors import Refused
-from ..http import split_url
+from ..http import NO_ANSWER_IN_TIME, split_url
 from ..nodes import content_of, message_of
 from ..redaction import redact, redact_url, secrets_of
 from ..transactions import to_payload
-from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
-from .arguments import decode_result, step_result_type, undo_result_type
+from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of, to_json
+from .arguments import check_name, decode_result, encode_arguments, step_result_type, undo_result_type
 from .attempts import Attempts
 from .branches import Branch, Fork, Race
 from .children import CALLER
 from .entries import Entry
-from .execution import Execution
-from .identity import digest_of, identify
+from .execution import DATA_BYTES_MAX, Execution
+from .identity import NAMED, digest_of, identify
+from .options import FOREVER, Retry
 from .places import transaction
-from .refusals import decode_refusal
+from .refusals import decode_failure, decode_refusal
 from .scopes import Operation, Work
-from .signals import Halted
+from .signals import Continued, Halted
 from .snapshots import snapshot
 
 logger = logging.getLogger("quorumlog.workflows")
@@ -41,7 +43,9 @@ Second = TypeVar("Second")
 Third = TypeVar("Third")
 Arguments = TypeVarTuple("Arguments")
 
-EVENT_NAME_CHARACTERS_MAX: Final = 256
+POST_TIMEOUT_S: Final = 8.0
+LOCK_KEYS_MAX: Final = 100
+PROGRESS_BYTES_MAX: Final = 65_536
 _SECONDS_MAX: Final = 1_000 * 365 * 86_400
 STEP_IN_STEP: Final = (
     "a step must not execute steps, since a replay would skip them. Call that function directly, as in"
@@ -87,6 +91,9 @@ class Run:
         function: Callable[[*Arguments], Awaitable[Result]],
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
+        timeout_s: float | None = None,
+        retry: Retry = FOREVER,
+        name: str = "",
     ) -> Result: ...
     @overload
     async def step(
@@ -94,15 +101,24 @@ class Run:
         function: Callable[[*Arguments], Result],
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
+        timeout_s: float | None = None,
+        retry: Retry = FOREVER,
+        name: str = "",
     ) -> Result: ...
     async def step(
-        self, function: Callable[..., Any], *arguments: *Arguments, undo: Callable[..., object] | None = None
+        self,
+        function: Callable[..., Any],
+        *arguments: *Arguments,
+        undo: Callable[..., object] | None = None,
+        timeout_s: float | None = None,
+        retry: Retry = FOREVER,
+        name: str = "",
     ) -> Any:
         """Call a function as a step, record its result, and return it.
 
         The step runs at least once: it runs again if the worker crashes before its result is recorded, so
-        make it idempotent. If it raises anything but `Refused`, it is retried with exponential backoff from
-        0.5 to 60 seconds, without limit. There is no timeout.
+        make it idempotent. If it raises anything but `Refused`, or times out, it is retried with exponential
+        backoff. By default there is no timeout, and no limit of attempts.
 
         Args:
             function: The function to call. One defined with `def` runs in a thread. Its name identifies the
@@ -111,6 +127,11 @@ class Run:
             undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
                 keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
                 whether the step took effect. By default there is no compensation.
+            timeout_s: The timeout of each attempt, in seconds. An async function is cancelled then. A thread
+                cannot be stopped, so the workflow goes on without it, and only a rollback waits for it.
+            retry: The retry policy, such as `Retry(attempts=3)`. A compensation is always retried until it
+                succeeds.
+            name: Identifies the step on replay instead of its function, which you can then rename or move.
 
         Returns:
             The result after a round trip through JSON, restored by the return annotation of `function`.
@@ -119,13 +140,16 @@ class Run:
         Raises:
             Refused: `function` raised it to say that it did nothing and must not be retried. Unless the
                 workflow catches it, the workflow is rolled back.
+            StepFailed: The last attempt has failed or timed out. The step may have had its effect, so it is
+                compensated too if the workflow is rolled back, as it is unless it catches this.
             TypeError: `function` or `undo` does not accept these arguments.
         """
         _check_call(function, arguments)
         if undo is not None:
             _check_call(undo, arguments, is_undo=True)
         call = self._execution.world.call
-        return await self._call("step", function, arguments, undo, lambda bound, *_: call(bound))
+        options = _Options.checked(timeout_s, retry, name)
+        return await self._call("step", function, arguments, undo, options, lambda bound, *_: call(bound))
 
     @overload
     async def transaction(
@@ -134,6 +158,9 @@ class Run:
         work: Callable[[Any, *Arguments], Awaitable[Result]],
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
+        timeout_s: float | None = None,
+        retry: Retry = FOREVER,
+        name: str = "",
     ) -> Result: ...
     @overload
     async def transaction(
@@ -142,6 +169,9 @@ class Run:
         work: Callable[[Any, *Arguments], Result],
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
+        timeout_s: float | None = None,
+        retry: Retry = FOREVER,
+        name: str = "",
     ) -> Result: ...
     async def transaction(
         self,
@@ -149,6 +179,9 @@ class Run:
         work: Callable[..., Any],
         *arguments: *Arguments,
         undo: Callable[..., object] | None = None,
+        timeout_s: float | None = None,
+        retry: Retry = FOREVER,
+        name: str = "",
     ) -> Any:
         """Run `work` in a transaction of your own database as a step, exactly once, and return its result.
 
@@ -165,18 +198,22 @@ class Run:
             undo: The compensation, which is called in the same way and exactly once if the workflow is rolled
                 back after `work` committed. If it has a keyword-only parameter `result`, it also gets the
                 result, or None if that was not recorded. By default there is no compensation.
+            timeout_s, retry, name: As for `step`.
 
         Raises:
             Refused: `work` raised it, and its changes were rolled back. Unless the workflow catches it, the
                 workflow is rolled back.
+            StepFailed: The last attempt has failed or timed out, as for `step`.
             TypeError: `connect` is not a database, or `work` or `undo` does not accept these arguments.
         """
         check_source(connect)
         _check_call(work, (None, *arguments))
         if undo is not None:
             _check_call(undo, (None, *arguments), is_undo=True)
-
-        return await self._call("transaction", work, arguments, undo, partial(self._transact, connect))
+        options = _Options.checked(timeout_s, retry, name)
+        return await self._call(
+            "transaction", work, arguments, undo, options, partial(self._transact, connect)
+        )
 
     async def _call(
         self,
@@ -184,6 +221,7 @@ class Run:
         function: Callable[..., Any],
         arguments: Sequence[Any],
         undo: Callable[..., Any] | None,
+        options: _Options,
         call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
     ) -> Any:
         """Execute a function as a step. `call(function, barrier, returns)` invokes it or its compensation."""
@@ -205,8 +243,10 @@ class Run:
             barrier = partial(Barrier, self.id, KIND, step_id, "compensate", action_done=is_done)
             return call(bind(undo, *kept, **named), barrier, UNKNOWN)
 
-        entry = Entry("begun", step_id, kind, *identify(function), undo=identify(undo)[0] if undo else "")
-        return await self._step(entry, Work(act, returns, undo and partial(compensate, undo)), arguments)
+        identity = (options.name, NAMED) if options.name else identify(function)
+        entry = Entry("begun", step_id, kind, *identity, undo=identify(undo)[0] if undo else "")
+        work = Work(act, returns, undo and partial(compensate, undo), False, options.retry, options.timeout_s)
+        return await self._step(entry, work, arguments)
 
     async def _transact(
         self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any
@@ -225,13 +265,22 @@ class Run:
                 await call(lambda: create_table(connect))
                 return await call(apply)
 
-    async def post(self, url: str, payload: Any = None, *, undo: str = "", returns: Any = Any) -> Any:
+    async def post(
+        self,
+        url: str,
+        payload: Any = None,
+        *,
+        undo: str = "",
+        returns: Any = Any,
+        timeout_s: float = POST_TIMEOUT_S,
+        retry: Retry = FOREVER,
+        name: str = "",
+    ) -> Any:
         """Call another service with POST as a step, and return its response.
 
-        The call is retried with backoff until it succeeds or is refused, and each attempt times out after
-        eight seconds. It has the query parameters of a call from the coordinator, so a participant with a
-        barrier applies it exactly once. Any other service can use `gid` and `branch_id` as an idempotency
-        key.
+        The call is retried with backoff until it succeeds or is refused. It has the query parameters of a
+        call from the coordinator, so a participant with a barrier applies it exactly once. Any other service
+        can use `gid` and `branch_id` as an idempotency key.
 
         Args:
             url: The URL to call. Its path identifies the step on replay.
@@ -239,6 +288,8 @@ class Run:
             undo: The URL of the compensation, which gets the same payload if the workflow is rolled back. By
                 default there is none.
             returns: The type to which the response is converted, such as a dataclass. By default, JSON.
+            timeout_s: The timeout of each attempt, also of the compensation's. Defaults to eight seconds.
+            retry, name: As for `step`.
 
         Returns:
             The body of the response as parsed JSON, as text if it is not JSON, or None if it is empty.
@@ -246,23 +297,26 @@ class Run:
         Raises:
             Refused: The service responded with 409. Unless the workflow catches it, the workflow is rolled
                 back.
+            StepFailed: The last attempt has failed or timed out, as for `step`.
             ValueError: A URL is invalid, or the payload is not JSON.
         """
         for called in filter(None, (url, undo)):
             split_url(called)
+        _Options.checked(timeout_s, retry, name)
         content = to_payload(payload)
         step_id = self._next_id()
 
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
             params = {"gid": self.id, "trans_type": KIND, "branch_id": step_id, "op": op}
             params |= {ACTION_DONE: "1"} if action_done else {}
-            reply = await self._execution.world.post(url, params, content)
+            reply = await self._execution.world.post(url, params, content, timeout_s)
             found = verdict(reply.status, reply.text)
             if found != "SUCCESS":
                 text = redact(message_of(reply), secrets_of({}, [url]))
                 if found == "FAILURE":
                     raise Refused(text)
-                raise ConnectionError(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
+                kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
+                raise kind(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
             if op == "compensate" or not reply.text:
                 return None
             try:
@@ -273,9 +327,13 @@ class Run:
         def compensate(data: str, is_done: bool) -> Awaitable[Any]:
             return call(undo, "compensate", action_done=is_done)
 
-        entry = Entry("begun", step_id, "post", _without_query(url), undo=undo and _without_query(undo))
+        entry = Entry(
+            "begun", step_id, "post", name or _without_query(url), undo=undo and _without_query(undo)
+        )
         return await self._step(
-            entry, Work(lambda: call(url, "action"), returns, compensate if undo else None), (url, content)
+            entry,
+            Work(lambda: call(url, "action"), returns, compensate if undo else None, retry=retry),
+            (url, content),
         )
 
     async def sleep(self, seconds: float) -> None:
@@ -347,22 +405,46 @@ class Run:
         Raises:
             TimeoutError: The event did not arrive in time.
         """
-        if not (0 < len(name) <= EVENT_NAME_CHARACTERS_MAX and name.isprintable()):
-            raise ValueError(
-                f"the name of an event must have 1 to {EVENT_NAME_CHARACTERS_MAX} printable characters"
-            )
+        check_name(name, "the name of an event")
         if data := self._received_before_conversion(name, is_timed=timeout_s is not None):
             return json.loads(data)
+        return json.loads(await self._wait("event", name, timeout_s))
+
+    @overload
+    async def receive(self, name: str, *, timeout_s: float | None = None) -> Any: ...
+    @overload
+    async def receive(
+        self, name: str, *, timeout_s: float | None = None, returns: type[Result]
+    ) -> Result: ...
+    @overload
+    async def receive(self, name: str, *, timeout_s: float | None = None, returns: Any) -> Any: ...
+    async def receive(self, name: str, *, timeout_s: float | None = None, returns: Any = Any) -> Any:
+        """Wait durably for the next message of a name, which `send_message` sends, and return its value.
+
+        Messages queue up until they are received, each once, in the order in which the cluster stored them.
+
+        Args:
+            name: The name of the message.
+            timeout_s: How long to wait in seconds, across restarts. The default, None, waits forever.
+            returns: The type to which the value is converted, such as a dataclass. By default, JSON.
+
+        Raises:
+            TimeoutError: No message arrived in time. A later one is kept for the next call.
+            ValueError: The message does not match `returns`. It counts as received.
+        """
+        check_name(name, "the name of a message")
+        return from_json(await self._wait("message", name, timeout_s), returns)
+
+    async def _wait(self, kind: str, name: str, timeout_s: float | None) -> str:
+        """Return an event or a message as JSON. Raises TimeoutError."""
         timer = ""
         if timeout_s is not None:
             after_ms, timer = _milliseconds(timeout_s), self._next_id()
             await self._perform(Entry("timer", timer, "timer", "pause", after_ms=after_ms))
-        values = json.loads(
-            (await self._perform(Entry("wait", self._next_id(), "event", name, timer=timer))).data
-        )
-        if not values:
-            raise TimeoutError(f"workflow {self.id} timed out waiting for the event {name}")
-        return values[0]
+        found = await self._perform(Entry("wait", self._next_id(), kind, name, timer=timer))
+        if found.data == "[]":
+            raise TimeoutError(f"workflow {self.id} timed out waiting for the {kind} {name}")
+        return found.data[1:-1]
 
     def _received_before_conversion(self, name: str, *, is_timed: bool) -> str:
         """Release 7a785aa took no step to return an event a second time. Return such an event, or ""."""
@@ -392,6 +474,94 @@ class Run:
 
         return uuid.UUID(await self._step(Entry("begun", self._next_id(), "uuid", "a random id"), Work(draw)))
 
+    async def lock(self, *keys: str) -> int:
+        """Lock keys against the other workflows of this service, and return a fencing token.
+
+        The workflow gets all its keys at once, in the order of arrival. It holds them across crashes, until
+        it has succeeded, is completely compensated, is stopped by an operator, or continues as new. So no
+        other workflow that locks one of them sees its intermediate state.
+
+        Args:
+            *keys: Up to 100 names for what it changes or reads, such as "account-7".
+
+        Returns:
+            A number that is greater than that of every earlier holder of any of these keys.
+
+        Raises:
+            RuntimeError: It has asked for other keys before. Taking locks one by one could deadlock.
+        """
+        if not 0 < len(wanted := frozenset(keys)) <= LOCK_KEYS_MAX:
+            raise ValueError(f"lock takes 1 to {LOCK_KEYS_MAX} keys")
+        for key in keys:
+            check_name(key, "the key of a lock")
+        if self._execution.lock is not None:
+            held, token = self._execution.lock
+            if token and wanted <= held:
+                return token
+            raise RuntimeError("a workflow locks all its keys with one call: one by one, they could deadlock")
+        entry = Entry("lock", self._next_id(), "lock", json.dumps(sorted(wanted)))
+        self._execution.lock = wanted, 0
+        token = int((await self._perform(entry)).data)
+        self._execution.lock = wanted, token
+        return token
+
+    async def patched(self, name: str) -> bool:
+        """Return whether to take the new path of a change, so that one function serves old and new workflows.
+
+            if await run.patched("fraud-check"):
+                await run.step(check, order)
+
+        It is false for a workflow that had passed this place before the change was deployed, and true for all
+        others. The answer holds for the rest of the branch, and on every replay. Once no workflow that got
+        false is left, remove the condition and keep the new path.
+
+        Args:
+            name: Identifies the change: up to 64 letters, digits, dots, dashes and underscores.
+        """
+        if not re.fullmatch(r"[\w.-]{1,64}", name):
+            raise ValueError("the name of a patch has 1 to 64 letters, digits, dots, dashes and underscores")
+        self._check_outside_step()
+        return self._branch.patched(name)
+
+    async def set_progress(self, value: Any) -> None:
+        """Publish how far the workflow is. `progress` returns the latest value, also while no worker runs.
+
+        This is not a step, so you may add or remove it in any deploy. The value is stored in the background,
+        at the latest with the next step's result.
+
+        Args:
+            value: Any JSON value, model or dataclass, of up to 65,536 bytes as JSON.
+        """
+        data = to_json(value, "the progress", Any)
+        if len(data) > PROGRESS_BYTES_MAX:
+            raise ValueError(f"the progress has {len(data)} bytes as JSON, and may have {PROGRESS_BYTES_MAX}")
+        if not (self._execution.is_over or self._execution.replay.is_replaying):
+            self._execution.journal.set_progress(data)
+
+    async def continue_as_new(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """End this run of the function, and begin it again with new arguments and an empty journal.
+
+        Use it in a workflow that never ends, before it reaches 10,000 steps. The workflow keeps its id, its
+        events, its progress and the messages that it has not received. The steps so far are final: a later
+        rollback does not compensate them, and its locks are released. This raises an exception that bypasses
+        `except Exception`, so `finally` blocks run.
+
+        Args:
+            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
+        """
+        self._check_outside_step()
+        if not self._branch.is_root:
+            raise RuntimeError(
+                "only the workflow's function may continue as new, and not one of its branches"
+            )
+        assert self._execution.function is not None
+        arguments = encode_arguments(self._execution.function, args, kwargs)
+        if len(arguments) > DATA_BYTES_MAX:
+            raise ValueError(
+                f"the arguments have {len(arguments)} bytes as JSON, and may have {DATA_BYTES_MAX}"
+            )
+        raise Continued(arguments)
+
     def _check_outside_step(self) -> None:
         caller = CALLER.get()
         if isinstance(caller, Attempts) and caller.execution is self._execution:
@@ -402,6 +572,8 @@ class Run:
         return self._branch.next_id()
 
     def _perform(self, entry: Entry, work: Work | None = None) -> Awaitable[Entry]:
+        if patches := self._branch.patches:
+            entry = entry._replace(patches=patches)
         return self._execution.perform(Operation(entry, self._branch.scope, work))
 
     async def _step(self, entry: Entry, work: Work, arguments: Sequence[Any] = ()) -> Any:
@@ -412,12 +584,30 @@ class Run:
         try:
             if outcome.kind == "done":
                 return decode_result(outcome.data, work.returns)
-            refusal = decode_refusal(outcome)
+            refusal = decode_failure(outcome) if outcome.kind == "failed" else decode_refusal(outcome)
         except InvalidValue as error:
             self._execution.fail(Halted(f"the recorded result of {entry.name} in step {entry.id} is {error}"))
         except Halted as error:
             self._execution.fail(error)
         raise refusal
+
+
+class _Options(NamedTuple):
+    """The options of a step."""
+
+    timeout_s: float | None
+    retry: Retry
+    name: str
+
+    @classmethod
+    def checked(cls, timeout_s: float | None, retry: Retry, name: str) -> _Options:
+        if timeout_s is not None and not 0 < timeout_s <= _SECONDS_MAX:
+            raise ValueError("timeout_s must be a positive number of seconds")
+        if not isinstance(retry, Retry):
+            raise TypeError("retry must be a policy, such as Retry(attempts=3)")
+        if name:
+            check_name(name, "the name of a step")
+        return cls(timeout_s, retry, name)
 
 
 class _Logger(logging.LoggerAdapter[logging.Logger]):

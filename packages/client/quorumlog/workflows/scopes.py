@@ -8,6 +8,7 @@ from contextvars import Context, copy_context
 from typing import Any, NamedTuple, TypeVar
 
 from .entries import Entry
+from .options import FOREVER, Retry
 from .signals import Cancelled
 
 Result = TypeVar("Result")
@@ -23,6 +24,14 @@ class Work(NamedTuple):
     """The compensation. It gets the step's result as JSON, and whether the step has succeeded."""
     only_waits: bool = False
     """Whether it has no effect, so that it can be interrupted at any time."""
+    retry: Retry = FOREVER
+    timeout_s: float | None = None
+    """The timeout of each attempt."""
+
+    @property
+    def needs_record(self) -> bool:
+        """Whether it may run only once the journal says so, to be compensated or to count its attempts."""
+        return self.undo is not None or self.retry.attempts is not None
 
 
 class _Result(asyncio.Future[Entry | None]):
@@ -36,11 +45,11 @@ class _Result(asyncio.Future[Entry | None]):
 
 
 class Operation:
-    """A step, timer or wait that the function has asked for."""
+    """A step, timer, wait or lock that the function has asked for."""
 
     def __init__(self, entry: Entry, scope: Scope, work: Work | None = None) -> None:
         self.entry = entry
-        """Its first entry in the journal: `begun`, `timer` or `wait`."""
+        """Its first entry in the journal: `begun`, `timer`, `wait` or `lock`."""
         self.id = entry.id
         self.scope = scope
         self.work = work
@@ -54,6 +63,8 @@ class Operation:
         """Whether this worker is executing it, or its outcome is on its way to the journal."""
         self.may_have_run = False
         """Whether an attempt may have had an effect, even if no outcome says so."""
+        self.attempts = 0
+        """How many attempts the journal has. Only a step with a limit records more than its first."""
 
 
 class Scope:

@@ -4,30 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, overload
 
-from ..acks import Ack, read_ack
-from ..errors import Rejected, RolledBack, Stopped
+from ..acks import Ack
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..signing import Secrets, configured_keys
 from ..tls import File, TlsFiles
-from ..values import result_type, signature_of, to_json
-from .arguments import HasFunction, decode_result, encode_arguments
-from .children import current_caller
+from ..values import result_type, signature_of
+from .arguments import HasFunction, encode_arguments
 from .connection import HttpTransport, Transport
-from .options import Limits, Schedule
+from .options import Definition, Limits, Schedule
 from .run import Run
-from .worker import HEARTBEAT_INTERVAL_S, Call, Settings, Worker, not_running
+from .service_client import Call, not_running
+from .worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
 from .world import RealWorld, World
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
-_GID: Final = re.compile(r"\S{1,128}")
+LIMIT_MAX: Final = 1_000
 PATIENCE_S: Final = 5.0
 ATTEMPTS_MAX: Final = 6
 """With their backoff, these attempts take 8 to 16 seconds."""
@@ -62,10 +60,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         return Workflow(flows, self.function, self._limits)
 
     def _call(self, gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id."""
-        if not _GID.fullmatch(str(gid)) or not str(gid).isprintable():  # it could spoil a whole batch
-            raise Rejected(repr(gid)[:200], "gid must be 1 to 128 printable characters without white space")
-        return Call(gid, self.function, encode_arguments(self.function, args, kwargs), self._limits)
+        return Call.of(self.function, gid, args, kwargs)._replace(limits=self._limits)
 
     async def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
@@ -86,17 +81,14 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
             Unavailable, OutcomeUnknown: The coordinator did not answer. Retry with the same id.
             Exception: Whatever the workflow function itself raises, if it runs in this process.
         """
-        ended = await self._flows.worker.result(self._call(gid, args, kwargs))
-        if not ended.succeeded:
-            raise (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
-        _ack(ended.ack, gid)
-        result: Result = decode_result(ended.text, result_type(self.function))
+        call = self._call(gid, args, kwargs)
+        result: Result = await self._flows.worker.run(call, result_type(self.function))
         return result
 
     async def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
 
-        To get its result later, call `run` with the same id and arguments.
+        To get its result later, call `result`.
 
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
@@ -105,8 +97,16 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.
         """
-        answer = await self._flows.worker.start(self._call(gid, args, kwargs))
-        return _ack(answer.get("ack"), gid)
+        return await self._flows.worker.start(self._call(gid, args, kwargs))
+
+    async def result(self, gid: str) -> Result:
+        """Wait for a workflow that has been started, and return its result. Raises what `run` does."""
+        result: Result = await self._flows.worker.result(gid, result_type(self.function))
+        return result
+
+    async def progress(self, gid: str, *, returns: Any = Any) -> Any:
+        """Return the latest value of `Run.set_progress`, converted to `returns`; None if there is none."""
+        return await self._flows.worker.progress(gid, returns)
 
     async def schedule(
         self, name: str, when: Schedule, /, *args: Parameters.args, **kwargs: Parameters.kwargs
@@ -150,7 +150,26 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
                 of this name with a different value; or the value has over 400,000 bytes.
             ValueError: The value is not JSON.
         """
-        return await self._tell(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
+        return await self._flows.worker.send_event(gid, event, value)
+
+    async def send_message(
+        self, gid: str, name: str, value: Any = None, *, message_id: str | None = None
+    ) -> Ack:
+        """Send a message to a workflow, which receives it with `Run.receive`, now or later.
+
+        Args:
+            gid: The workflow id.
+            name: The name of the message. Any number of messages may have the same.
+            value: Any JSON value, model or dataclass. Defaults to None.
+            message_id: Makes this idempotent: a message whose id is among the workflow's last 10,000 is not
+                delivered again. Without it, each call sends a message.
+
+        Raises:
+            Rejected: This service has no such workflow; it has ended or is being rolled back; the id was used
+                for a different message; or the value has over 400,000 bytes.
+            ValueError: The value is not JSON.
+        """
+        return await self._flows.worker.send_message(gid, name, value, message_id)
 
     async def cancel(self, gid: str, reason: str = "") -> Ack:
         """Request the rollback of a workflow, on whichever worker it runs. This does not wait for it.
@@ -165,31 +184,21 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Raises:
             Rejected: This service has no such workflow, or it has already succeeded.
         """
-        return await self._tell(gid, "cancel", {"data": reason})
-
-    async def _tell(self, gid: str, route: str, body: Mapping[str, str]) -> Ack:
-        worker = self._flows.worker
-        answer = await worker.connection.request(route, {"gid": gid, **body})
-        worker.refresh(gid)
-        return _ack(answer.get("ack"), gid)
-
-
-def _ack(field: Mapping[str, str] | None, gid: str) -> Ack:
-    """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
-    return read_ack(field, gid) if current_caller() is None else Ack()
+        return await self._flows.worker.cancel(gid, reason)
 
 
 class _Decorator:
     """Registers a function as a workflow with limits."""
 
-    def __init__(self, flows: Workflows, limits: Limits) -> None:
+    def __init__(self, flows: Workflows, limits: Limits, *, may_suspend: bool) -> None:
         self._flows = flows
+        self._may_suspend = may_suspend
         self._limits = limits
 
     def __call__(
         self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]]
     ) -> Workflow[Parameters, Result]:
-        return self._flows.add(function, self._limits)
+        return self._flows.add(function, self._limits, may_suspend=self._may_suspend)
 
 
 class Workflows:
@@ -221,12 +230,15 @@ class Workflows:
         patience_s: float = PATIENCE_S,
         attempts_max: int = ATTEMPTS_MAX,
         signing_secret: Secrets = None,
+        grace_s: float = GRACE_S,
+        running_max: int = RUNNING_MAX,
+        suspend_after_s: float = SUSPEND_AFTER_S,
     ) -> None:
         """Configure a worker. It connects when its `async with` block is entered.
 
         Args:
-            name: The name of the service. All workers with this name share its workflows, and must define the
-                same functions.
+            name: The name of the service. All workers with this name share its workflows, and each gets only
+                those whose function it defines.
             urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
                 environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
             token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
@@ -241,16 +253,25 @@ class Workflows:
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
             signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
                 variable QUORUMLOG_SIGNING_SECRET, if it is set.
+            grace_s: How long running steps get to finish when the worker shuts down. Defaults to 3 seconds.
+            running_max: While this many of its workflows are working, and not just waiting, the worker takes
+                no more from the cluster. It still runs those that it starts itself. Defaults to 1,000.
+            suspend_after_s: A workflow that has only waited for this long leaves the worker's memory, and is
+                replayed when its wait is over. Defaults to 10 seconds; `math.inf` turns that off.
 
         Raises:
-            ValueError: `patience_s` is less than 2, or a secret is malformed.
+            ValueError: `patience_s` is less than 2, another number is out of range, or a secret is malformed.
         """
         if patience_s < 2 * HEARTBEAT_INTERVAL_S:
             raise ValueError(
                 f"patience_s must be at least {2 * HEARTBEAT_INTERVAL_S:g}: heartbeats come every second"
             )
-        self._functions: dict[str, Callable[..., Awaitable[Any]]] = {}
-        self._settings = Settings(name, self._functions, patience_s, attempts_max, home=urls)
+        if not (grace_s >= 0 and running_max >= 1 and suspend_after_s > 0):
+            raise ValueError("running_max and suspend_after_s must be positive, and grace_s not negative")
+        self._functions: dict[str, Definition] = {}
+        self._settings = Settings(
+            name, self._functions, patience_s, attempts_max, urls, grace_s, running_max, suspend_after_s
+        )
         self._urls, self._token = urls, token
         configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
         self._secrets = signing_secret
@@ -264,9 +285,14 @@ class Workflows:
         self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]], /
     ) -> Workflow[Parameters, Result]: ...
     @overload
-    def workflow(self, *, at_once: int = 0, per_minute: int = 0) -> _Decorator: ...
+    def workflow(self, *, at_once: int = 0, per_minute: int = 0, suspend: bool = True) -> _Decorator: ...
     def workflow(
-        self, function: Callable[..., Awaitable[Any]] | None = None, *, at_once: int = 0, per_minute: int = 0
+        self,
+        function: Callable[..., Awaitable[Any]] | None = None,
+        *,
+        at_once: int = 0,
+        per_minute: int = 0,
+        suspend: bool = True,
     ) -> Any:
         """Register a function `async def name(run, ...)` as a workflow, and return it as a `Workflow`.
 
@@ -280,18 +306,26 @@ class Workflows:
                 Further ones wait in a queue. The default, 0, means no limit.
             per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
                 means no limit.
+            suspend: False keeps these workflows in their worker's memory during long waits, for instance
+                because they hold something in a `with` block.
 
         Raises:
             TypeError: The function is not defined with `async def`, or has no parameter for the `Run`.
-            ValueError: Another workflow has the same name, or a limit is negative.
+            ValueError: Another workflow has the same name, or a limit is out of range.
         """
-        if min(at_once, per_minute) < 0:
-            raise ValueError("at_once and per_minute must be positive, or 0 for no limit")
-        decorate = _Decorator(self, Limits(at_once, per_minute))
+        if not (0 <= at_once <= LIMIT_MAX and 0 <= per_minute <= LIMIT_MAX):
+            raise ValueError(
+                f"at_once and per_minute must be positive and at most {LIMIT_MAX}, or 0 for no limit"
+            )
+        decorate = _Decorator(self, Limits(at_once, per_minute), may_suspend=suspend)
         return decorate if function is None else decorate(function)
 
     def add(
-        self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]], limits: Limits
+        self,
+        function: Callable[Concatenate[Run, Parameters], Awaitable[Result]],
+        limits: Limits,
+        *,
+        may_suspend: bool = True,
     ) -> Workflow[Parameters, Result]:
         """Internal: register a function. Use `workflow`."""
         name = getattr(function, "__name__", "")
@@ -301,11 +335,11 @@ class Workflows:
             )
         if name in self._functions:
             raise ValueError(f"{self._settings.service} has two workflows called {name}")
-        self._functions[name] = function
+        self._functions[name] = Definition(function, limits, may_suspend)
         return Workflow(self, function, limits)
 
-    def anew(self, running_max: int) -> Workflows:
-        """Internal: return a new worker with the same functions, which runs up to `running_max` at a time."""
+    def anew(self, threads_max: int) -> Workflows:
+        """Internal: return a new worker with the same functions, which runs up to `threads_max` at a time."""
         flows = Workflows(
             self._settings.service,
             self._urls,
@@ -313,7 +347,7 @@ class Workflows:
             signing_secret=self._secrets,
             **self._tls._asdict(),
         )
-        flows._functions, flows._settings = self._functions, self._settings._replace(running_max=running_max)
+        flows._functions, flows._settings = self._functions, self._settings._replace(threads_max=threads_max)
         return flows
 
     @property
@@ -351,7 +385,7 @@ class Workflows:
     async def close(self) -> None:
         """Stop the worker, and leave its unfinished workflows to other workers or to the next start.
 
-        Running steps get three seconds to finish. Closing it again does nothing. Leaving the `async with`
+        Running steps get `grace_s` to finish. Closing it again does nothing. Leaving the `async with`
         block calls this.
         """
         async with self._end:  # concurrent callers wait until it is closed

@@ -14,6 +14,15 @@ class Cancelled(BaseException):
     """The workflow or branch must execute no further step. It bypasses `except Exception`."""
 
 
+class Continued(BaseException):
+    """The function has ended with `Run.continue_as_new`. It bypasses `except Exception`."""
+
+    def __init__(self, arguments: str) -> None:
+        super().__init__()
+        self.arguments = arguments
+        """Those of the next run, as JSON."""
+
+
 class Halted(Exception):
     """The workflow cannot go on, for example because of nondeterminism. Its function never gets this."""
 

@@ -9,11 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from queue import Empty, SimpleQueue
 from threading import Thread, local
 from typing import Any, Final, TypeVar
 
+from .attempts import Attempts
+from .children import CALLER
 from .signals import Gone
 
 Result = TypeVar("Result")
@@ -47,7 +50,8 @@ class StepThreads:
         A cancellation waits for the function and returns its result: a thread cannot be interrupted, and a
         compensation must not overtake it. A second cancellation abandons it.
         """
-        await self._places.acquire()
+        with _untimed() if self._places.locked() else nullcontext():
+            await self._places.acquire()
         if self._is_closed:
             self._places.release()
             raise Gone
@@ -102,6 +106,12 @@ class StepThreads:
                 except ValueError:  # a caller has just taken this thread
                     continue
                 return
+
+
+def _untimed() -> AbstractContextManager[None]:
+    """Keep the wait for a thread from counting against the timeout of a step."""
+    caller = CALLER.get()
+    return caller.timeout.suspended() if isinstance(caller, Attempts) and caller.timeout else nullcontext()
 
 
 class _Step:

@@ -7,7 +7,7 @@ import inspect
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ..http import Reply
 from ..nodes import Nodes
@@ -15,8 +15,6 @@ from ..signing import Keys
 from .steps import StepThreads
 
 Result = TypeVar("Result")
-
-POST_TIMEOUT_S: Final = 8.0
 
 
 class World(Protocol):
@@ -33,7 +31,7 @@ class World(Protocol):
     async def listen(self, thread: Future[Result]) -> Result:
         """Wait for the next message from the thread of a blocking workflow function."""
 
-    async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
+    async def post(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
         """Call a participant once, without retries."""
 
     def stop_steps(self) -> None:
@@ -69,8 +67,8 @@ class RealWorld:
         """Wait for the thread's message. The shield keeps its future open if this task is cancelled."""
         return await asyncio.shield(asyncio.wrap_future(thread))
 
-    async def post(self, url: str, params: Mapping[str, str], payload: str) -> Reply:
-        return await self._nodes.call(url, params, payload, POST_TIMEOUT_S, self._keys)
+    async def post(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
+        return await self._nodes.call(url, params, payload, timeout_s, self._keys)
 
     def stop_steps(self) -> None:
         self.threads.close()

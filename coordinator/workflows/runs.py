@@ -1,0 +1,65 @@
+"""The states of a service's unfinished workflows in memory. Most may be suspended, so those take little."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Mapping
+
+from coordinator.storage import workflows
+from coordinator.storage.workflows import Run
+
+
+class Runs(Mapping[str, Run]):
+    """By workflow id."""
+
+    def __init__(self) -> None:
+        self._active: dict[str, Run] = {}
+        self.suspended: dict[str, bytes] = {}
+        """In their stored form, which is a quarter as large."""
+        self._deadlines: list[tuple[int, str]] = []
+        """A heap of the first timers of those. It also has timers that no longer count."""
+
+    def __getitem__(self, gid: str) -> Run:
+        return self._active.get(gid) or workflows.run(self.suspended[gid])
+
+    def __contains__(self, gid: object) -> bool:
+        return gid in self._active or gid in self.suspended
+
+    def __iter__(self) -> Iterator[str]:
+        yield from self._active
+        yield from self.suspended
+
+    def __len__(self) -> int:
+        return len(self._active) + len(self.suspended)
+
+    def put(self, gid: str, run: Run, stored: bytes) -> None:
+        if not run.is_suspended:
+            self.suspended.pop(gid, None)
+            self._active[gid] = run
+            return
+        self._active.pop(gid, None)
+        self.suspended[gid] = stored
+        if run.timers:
+            heapq.heappush(self._deadlines, (min(run.timers.values()), gid))
+        if len(self._deadlines) > 2 * len(self.suspended) + 100:
+            self._deadlines = sorted({*filter(self._counts, self._deadlines)})
+
+    def remove(self, gid: str) -> None:
+        self._active.pop(gid, None)
+        self.suspended.pop(gid, None)
+
+    @property
+    def next_deadline(self) -> int | None:
+        """When a suspended workflow may next be due, by the steady clock."""
+        return self._deadlines[0][0] if self._deadlines else None
+
+    def pop_due(self, now_ms: int) -> Iterator[str]:
+        """Yield each suspended workflow once, when its first timer is due."""
+        while self._deadlines and self._deadlines[0][0] <= now_ms:
+            timer = heapq.heappop(self._deadlines)
+            if self._counts(timer):
+                yield timer[1]
+
+    def _counts(self, timer: tuple[int, str]) -> bool:
+        deadline, gid = timer
+        return gid in self.suspended and deadline == min(self[gid].timers.values(), default=None)

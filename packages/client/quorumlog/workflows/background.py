@@ -1,0 +1,64 @@
+"""The event loop, in a thread of its own, on which the blocking workers and clients of a process run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from threading import Lock
+from typing import Any, Final, TypeVar
+
+from ..loops import start_loop
+
+Result = TypeVar("Result")
+
+
+def after_fork(forget: Callable[[], None]) -> None:
+    """Call `forget` in each forked child, which inherits none of this process's threads."""
+    if hasattr(os, "register_at_fork"):  # not on Windows
+        os.register_at_fork(after_in_child=forget)
+
+
+class _Loop:
+    """The event loop of all blocking workers in this process. Its thread lives as long as the process."""
+
+    def __init__(self) -> None:
+        self._forget()
+        after_fork(self._forget)
+
+    def _forget(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._lock = Lock()
+
+    def get(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if self._loop is None:
+                self._loop, _ = start_loop("workflows")
+            return self._loop
+
+
+_LOOP: Final = _Loop()
+
+
+def begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
+    """Schedule a coroutine on the workers' event loop."""
+    return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
+
+
+def check_no_loop() -> None:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    raise RuntimeError(
+        "this would block the event loop: use Workflows or WorkflowClient, and await its methods"
+    )
+
+
+def result(future: Future[Result], timeout_s: float | None = None) -> Result:
+    try:
+        return future.result(timeout_s)
+    except BaseException:  # such as Ctrl-C
+        future.cancel()
+        raise

@@ -1,0 +1,125 @@
+"""`SyncWorkflowClient`: `WorkflowClient` for programs without asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, ParamSpec, Self, TypeVar, overload
+
+from ..acks import Ack
+from ..tls import File
+from . import background
+from .client import Typed, WorkflowClient
+from .steps import may_wait_for
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+
+
+class SyncWorkflowClient:
+    """Starts, awaits, signals and cancels the workflows of a service, in a program without asyncio.
+
+    It is `WorkflowClient` without `await`, and `help(WorkflowClient)` describes its methods in full. Threads
+    may share one client, and it may be created before a server forks. Inside a running event loop, which they
+    would block, its methods raise RuntimeError.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        urls: str | Sequence[str] | None = None,
+        *,
+        token: str | None = None,
+        cacert: File = None,
+        cert: File = None,
+        key: File = None,
+    ) -> None:
+        """Create a client, as for `WorkflowClient`. It connects on first use."""
+        self.name = name
+        self._create = partial(WorkflowClient, name, urls, token=token, cacert=cacert, cert=cert, key=key)
+        self._reset()
+        background.after_fork(self._reset)
+
+    def _reset(self) -> None:
+        self._client = self._create()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections."""
+        _call(self._client.close)
+
+    @overload
+    def start(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Ack: ...
+    @overload
+    def start(
+        self,
+        workflow: Typed[Parameters, Any],
+        gid: str,
+        /,
+        *args: Parameters.args,
+        **kwargs: Parameters.kwargs,
+    ) -> Ack: ...
+    def start(self, workflow: Any, gid: str, /, *args: Any, **kwargs: Any) -> Ack:
+        """Start the workflow with this id unless it exists, and return once the coordinator has stored it."""
+        return _call(lambda: self._client.start(workflow, gid, *args, **kwargs))
+
+    @overload
+    def run(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Any: ...
+    @overload
+    def run(
+        self,
+        workflow: Typed[Parameters, Result],
+        gid: str,
+        /,
+        *args: Parameters.args,
+        **kwargs: Parameters.kwargs,
+    ) -> Result: ...
+    def run(self, workflow: Any, gid: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Like `start`, but also wait for the workflow, and return its result."""
+        return background.result(
+            may_wait_for(_begin(lambda: self._client.run(workflow, gid, *args, **kwargs)))
+        )
+
+    @overload
+    def result(self, gid: str, *, returns: type[Result], timeout_s: float | None = None) -> Result: ...
+    @overload
+    def result(self, gid: str, *, returns: Any = ..., timeout_s: float | None = None) -> Any: ...
+    def result(self, gid: str, *, returns: Any = Any, timeout_s: float | None = None) -> Any:
+        """Wait until a workflow has ended, and return its result.
+
+        Raises TimeoutError after `timeout_s`, if that is given. The workflow then goes on.
+        """
+        return background.result(
+            may_wait_for(_begin(lambda: self._client.result(gid, returns=returns))), timeout_s
+        )
+
+    def progress(self, gid: str, *, returns: Any = Any) -> Any:
+        """Return the latest value of `set_progress`, converted to `returns`; None if there is none."""
+        return _call(lambda: self._client.progress(gid, returns=returns))
+
+    def send_message(self, gid: str, name: str, value: Any = None, *, message_id: str | None = None) -> Ack:
+        """Send a message, which the workflow gets from `receive`. `message_id` makes this idempotent."""
+        return _call(lambda: self._client.send_message(gid, name, value, message_id=message_id))
+
+    def send(self, gid: str, event: str, value: Any = None) -> Ack:
+        """Send an event, which the workflow reads with `event`. This is idempotent."""
+        return _call(lambda: self._client.send(gid, event, value))
+
+    def cancel(self, gid: str, reason: str = "") -> Ack:
+        """Request the rollback of a workflow. This does not wait for it."""
+        return _call(lambda: self._client.cancel(gid, reason))
+
+
+def _begin(request: Callable[[], Coroutine[Any, Any, Result]]) -> Future[Result]:
+    background.check_no_loop()
+    return background.begin(request())
+
+
+def _call(request: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    return background.result(_begin(request))

@@ -1,0 +1,188 @@
+"""`WorkflowClient`, for a process that starts and follows workflows, but runs none."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
+from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar, overload
+
+from ..acks import Ack
+from ..initiator import TIMEOUT_S
+from ..tls import File, TlsFiles
+from ..values import result_type
+from .arguments import HasFunction
+from .blocking import SyncRun, SyncWorkflow
+from .connection import HttpTransport, Transport
+from .run import Run
+from .service import Workflow
+from .service_client import Call, ServiceClient
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+
+Typed: TypeAlias = (
+    Workflow[Parameters, Result]
+    | SyncWorkflow[Parameters, Result]
+    | Callable[Concatenate[Run, Parameters], Awaitable[Result]]
+    | Callable[Concatenate[SyncRun, Parameters], Result]
+)
+"""A workflow whose arguments and result a type checker knows: its function, with or without the decorator."""
+
+
+def function_of(workflow: str | Typed[..., Any]) -> str | Callable[..., Any]:
+    """Return the function of a workflow, or its name if only that is given. Raises TypeError."""
+    if isinstance(workflow, HasFunction):
+        return workflow.function
+    if not (isinstance(workflow, str) or hasattr(workflow, "__name__")):
+        raise TypeError(f"give a workflow by its name or its function, and not as {type(workflow).__name__}")
+    return workflow
+
+
+class WorkflowClient:
+    """Starts, awaits, signals and cancels the workflows of a service. It runs none: workers do that.
+
+        async with WorkflowClient("shop") as shop:
+            await shop.start("order", "order-1", 3)
+            print(await shop.result("order-1"))
+
+    Give a workflow by its name, or as the function itself. Then its arguments and its result are
+    type-checked, and converted by their annotations. Share one client in a process, and close it at the end.
+    Its methods raise `Unavailable` or `OutcomeUnknown` if the coordinator does not answer, and `Rejected` if
+    the service has no workflow with the id. Without asyncio, use `SyncWorkflowClient`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        urls: str | Sequence[str] | None = None,
+        *,
+        token: str | None = None,
+        cacert: File = None,
+        cert: File = None,
+        key: File = None,
+    ) -> None:
+        """Create a client. It connects on first use.
+
+        Args:
+            name: The name of the service, as its workers pass it to `Workflows`.
+            urls, token, cacert, cert, key: How to reach the coordinator, as for `Workflows`.
+
+        Raises:
+            ValueError: A URL is malformed.
+        """
+        self.name = name
+        self._home = urls
+        self._transport: Transport = HttpTransport(urls, token, TIMEOUT_S, TlsFiles(cacert, cert, key))
+        self._opened: ServiceClient | None = None
+
+    @property
+    def client(self) -> ServiceClient:
+        """Internal: what sends the requests."""
+        if self._opened is None:
+            self._opened = ServiceClient(self.name, self._transport, self._home, Context())
+        return self._opened
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections. Calls that still wait raise RuntimeError, and their workflows go on."""
+        opened, self._opened = self._opened, None
+        if opened is not None:
+            await opened.close()
+        await self._transport.close()
+
+    @overload
+    async def start(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Ack: ...
+    @overload
+    async def start(
+        self,
+        workflow: Typed[Parameters, Any],
+        gid: str,
+        /,
+        *args: Parameters.args,
+        **kwargs: Parameters.kwargs,
+    ) -> Ack: ...
+    async def start(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Ack:
+        """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
+
+        It waits for a worker that defines its function, and runs within the limits that the worker has set.
+
+        Args:
+            workflow: The workflow, or the name of its function.
+            gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
+            *args, **kwargs: The function's arguments after `run`.
+
+        Raises:
+            Rejected: The id is invalid, or was used with another function or other arguments.
+        """
+        return await self.client.start(Call.of(function_of(workflow), gid, args, kwargs))
+
+    @overload
+    async def run(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Any: ...
+    @overload
+    async def run(
+        self,
+        workflow: Typed[Parameters, Result],
+        gid: str,
+        /,
+        *args: Parameters.args,
+        **kwargs: Parameters.kwargs,
+    ) -> Result: ...
+    async def run(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Like `start`, but also wait for the workflow, and return its result. Raises what `result` does."""
+        call = Call.of(function_of(workflow), gid, args, kwargs)
+        return await self.client.run(call, result_type(call.function))
+
+    @overload
+    async def result(self, gid: str, *, returns: type[Result]) -> Result: ...
+    @overload
+    async def result(self, gid: str, *, returns: Any = ...) -> Any: ...
+    async def result(self, gid: str, *, returns: Any = Any) -> Any:
+        """Wait until a workflow has ended, and return its result. If the caller is cancelled, it goes on.
+
+        Args:
+            gid: The workflow id.
+            returns: The type to which the result is converted, such as a dataclass. By default, JSON.
+
+        Raises:
+            RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
+                means that an operator stopped it without compensation.
+            NeedsAttention: It has halted in all workers, until the code is corrected or an operator
+                intervenes.
+        """
+        return await self.client.result(gid, returns)
+
+    async def progress(self, gid: str, *, returns: Any = Any) -> Any:
+        """Return the latest value of `Run.set_progress`, converted to `returns`; None if there is none."""
+        return await self.client.progress(gid, returns)
+
+    async def send_message(
+        self, gid: str, name: str, value: Any = None, *, message_id: str | None = None
+    ) -> Ack:
+        """Send a message to a workflow, which receives it with `Run.receive`, now or later.
+
+        Args:
+            gid: The workflow id.
+            name: The name of the message. Any number of messages may have the same.
+            value: Any JSON value, model or dataclass. Defaults to None.
+            message_id: Makes this idempotent: a message whose id is among the workflow's last 10,000 is not
+                delivered again. Without it, each call sends a message.
+
+        Raises:
+            Rejected: This service has no such workflow; it has ended or is being rolled back; the id was used
+                for a different message; or the value has over 400,000 bytes.
+            ValueError: The value is not JSON.
+        """
+        return await self.client.send_message(gid, name, value, message_id)
+
+    async def send(self, gid: str, event: str, value: Any = None) -> Ack:
+        """Send an event, which the workflow reads with `Run.event`. This is idempotent."""
+        return await self.client.send_event(gid, event, value)
+
+    async def cancel(self, gid: str, reason: str = "") -> Ack:
+        """Request the rollback of a workflow, as `Workflow.cancel` does. This does not wait for it."""
+        return await self.client.cancel(gid, reason)

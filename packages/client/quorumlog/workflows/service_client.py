@@ -1,0 +1,318 @@
+"""The requests about a service's workflows that any process can make: start, await, signal and cancel.
+
+`WorkflowClient` needs no more than this. A `Worker` extends it, and runs the workflows that it starts itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import Context
+from functools import partial
+from math import inf
+from typing import Any, Final, NamedTuple, TypeVar
+
+from ..acks import Ack, read_ack
+from ..backoff import backoff_s
+from ..errors import (
+    NeedsAttention,
+    OutcomeUnknown,
+    Rejected,
+    RolledBack,
+    Stopped,
+    TransactionError,
+    Unavailable,
+)
+from ..initiator import TIMEOUT_S
+from ..values import to_json
+from .arguments import are_equal_arguments, check_name, decode_result, encode_arguments, fingerprint, untyped
+from .branches import Branch
+from .children import Caller, current_caller
+from .connection import AccessDenied, Answer, Connection, Transport
+from .journal import Ended
+from .options import Limits
+from .places import Places
+from .results import Results
+
+Value = TypeVar("Value")
+
+_GID: Final = re.compile(r"\S{1,128}")
+
+
+class Call(NamedTuple):
+    """A request to start a workflow."""
+
+    gid: str
+    name: str
+    function: Callable[..., Any]
+    """Its signature and annotations describe the arguments."""
+    arguments: str
+    limits: Limits = Limits()
+
+    @classmethod
+    def of(
+        cls, function: str | Callable[..., Any], gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Call:
+        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id."""
+        check_gid(gid)
+        name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
+        return cls(gid, name, function, encode_arguments(function, args, kwargs))
+
+
+def check_gid(gid: str) -> None:
+    """Raise Rejected for an invalid id. It could spoil a whole batch."""
+    if not _GID.fullmatch(str(gid)) or not str(gid).isprintable():
+        raise Rejected(repr(gid)[:200], "gid must be 1 to 128 printable characters without white space")
+
+
+class ServiceClient:
+    """Its public methods raise TransactionError."""
+
+    def __init__(
+        self, service: str, transport: Transport, home: object, context: Context, places: float = inf
+    ) -> None:
+        """`home` identifies the cluster. All tasks run with a copy of `context`."""
+        self.connection = Connection(transport, service)
+        self._service = service
+        self._home = home
+        self._context = context
+        self._places = Places(places)
+        self._results = Results(self.connection, self._spawn, self._runs_here)
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._is_closed = False
+
+    async def close(self) -> None:
+        """End all requests. Their callers get RuntimeError."""
+        self._is_closed = True
+        for task in self._tasks:
+            task.cancel()
+        self._results.close()
+        self.connection.close()
+
+    # --- what a worker overrides ----------------------------------------------------------------------------
+
+    def _runs_here(self, gid: str) -> bool:
+        return False
+
+    def _accept(self, gid: str, answer: Answer) -> None:
+        """Run a workflow if the answer to its start is a claim."""
+
+    def refresh(self, gid: str) -> None:
+        """Fetch the new entries of a workflow if it runs here, without waiting for a hint."""
+
+    # --- starting and awaiting workflows --------------------------------------------------------------------
+
+    async def start(self, call: Call) -> Ack:
+        """Start a workflow unless it exists, even if the caller is cancelled."""
+        _note_unrecorded(current_caller())
+        return _ack((await self._ask_to_start(call, "")).get("ack"), call.gid)
+
+    async def run(self, call: Call, returns: Any) -> Any:
+        """Start a workflow unless it exists, and return its result."""
+        return _result(call.gid, await self.outcome(call), returns)
+
+    async def result(self, gid: str, returns: Any) -> Any:
+        """Wait for the end of a workflow, and return its result."""
+        caller = current_caller()
+        with self._places.lent(gid), _awaiting(caller, ""):
+            ended = await self._until_ended(gid, partial(self._ask, gid, {"do": "result"}), caller)
+        return _result(gid, ended, returns)
+
+    async def outcome(self, call: Call) -> Ended:
+        """Start a workflow unless it exists, and wait for its end."""
+        caller, parent = current_caller(), ""
+        if isinstance(caller, Branch):
+            caller.note_child(call.gid)
+        with self._places.lent(call.gid):
+            if caller is not None and not caller.is_undo and caller.execution.home == self._home:
+                parent = caller.execution.gid
+                await caller.execution.record_child(call.gid)
+            with _awaiting(caller, parent and call.gid):
+                return await self._until_ended(call.gid, partial(self._ask_to_start, call, parent), caller)
+
+    async def _until_ended(
+        self, gid: str, ask: Callable[[], Awaitable[Answer]], caller: Caller | None
+    ) -> Ended:
+        if isinstance(caller, Branch):
+            try:
+                return await self._result_for_function(gid, ask, caller)
+            finally:
+                _note_unrecorded(caller)
+        while True:
+            if ended := await self._outcome(gid, await ask(), caller):
+                return ended
+
+    async def _result_for_function(
+        self, gid: str, ask: Callable[[], Awaitable[Answer]], caller: Branch
+    ) -> Ended:
+        """Wait through outages and halts of a child. A function must not see them: its replay would not."""
+        flag, retries = partial(caller.execution.health.flag, f"child {gid}"), 0
+        try:
+            while True:
+                try:
+                    answer = await ask()
+                    if not answer.get("trouble"):
+                        flag("")
+                    if ended := await self._outcome(gid, answer, caller):
+                        return ended
+                except Exception as error:
+                    is_final = isinstance(error, Rejected) and not isinstance(error, AccessDenied)
+                    if is_final or self._is_closed:
+                        raise
+                    if isinstance(error, NeedsAttention):
+                        flag(f"it waits for a child that has halted: {error}")
+                    await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
+                    retries += 1
+        finally:
+            if not caller.execution.is_over:
+                flag("")
+
+    async def _outcome(self, gid: str, answer: Answer, caller: Caller | None) -> Ended | None:
+        """Return the outcome that follows from the answer to a start. None means: ask again."""
+        if answer["is"] == "ended":
+            return Ended.of(answer)
+        if caller is None:
+            read_ack(answer.get("ack"), gid)
+        if answer.get("trouble"):
+            raise NeedsAttention(gid, answer["trouble"])
+        return await (caller.wait_for_child(self._wait(gid)) if caller else self._wait(gid))
+
+    async def _wait(self, gid: str) -> Ended | None:
+        self._check_open()
+        return await self._results.wait(gid)
+
+    async def _ask_to_start(self, call: Call, parent: str) -> Answer:
+        self._check_open()
+        command = {
+            "do": "start",
+            "function": call.name,
+            "arguments": call.arguments,
+            "fingerprint": fingerprint(call.function, call.arguments),
+            "parent": parent,
+            **call.limits._asdict(),
+        }
+        first: asyncio.Future[Answer | TransactionError | None] = asyncio.get_running_loop().create_future()
+        self._spawn(self._start(call.gid, command, first)).add_done_callback(lambda _: _settle(first, None))
+        answer = await first
+        self._check_open()
+        assert answer is not None
+        if isinstance(answer, TransactionError):
+            raise answer
+        if answer["is"] != "taken":
+            return answer
+        if not are_equal_arguments(call.function, answer["arguments"], call.arguments):
+            raise Rejected(
+                call.gid, f"409: there is another transaction with the id {call.gid}: other arguments"
+            )
+        return await self._ask_to_start(call._replace(arguments=answer["arguments"]), parent)
+
+    async def _start(
+        self, gid: str, command: Answer, first: asyncio.Future[Answer | TransactionError | None]
+    ) -> None:
+        """Send a start, and retry for as long as its outcome is unknown: this worker may own the workflow."""
+        loop = asyncio.get_running_loop()
+        deadline, retries, may_be_stored = loop.time() + TIMEOUT_S, 0, False
+        while True:
+            try:
+                answer = await self.connection.command(gid, command)
+                if answer["is"] != "error":
+                    self._accept(gid, answer)
+                    return _settle(first, answer)
+                if not answer["retry"]:
+                    return _settle(first, Rejected(gid, f"{answer['status']}: {answer['error']}"))
+                if loop.time() >= deadline:  # the coordinator is full
+                    return _settle(first, Unavailable(gid, answer["error"]))
+            except TransactionError as error:
+                _settle(first, error)
+                may_be_stored |= isinstance(error, OutcomeUnknown)
+                if not may_be_stored:
+                    return None
+            await asyncio.sleep(backoff_s(retries, first_s=0.05, max_s=2))
+            retries += 1
+
+    # --- other requests -------------------------------------------------------------------------------------
+
+    async def send_event(self, gid: str, event: str, value: Any) -> Ack:
+        return await self._tell(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
+
+    async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
+        """Without an id, a random one still makes the library's own retries idempotent."""
+        message_id = secrets.token_hex(12) if message_id is None else message_id
+        check_name(name, "the name of a message")
+        check_name(message_id, "the id of a message")
+        body = {"name": name, "message_id": message_id, "data": to_json(value, "a message", Any)}
+        return await self._tell(gid, "message", body)
+
+    async def cancel(self, gid: str, reason: str) -> Ack:
+        return await self._tell(gid, "cancel", {"data": reason})
+
+    async def progress(self, gid: str, returns: Any) -> Any:
+        return decode_result((await self._ask(gid, {"do": "progress"}))["data"], returns)
+
+    async def _tell(self, gid: str, route: str, body: Mapping[str, str]) -> Ack:
+        self._check_open()
+        _note_unrecorded(current_caller())
+        answer = await self.connection.request(route, {"gid": gid, **body})
+        self.refresh(gid)
+        return _ack(answer.get("ack"), gid)
+
+    async def _ask(self, gid: str, command: Mapping[str, str]) -> Answer:
+        """Send a command that changes nothing."""
+        check_gid(gid)
+        self._check_open()
+        answer = await self.connection.command(gid, command)
+        if answer["is"] == "error":
+            raise (Unavailable if answer["retry"] else Rejected)(
+                gid, f"{answer['status']}: {answer['error']}"
+            )
+        return answer
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, Value]) -> asyncio.Task[Value]:
+        return self._track(asyncio.create_task(coroutine, context=self._context.copy()))
+
+    def _track(self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
+        """Have a task cancelled by `close`."""
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        return task
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise not_running(self._service)
+
+
+def not_running(service: str) -> RuntimeError:
+    return RuntimeError(f"the workflows of {service} do not run: use them inside their `with` block")
+
+
+def _settle(future: asyncio.Future[Any], result: object) -> None:
+    if not future.done():
+        future.set_result(result)
+
+
+def _awaiting(caller: Caller | None, child: str) -> AbstractContextManager[None]:
+    return nullcontext() if caller is None else caller.execution.awaiting(child)
+
+
+def _note_unrecorded(caller: Caller | None) -> None:
+    """Keep a workflow in memory once its function has made a request outside a step.
+
+    Each replay repeats that, and a late one would find that the cluster has forgotten the other workflow.
+    """
+    if isinstance(caller, Branch):
+        caller.execution.may_suspend = False
+
+
+def _result(gid: str, ended: Ended, returns: Any) -> Any:
+    if not ended.succeeded:
+        raise (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
+    _ack(ended.ack, gid)
+    return decode_result(ended.text, returns)
+
+
+def _ack(field: Mapping[str, str] | None, gid: str) -> Ack:
+    """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
+    return read_ack(field, gid) if current_caller() is None else Ack()
