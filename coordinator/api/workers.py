@@ -103,7 +103,10 @@ class Workers:
     async def poll(self, request: Request) -> Response:
         body = bodies.read_body(request)
         worker, flows = self._worker(body), self._coordinator.workflows
-        own, capacity = _read_ids(body, "own"), body.number("capacity", TIME_MAX)
+        own, capacity = (
+            _read_ids(body, "own"),
+            body.number("capacity", TIME_MAX) if "capacity" in body.names else TIME_MAX,
+        )
         wait_s = body.number("wait_ms", LONG_POLL_MS_MAX) / 1000
         await flows.heartbeats.renew(
             worker.service, worker.id, body.number("patience_ms", PATIENCE_MS_MAX), _read_functions(body)

@@ -46,6 +46,7 @@ def parts_of(key: str) -> list[str]:
 def ticket_key(service: str, lock: str, gid: str) -> str:
     return f"{LOCKS}{keys.escape(service)}/{keys.escape(lock)}/{keys.escape(gid)}"
 
+
 OUTCOMES_MAX: Final = 30_000
 OUTCOMES_BYTES_MAX: Final = 48 << 20
 """Of one workflow without a journal, compensations included. They are all read when it is resumed."""

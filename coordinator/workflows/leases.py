@@ -20,7 +20,7 @@ class Heartbeat(NamedTuple):
     """How long the worker may be silent; 0 if it has shut down."""
     seen_s: float
     functions: Functions | None = None
-    """None for a worker of release 7a785aa, which announces none."""
+    """None if it announces none, like a worker of release 7a785aa. Then it may get any workflow."""
 
 
 class LeaseClock:

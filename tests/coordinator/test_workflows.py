@@ -24,12 +24,10 @@ def order(gid: str = "g", arguments: str = "[]", function: str = "order", limits
     return Start(workflows.new(gid, "shop", function, arguments), limits)
 
 
-async def poll(world: World, process: str, own=(), awaited=(), wait_s: float = 0) -> News:
+async def poll(world: World, process: str, own=(), wait_s: float = 0) -> News:
     heartbeats = world.client.workflows.heartbeats
     await heartbeats.renew("shop", process, PATIENCE_MS)
-    return await heartbeats.wait_for(
-        "shop", lambda known: heartbeats.news(known, process, own, awaited), wait_s
-    )
+    return await heartbeats.wait_for("shop", lambda known: heartbeats.news(known, process, own, 100), wait_s)
 
 
 async def renew(world: World, *processes: str) -> list[list[str]]:
@@ -325,8 +323,8 @@ async def test_a_worker_learns_that_another_one_has_its_workflow() -> None:
     async with World(3) as world:
         await renew(world, "p1", "p2")
         await begin(world)
-        assert not any(await poll(world, "p1", own=["g"], awaited=["g"]))
+        assert not any(await poll(world, "p1", own=["g"]))
         await asyncio.sleep(7)
         await begin(world, "p2")
         assert (await poll(world, "p1", own=["g"])).changed == ["g"]
-        assert not any(await poll(world, "p1", awaited=["g"])), "it only waits for the result"
+        assert not any(await poll(world, "p1")), "it only waits for the result"

@@ -93,7 +93,10 @@ def initiator_requests(gid: str) -> Iterator[tuple[str, dict]]:
 def worker_requests(gid: str, service: str) -> Iterator[tuple[str, dict]]:
     worker = {"service": service, "process": "p", "gid": gid, "claim": 1, "patience_ms": 5_000, **CALL}
     extras = {
-        "poll": {"own": [gid], "awaited": [gid]},
+        "poll": {"own": [gid]},
+        "await": {"awaited": [gid]},
+        "start": {},
+        "message": {"name": "paid", "message_id": "1"},
         "renew": {"waits": [gid]},
         "begin": {},
         "claim": {},
@@ -237,7 +240,7 @@ async def test_a_worker_with_an_unbound_token_stays_in_its_service_and_model() -
         foreign = [(gid, "billing") for gid in (*TRANSACTIONS, *WORKFLOWS, "child")]
         for gid, service in (*foreign, *((gid, name) for gid in TRANSACTIONS for name in ("shop", ""))):
             for line, body in worker_requests(gid, service):
-                if service == "billing" or not line.endswith(("poll", "renew", "leave", "schedule")):
+                if service == "billing" or not line.endswith(("poll", "await", "renew", "leave", "schedule")):
                     answer = await api.ask("unbound submit", line, body)
                     assert_reveals_nothing(answer.text, (line, body))
                     assert of_the_shop(world) == before, (line, body)

@@ -117,14 +117,17 @@ async def test_odd_requests() -> None:
             for body in *variants(valid), *ODD[1:]:
                 await api.ask(f"/v1/workflows/{route}", body)
         for route, body in (
-            ("poll", POLL | {"awaited": ["g"] * 2_001}),
+            ("poll", POLL | {"own": ["g"] * 2_001}),
+            ("poll", POLL | {"functions": {f"f{n}": [0, 0] for n in range(1_001)}}),
+            ("poll", POLL | {"functions": {"order": [1_001, 0]}}),
+            ("await", WORKER | {"awaited": ["g"] * 2_001}),
             ("batch", WORKER | {"commands": [START] * 501}),
             ("batch", WORKER | {"commands": [START | {"function": "\ud83d"}]}),
         ):
             assert (await api.ask(f"/v1/workflows/{route}", body))[0] == 400
 
 
-@pytest.mark.parametrize("kind", ["claim", "event", "fired", "cancel", "retry", "converted"])
+@pytest.mark.parametrize("kind", ["claim", "granted", "fired", "cancel", "retry", "converted"])
 @virtually
 async def test_a_worker_cannot_append_the_entries_of_the_coordinator(kind: str) -> None:
     async with World() as world:

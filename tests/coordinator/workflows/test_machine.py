@@ -115,7 +115,7 @@ def test_a_deadline_that_has_passed_comes_before_an_event(now: int, expected: li
     ("run", "data", "message"),
     [
         (OWNED._replace(is_aborting=True), "1", "being rolled back"),
-        (OWNED, "é" * (machine.EVENT_BYTES_MAX // 2 + 1), "an event may have"),
+        (OWNED, "é" * (machine.EVENT_BYTES_MAX // 2 + 1), "one event may have"),
         (OWNED._replace(events=machine.EVENTS_MAX), "1", "the limit"),
         (OWNED._replace(event_bytes=machine.ALL_EVENTS_BYTES_MAX), "1", "the limit"),
     ],
@@ -158,6 +158,6 @@ def test_a_full_journal_still_takes_a_rollback() -> None:
 
 def test_the_flag_of_a_deadlock_ends_with_it() -> None:
     flagged = machine.flag(QUEUED, "it waits for a slot")
-    assert "waits for a slot of order" in flagged.attention
+    assert flagged.attention == "it waits for a slot"
     assert machine.flag(flagged.run, "") == Decision(QUEUED, attention="")
     assert claim(flagged.run, Lease.RELEASED, has_slot=True).attention == ""

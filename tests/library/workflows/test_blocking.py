@@ -138,9 +138,8 @@ def test_who_waits_for_another_workflow_ends_with_its_own(url: str, kind: str) -
 
 
 def test_the_end_waits_for_no_step_that_waits_for_the_end(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for limit in ("END_S_MAX", "CANCEL_S_MAX"):
-        monkeypatch.setattr(f"quorumlog.workflows.worker.{limit}", 0.1)
-    flows = SyncWorkflows("q", url)
+    monkeypatch.setattr("quorumlog.workflows.worker.CANCEL_S_MAX", 0.1)
+    flows = SyncWorkflows("q", url, grace_s=0.1)
     begins, has_ended = threading.Event(), threading.Event()
 
     @flows.workflow
@@ -321,7 +320,7 @@ async def test_it_blocks_no_event_loop(url: str) -> None:
     @flows.workflow
     def order(run: SyncRun) -> None: ...
 
-    with pytest.raises(RuntimeError, match="use Workflows, and await its methods"):
+    with pytest.raises(RuntimeError, match="use Workflows or WorkflowClient, and await its methods"):
         order.run("1")
 
 

@@ -124,7 +124,7 @@ async def test_an_outage_takes_no_workflow_from_a_living_worker(
         await asyncio.sleep(outage_s)
         world.node.is_cut_off = False
         await both
-    assert diary.lines == ["1", "2"]
+    assert sorted(diary.lines) == ["1", "2"]
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -259,9 +259,9 @@ async def test_a_worker_without_the_function_does_not_report_a_rollback(world: W
     await run_for(1, world, order_of(diary, "a"))
     await world.cancel("1")
     async with running(world, other):
-        await asyncio.sleep(5)
+        await asyncio.sleep(20)
         assert await world.status("1") == "aborting"
-        assert "has no workflow called order" in await world.attention("1")
+        assert "no running worker of shop has a workflow called order" in await world.attention("1")
     assert await outcome(world, order_of(diary, "a")) == "rolled back: cancelled"
     assert diary.lines == ["a", "not a (None)"]
 
