@@ -109,7 +109,10 @@ class Workers:
         )
         wait_s = body.number("wait_ms", LONG_POLL_MS_MAX) / 1000
         await flows.heartbeats.renew(
-            worker.service, worker.id, body.number("patience_ms", PATIENCE_MS_MAX), _read_functions(body)
+            worker.service,
+            worker.id,
+            body.number("patience_ms", PATIENCE_MS_MAX),
+            _read_functions(body) if "functions" in body.names else None,
         )
         news = await flows.heartbeats.wait_for(
             worker.service, lambda known: flows.heartbeats.news(known, worker.id, own, capacity), wait_s

@@ -473,8 +473,8 @@ class Workflows:
             name,
             run.process if service.is_alive(run.process) else "",
             locks=run.locks,
-            blocked_by=service.locks.ahead_of(gid, run.locks),
-            blocks=service.locks.behind(gid, run.locks, BLOCKED_SHOWN_MAX),
+            blocked_by=tuple(service.locks.ahead_of(gid, run.locks)),
+            blocks=tuple(service.locks.behind(gid, run.locks, BLOCKED_SHOWN_MAX)),
         )
         if run.is_stopped:
             return where._replace(waits_for="operator")

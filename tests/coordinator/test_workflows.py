@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
-from coordinator.models.workflow import NEVER
 from coordinator.storage import journals, keys, workflows
+from coordinator.storage.kv import Change
 from coordinator.storage.workflows import Run
 from coordinator.transaction import Branch, Options, Result, Status, Transaction
 from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Start, Taken, Whereabouts, Worker
@@ -204,7 +204,7 @@ async def test_a_node_whose_index_is_behind_decides_from_the_store() -> None:
     async with World(3) as world:
         claimed, behind = await begin(world), world.nodes[1].coordinator
         await renew(world, "p2")
-        behind.workflows.index.service("shop").receive_run("g", None)
+        behind.workflows.index.receive(Change(workflows.run_key("shop", "g"), None, 0))
         assert await behind.workflows.claim(Worker("shop", "p2"), "g") == Busy()
         await behind.roll_back("g", "ada")
         await append(world, claimed, status=Status.SUCCEED, text="1")
@@ -230,7 +230,7 @@ async def test_a_workflow_costs_the_executor_nothing() -> None:
         await begin(world)
         await asyncio.sleep(10)
         queues = [node.coordinator._timers for node in world.nodes]
-        assert [timers.next_at() for timers in queues if timers.next_at() is not None] == [NEVER]
+        assert [(len(timers), timers.next_at()) for timers in queues] == [(1, None)] * 3
 
 
 @virtually

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 from coordinator import coordinator, payloads, schedules
-from coordinator.api import bodies, dtm, dtm_admin, server, workflows
+from coordinator.api import bodies, dtm, dtm_admin, server, workers, workflows
 from coordinator.participants import client
 from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
-from coordinator.workflows import heartbeats, machine, quotas
+from coordinator.workflows import heartbeats, machine, quotas, requests
 from quorumlog.workflows import execution
 from tests.style.rules import ROOT
 
@@ -18,7 +18,8 @@ LIMITS = {
     "the body of a request": [bodies.REQUEST_BYTES_MAX],
     "the bodies of all requests in flight at one node": [server.BODIES_BYTES_MAX],
     "requests that wait for a result at one node": [dtm.WAITS_MAX],
-    "unfinished transactions and workflows": [coordinator.UNFINISHED_MAX],
+    "unfinished transactions and workflows that are not suspended": [coordinator.UNFINISHED_MAX],
+    "suspended workflows": [coordinator.SUSPENDED_MAX],
     "the id of a transaction": [bodies.GID_CHARACTERS_MAX],
     "steps of one transaction": [bodies.STEPS_MAX],
     "branches of one TCC or XA transaction": [coordinator.BRANCHES_MAX, coordinator.PAYLOADS_CHARS_MAX],
@@ -38,10 +39,24 @@ LIMITS = {
     "long polls of workers at one node": [heartbeats.LONG_POLLS_MAX],
     "functions with `at_once` or `per_minute` that one service is using": [quotas.QUEUES_MAX],
     "`at_once`, `per_minute`": [workflows.LIMIT_MAX],
-    "steps of one workflow": [execution.STEPS_MAX, execution.DATA_BYTES_MAX, execution.ALL_DATA_BYTES_MAX],
+    "steps of one workflow, until it continues as new": [
+        execution.STEPS_MAX,
+        execution.DATA_BYTES_MAX,
+        execution.ALL_DATA_BYTES_MAX,
+    ],
     "steps and compensations of a workflow that a client of DTM runs": [OUTCOMES_MAX, OUTCOMES_BYTES_MAX],
-    "events of one workflow": [machine.EVENTS_MAX, machine.EVENT_BYTES_MAX, machine.ALL_EVENTS_BYTES_MAX],
-    "the name of an event": [workflows.EVENT_NAME_CHARACTERS_MAX],
+    "events and messages of one workflow, until it continues as new": [
+        machine.EVENTS_MAX,
+        machine.EVENT_BYTES_MAX,
+        machine.ALL_EVENTS_BYTES_MAX,
+    ],
+    "the name of an event or a message, the id of a message, the key of a lock": [
+        workflows.EVENT_NAME_CHARACTERS_MAX
+    ],
+    "ids of messages that a workflow remembers": [requests.MESSAGE_IDS_MAX],
+    "keys that one workflow locks": [workers.LOCK_KEYS_MAX],
+    "the progress of a workflow, as JSON": [workers.PROGRESS_BYTES_MAX],
+    "workflow functions of one worker": [workers.FUNCTIONS_MAX],
     "schedules": [schedules.SCHEDULES_MAX, schedules.ALL_SCHEDULES_MAX],
     "the arguments of a schedule, as JSON": [schedules.ARGUMENTS_BYTES_MAX],
 }
