@@ -17,6 +17,7 @@ One workflow:
     replay.py      hands the entries of its journal to the function, in order
     journal.py     appends and fetches entries; entries.py defines them
     scopes.py      what the function has asked for; branches.py runs concurrent branches
+    calls.py       what a step does that calls a function, a database or a service
     attempts.py    executes and retries a step; timeouts.py limits an attempt
     inbox.py       its events and messages
     health.py      reports whether it needs attention

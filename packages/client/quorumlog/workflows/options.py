@@ -7,6 +7,10 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
+from .arguments import check_name
+
+SECONDS_MAX: Final = 1_000 * 365 * 86_400
+
 
 class Limits(NamedTuple):
     """The concurrency and rate limits of one function, across all workers. 0 means no limit."""
@@ -50,6 +54,25 @@ class Retry:
 
 
 FOREVER: Final = Retry()
+
+
+class StepOptions(NamedTuple):
+    """The options of `Run.step`, `Run.transaction` and `Run.post`."""
+
+    timeout_s: float | None
+    retry: Retry
+    name: str
+
+    @classmethod
+    def checked(cls, timeout_s: float | None, retry: Retry, name: str) -> StepOptions:
+        """Raises TypeError and ValueError."""
+        if timeout_s is not None and not 0 < timeout_s <= SECONDS_MAX:
+            raise ValueError("timeout_s must be a positive number of seconds")
+        if not isinstance(retry, Retry):
+            raise TypeError("retry must be a policy, such as Retry(attempts=3)")
+        if name:
+            check_name(name, "the name of a step")
+        return cls(timeout_s, retry, name)
 
 
 class Schedule(NamedTuple):

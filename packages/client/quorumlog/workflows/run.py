@@ -10,31 +10,25 @@ import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, MutableMapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar, TypeVarTuple, overload
-from urllib.parse import urlsplit
+from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple, overload
 
-from ..answers import verdict
-from ..barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
-from ..databases import Source, WrongUse, check_source, use
-from ..errors import Refused
-from ..http import NO_ANSWER_IN_TIME, split_url
-from ..nodes import content_of, message_of
-from ..redaction import redact, redact_url, secrets_of
+from ..barrier import Json
+from ..databases import Source, WrongUse, check_source
+from ..http import split_url
 from ..transactions import to_payload
-from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of, to_json
-from .arguments import check_name, decode_result, encode_arguments, step_result_type, undo_result_type
+from ..values import InvalidValue, from_json, to_json
+from .arguments import check_name, decode_result, encode_arguments
 from .attempts import Attempts
 from .branches import Branch, Fork, Race
+from .calls import Step, check_call
 from .children import CALLER
 from .entries import Entry
 from .execution import DATA_BYTES_MAX, Execution
-from .identity import NAMED, digest_of, identify
-from .options import FOREVER, Retry
-from .places import transaction
+from .identity import digest_of
+from .options import FOREVER, SECONDS_MAX, Retry, StepOptions
 from .refusals import decode_failure, decode_refusal
 from .scopes import Operation, Work
 from .signals import Continued, Halted
-from .snapshots import snapshot
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -46,13 +40,10 @@ Arguments = TypeVarTuple("Arguments")
 POST_TIMEOUT_S: Final = 8.0
 LOCK_KEYS_MAX: Final = 100
 PROGRESS_BYTES_MAX: Final = 65_536
-_SECONDS_MAX: Final = 1_000 * 365 * 86_400
 STEP_IN_STEP: Final = (
     "a step must not execute steps, since a replay would skip them. Call that function directly, as in"
     " `await pay(run)`, and not through run.step"
 )
-KIND: Final = "workflow"
-"""The `trans_type` that participants and barriers get."""
 
 
 class Run:
@@ -144,12 +135,11 @@ class Run:
                 compensated too if the workflow is rolled back, as it is unless it catches this.
             TypeError: `function` or `undo` does not accept these arguments.
         """
-        _check_call(function, arguments)
+        check_call(function, arguments)
         if undo is not None:
-            _check_call(undo, arguments, is_undo=True)
-        call = self._execution.world.call
-        options = _Options.checked(timeout_s, retry, name)
-        return await self._call("step", function, arguments, undo, options, lambda bound, *_: call(bound))
+            check_call(undo, arguments, is_undo=True)
+        step = self._next_step(timeout_s, retry, name)
+        return await self._step(*step.of_function(function, arguments, undo), arguments)
 
     @overload
     async def transaction(
@@ -207,63 +197,11 @@ class Run:
             TypeError: `connect` is not a database, or `work` or `undo` does not accept these arguments.
         """
         check_source(connect)
-        _check_call(work, (None, *arguments))
+        check_call(work, (None, *arguments))
         if undo is not None:
-            _check_call(undo, (None, *arguments), is_undo=True)
-        options = _Options.checked(timeout_s, retry, name)
-        return await self._call(
-            "transaction", work, arguments, undo, options, partial(self._transact, connect)
-        )
-
-    async def _call(
-        self,
-        kind: str,
-        function: Callable[..., Any],
-        arguments: Sequence[Any],
-        undo: Callable[..., Any] | None,
-        options: _Options,
-        call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
-    ) -> Any:
-        """Execute a function as a step. `call(function, barrier, returns)` invokes it or its compensation."""
-        step_id, returns = self._next_id(), step_result_type(function)
-        bind = partial if kind == "step" else _after_handle
-        kept = snapshot(arguments, self._execution.function, function) if undo else ()
-
-        def act() -> Awaitable[Any]:
-            return call(
-                bind(function, *arguments), partial(Barrier, self.id, KIND, step_id, "action"), returns
-            )
-
-        def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
-            named = (
-                {"result": decode_result(data, undo_result_type(undo, returns))}
-                if _wants_result(undo)
-                else {}
-            )
-            barrier = partial(Barrier, self.id, KIND, step_id, "compensate", action_done=is_done)
-            return call(bind(undo, *kept, **named), barrier, UNKNOWN)
-
-        identity = (options.name, NAMED) if options.name else identify(function)
-        entry = Entry("begun", step_id, kind, *identity, undo=identify(undo)[0] if undo else "")
-        work = Work(act, returns, undo and partial(compensate, undo), False, options.retry, options.timeout_s)
-        return await self._step(entry, work, arguments)
-
-    async def _transact(
-        self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any
-    ) -> Any:
-        call = self._execution.world.call
-
-        def apply() -> Any:
-            return use(connect, lambda database: barrier().call_on(database, work, returns))
-
-        with transaction():
-            try:
-                return await call(apply)
-            except Exception as error:
-                if not lacks_table(error):
-                    raise
-                await call(lambda: create_table(connect))
-                return await call(apply)
+            check_call(undo, (None, *arguments), is_undo=True)
+        step = self._next_step(timeout_s, retry, name)
+        return await self._step(*step.of_transaction(connect, work, arguments, undo), arguments)
 
     async def post(
         self,
@@ -302,39 +240,9 @@ class Run:
         """
         for called in filter(None, (url, undo)):
             split_url(called)
-        _Options.checked(timeout_s, retry, name)
         content = to_payload(payload)
-        step_id = self._next_id()
-
-        async def call(url: str, op: str, *, action_done: bool = False) -> Json:
-            params = {"gid": self.id, "trans_type": KIND, "branch_id": step_id, "op": op}
-            params |= {ACTION_DONE: "1"} if action_done else {}
-            reply = await self._execution.world.post(url, params, content, timeout_s)
-            found = verdict(reply.status, reply.text)
-            if found != "SUCCESS":
-                text = redact(message_of(reply), secrets_of({}, [url]))
-                if found == "FAILURE":
-                    raise Refused(text)
-                kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
-                raise kind(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
-            if op == "compensate" or not reply.text:
-                return None
-            try:
-                return content_of(reply) if returns is Any else from_json(reply.text, returns)
-            except InvalidValue as error:
-                raise NotStorable(f"the service has done it, but its response is {error}") from None
-
-        def compensate(data: str, is_done: bool) -> Awaitable[Any]:
-            return call(undo, "compensate", action_done=is_done)
-
-        entry = Entry(
-            "begun", step_id, "post", name or _without_query(url), undo=undo and _without_query(undo)
-        )
-        return await self._step(
-            entry,
-            Work(lambda: call(url, "action"), returns, compensate if undo else None, retry=retry),
-            (url, content),
-        )
+        step = self._next_step(POST_TIMEOUT_S if timeout_s is None else timeout_s, retry, name)
+        return await self._step(*step.of_post(url, content, undo, returns), (url, content))
 
     async def sleep(self, seconds: float) -> None:
         """Sleep durably for `seconds`: the coordinator keeps the deadline, so it survives restarts."""
@@ -389,7 +297,7 @@ class Run:
     def _fork(self, functions: Sequence[Callable[[Run], Awaitable[Result]]]) -> Fork[Result]:
         self._check_outside_step()
         for function in functions:
-            _check_call(function, (None,))
+            check_call(function, (None,))
         return Fork(self._branch, [partial(_in_branch, function) for function in functions])
 
     async def event(self, name: str, *, timeout_s: float | None = None) -> Json:
@@ -571,6 +479,10 @@ class Run:
         self._check_outside_step()
         return self._branch.next_id()
 
+    def _next_step(self, timeout_s: float | None, retry: Retry, name: str) -> Step:
+        options = StepOptions.checked(timeout_s, retry, name)
+        return Step(self._execution, self._next_id(), options)
+
     def _perform(self, entry: Entry, work: Work | None = None) -> Awaitable[Entry]:
         if patches := self._branch.patches:
             entry = entry._replace(patches=patches)
@@ -592,24 +504,6 @@ class Run:
         raise refusal
 
 
-class _Options(NamedTuple):
-    """The options of a step."""
-
-    timeout_s: float | None
-    retry: Retry
-    name: str
-
-    @classmethod
-    def checked(cls, timeout_s: float | None, retry: Retry, name: str) -> _Options:
-        if timeout_s is not None and not 0 < timeout_s <= _SECONDS_MAX:
-            raise ValueError("timeout_s must be a positive number of seconds")
-        if not isinstance(retry, Retry):
-            raise TypeError("retry must be a policy, such as Retry(attempts=3)")
-        if name:
-            check_name(name, "the name of a step")
-        return cls(timeout_s, retry, name)
-
-
 class _Logger(logging.LoggerAdapter[logging.Logger]):
     """Prefixes messages with the workflow id, and drops them during replay."""
 
@@ -628,29 +522,7 @@ def _in_branch(function: Callable[[Run], Awaitable[Result]], branch: Branch) -> 
     return function(Run(branch))
 
 
-def _after_handle(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:
-    """Like `partial`, but the first argument comes later: the cursor, connection or session."""
-    return lambda handle: work(handle, *arguments, **named)
-
-
 def _milliseconds(seconds: float) -> int:
     if math.isnan(float(seconds)):
         raise ValueError("a duration must be a number of seconds, not NaN")
-    return round(1000 * min(max(float(seconds), 0), _SECONDS_MAX))
-
-
-def _without_query(url: str) -> str:
-    return urlsplit(url)._replace(query="", fragment="").geturl()
-
-
-def _check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_undo: bool = False) -> None:
-    """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
-    if not callable(function):
-        raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
-    named = {"result": None} if is_undo and _wants_result(function) else {}
-    signature_of(function, follow_wrapped=False).bind(*arguments, **named)
-
-
-def _wants_result(undo: Callable[..., object]) -> bool:
-    parameter = signature_of(undo).parameters.get("result")
-    return parameter is not None and parameter.kind is parameter.KEYWORD_ONLY
+    return round(1000 * min(max(float(seconds), 0), SECONDS_MAX))

@@ -1,0 +1,154 @@
+"""The steps that call your code or another service: `Run.step`, `Run.transaction` and `Run.post`.
+
+Each is described by its first entry in the journal, and by the `Work` that `attempts.py` executes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
+
+from ..answers import verdict
+from ..barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
+from ..databases import Source, use
+from ..errors import Refused
+from ..http import NO_ANSWER_IN_TIME
+from ..nodes import content_of, message_of
+from ..redaction import redact, redact_url, secrets_of
+from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
+from .arguments import decode_result, step_result_type, undo_result_type
+from .entries import Entry
+from .execution import Execution
+from .identity import NAMED, identify
+from .options import StepOptions
+from .places import transaction
+from .scopes import Work
+from .snapshots import snapshot
+
+KIND: Final = "workflow"
+"""The `trans_type` that participants and barriers get."""
+
+
+class Step(NamedTuple):
+    """A step that a workflow is about to ask for."""
+
+    execution: Execution
+    id: str
+    options: StepOptions
+
+    def of_function(
+        self, function: Callable[..., Any], arguments: Sequence[Any], undo: Callable[..., Any] | None
+    ) -> tuple[Entry, Work]:
+        call = self.execution.world.call
+        return self._of_code("step", function, arguments, undo, lambda bound, *_: call(bound))
+
+    def of_transaction(
+        self,
+        connect: Source,
+        work: Callable[..., Any],
+        arguments: Sequence[Any],
+        undo: Callable[..., Any] | None,
+    ) -> tuple[Entry, Work]:
+        return self._of_code("transaction", work, arguments, undo, partial(self._transact, connect))
+
+    def _of_code(
+        self,
+        kind: str,
+        function: Callable[..., Any],
+        arguments: Sequence[Any],
+        undo: Callable[..., Any] | None,
+        call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
+    ) -> tuple[Entry, Work]:
+        """`call(function, barrier, returns)` invokes the function or its compensation."""
+        gid, options, returns = self.execution.gid, self.options, step_result_type(function)
+        bind = partial if kind == "step" else _after_handle
+        kept = snapshot(arguments, self.execution.function, function) if undo else ()
+
+        def act() -> Awaitable[Any]:
+            return call(bind(function, *arguments), partial(Barrier, gid, KIND, self.id, "action"), returns)
+
+        def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
+            named = (
+                {"result": decode_result(data, undo_result_type(undo, returns))}
+                if _wants_result(undo)
+                else {}
+            )
+            barrier = partial(Barrier, gid, KIND, self.id, "compensate", action_done=is_done)
+            return call(bind(undo, *kept, **named), barrier, UNKNOWN)
+
+        identity = (options.name, NAMED) if options.name else identify(function)
+        entry = Entry("begun", self.id, kind, *identity, undo=identify(undo)[0] if undo else "")
+        work = Work(act, returns, undo and partial(compensate, undo), False, options.retry, options.timeout_s)
+        return entry, work
+
+    async def _transact(
+        self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any
+    ) -> Any:
+        call = self.execution.world.call
+
+        def apply() -> Any:
+            return use(connect, lambda database: barrier().call_on(database, work, returns))
+
+        with transaction():
+            try:
+                return await call(apply)
+            except Exception as error:
+                if not lacks_table(error):
+                    raise
+                await call(lambda: create_table(connect))
+                return await call(apply)
+
+    def of_post(self, url: str, content: str, undo: str, returns: Any) -> tuple[Entry, Work]:
+        """The HTTP client applies the timeout, also to the compensation."""
+        timeout_s, retry, name = self.options
+        assert timeout_s is not None
+
+        async def call(url: str, op: str, *, action_done: bool = False) -> Json:
+            params = {"gid": self.execution.gid, "trans_type": KIND, "branch_id": self.id, "op": op}
+            params |= {ACTION_DONE: "1"} if action_done else {}
+            reply = await self.execution.world.post(url, params, content, timeout_s)
+            found = verdict(reply.status, reply.text)
+            if found != "SUCCESS":
+                text = redact(message_of(reply), secrets_of({}, [url]))
+                if found == "FAILURE":
+                    raise Refused(text)
+                kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
+                raise kind(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
+            if op == "compensate" or not reply.text:
+                return None
+            try:
+                return content_of(reply) if returns is Any else from_json(reply.text, returns)
+            except InvalidValue as error:
+                raise NotStorable(f"the service has done it, but its response is {error}") from None
+
+        def compensate(data: str, is_done: bool) -> Awaitable[Any]:
+            return call(undo, "compensate", action_done=is_done)
+
+        entry = Entry(
+            "begun", self.id, "post", name or _without_query(url), undo=undo and _without_query(undo)
+        )
+        return entry, Work(lambda: call(url, "action"), returns, compensate if undo else None, retry=retry)
+
+
+def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_undo: bool = False) -> None:
+    """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
+    if not callable(function):
+        raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
+    named = {"result": None} if is_undo and _wants_result(function) else {}
+    signature_of(function, follow_wrapped=False).bind(*arguments, **named)
+
+
+def _wants_result(undo: Callable[..., object]) -> bool:
+    parameter = signature_of(undo).parameters.get("result")
+    return parameter is not None and parameter.kind is parameter.KEYWORD_ONLY
+
+
+def _after_handle(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:
+    """Like `partial`, but the first argument comes later: the cursor, connection or session."""
+    return lambda handle: work(handle, *arguments, **named)
+
+
+def _without_query(url: str) -> str:
+    return urlsplit(url)._replace(query="", fragment="").geturl()
