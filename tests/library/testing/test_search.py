@@ -48,7 +48,7 @@ async def reminds(run: Run) -> None:
 
 
 def test_a_workflow_may_wait_for_years() -> None:
-    assert testing.everywhere(reminds, check=passes) == 9  # two timers, a wait and the end
+    assert testing.everywhere(reminds, check=passes) == 11  # two timers, a wait, two suspensions, the end
 
 
 @flows.workflow

@@ -7,16 +7,22 @@
 
 The modules of this package:
 
-    crashes.py       enumerates the faults, and reports the shortest trace in which a check fails
-    faults.py        injects faults, and records the trace
-    simulation.py    one run with given faults, on the real worker
-    coordinator.py   an in-memory stand-in for the coordinator
+    crashes.py       `everywhere`: reports the shortest trace in which a check fails
+    deploys.py       `across_deploy`: reports the first workflow that new code could not resume
+    renaming.py      lets old and new code live in different modules
+    runner.py        checks the arguments of a test, and calls `fresh` and `check` around each run
+    faults.py        enumerates and injects faults, and records the trace
+    simulation.py    one run with given faults, in one process after the other
+    process.py       the real workers and clients of such a process
+    coordinator.py   an in-memory stand-in for the coordinator; records.py has what it stores
     world.py         runs blocking code and services for the worker
     clocks.py        detects reads of clocks and random numbers outside steps
     io_loop.py       the event loop of all runs, with virtual time and real I/O
     virtual_loop.py  an event loop with virtual time only, for tests without I/O
 """
 
-from .crashes import Outcome, everywhere
+from .crashes import everywhere
+from .deploys import across_deploy
+from .runner import Outcome
 
-__all__ = ["Outcome", "everywhere"]
+__all__ = ["Outcome", "across_deploy", "everywhere"]

@@ -7,22 +7,42 @@ stored. The worker can crash at any event, and another one resumes later.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from ..errors import Refused
 from ..workflows.connection import Answer
 
-Kind: TypeAlias = Literal["crash", "cancel", "refusal", "failure", "late call", "lost response"]
+Kind: TypeAlias = Literal[
+    "crash",
+    "deploy",
+    "cancel",
+    "refusal",
+    "failure",
+    "late call",
+    "lost response",
+    "timeout",
+    "all attempts fail",
+    "all responses lost",
+]
 Action: TypeAlias = Callable[[], Awaitable[Any]]
+
+MAY_ROLL_BACK: Final[frozenset[Kind]] = frozenset(
+    ("cancel", "refusal", "failure", "timeout", "all attempts fail", "all responses lost")
+)
 
 _ENTRIES: Final = {
     "begun": "the beginning of {name}",
     "done": "the outcome of {name}",
     "refused": "the refusal of {name}",
+    "attempt": "another attempt",
+    "failed": "the failure of {name}",
     "undone": "the outcome of {name} (compensation)",
     "timer": "a timer",
-    "wait": "the wait for the event {name}",
+    "wait": "the wait for the {type} {name}",
+    "lock": "the request to lock {name}",
+    "event": "the event {name} for the next round",
+    "message": "a message {name} for the next round",
     "closed": "the end of concurrent branches",
     "child": "the wait for workflow {name}",
     "rollback": "the decision to roll back",
@@ -41,6 +61,10 @@ class Event(NamedTuple):
     """Whether this is a call to another service, which the network can delay."""
     is_finished: bool = False
     """Whether a step has just finished, and its response can be lost."""
+    is_limited: bool = False
+    """Whether the step has a limit of attempts, and so can fail for good."""
+    is_timed: bool = False
+    """Whether a step with a timeout begins here."""
     repeats: int = 0
     """How often it has happened before in this run."""
 
@@ -50,6 +74,42 @@ class Fault(NamedTuple):
 
     at: Event
     kind: Kind
+
+
+def faults_at(events: Sequence[Event], *, cancels: bool) -> Iterator[Fault]:
+    """Yield every single fault that is possible in a run with these events."""
+    for event in events:
+        kinds: list[Kind] = ["crash", "cancel"] if cancels else ["crash"]
+        if event.is_step:
+            kinds += ["refusal", "failure"]
+        if event.is_sent:
+            kinds.append("late call")
+        if event.is_finished:
+            kinds.append("lost response")
+        if event.is_timed:
+            kinds.append("timeout")
+        if event.is_limited:
+            kinds.append("all attempts fail" if event.is_step else "all responses lost")
+        yield from (Fault(event, kind) for kind in kinds)
+
+
+def stops_during_rollback(
+    runs: Iterable[tuple[Fault, Sequence[Event]]], stop: Literal["crash", "deploy"]
+) -> Iterator[Sequence[Fault]]:
+    """Yield each fault that may cause a rollback, combined with each stop of the worker that can follow it.
+
+    `runs` has the events of the run with each fault. A stop between the same two events is tried only in the
+    first run that has them, which is the shortest. Otherwise twice as many steps would take eight times as
+    long. For the same reason, all attempts of a step from the third on count as the same.
+    """
+    tried: set[tuple[Kind | Event, ...]] = set()
+    for fault, events in runs:
+        if fault.kind in MAY_ROLL_BACK and fault.at in events:
+            for at in range(events.index(fault.at) + 1, len(events)):
+                pair = (each._replace(repeats=min(each.repeats, 2)) for each in events[at - 1 : at + 1])
+                if (between := (fault.kind, *pair)) not in tried:
+                    tried.add(between)
+                    yield [fault, Fault(events[at], stop)]
 
 
 class Injector:
@@ -70,6 +130,8 @@ class Injector:
         self._seen: Counter[Event] = Counter()
         self._refuses: set[str] = set()
         """Steps that refuse when they are called again."""
+        self._lasting: dict[Event, Kind] = {}
+        """The faults that hit every further attempt of a step."""
 
     def reach(self, event: Event) -> Kind | None:
         """Record an event, and return the fault that is due there, if any."""
@@ -80,13 +142,22 @@ class Injector:
         if kind == "crash":
             self.trace[-1] += " <- the worker crashes here"
             self._crash()
+        elif kind == "deploy":
+            self.trace[-1] += " <- the old code stops here"
+            self._crash()
         elif kind == "cancel":
             self.trace[-1] += " <- the workflow is cancelled here"
             self._cancel()
         return kind
 
-    def before_step(self, name: str, kind: Kind | None, action: Action) -> None:
+    def before_step(self, step: Event, kind: Kind | None, action: Action) -> None:
         """Raise the exception that stands for a fault at the beginning of a step, if there is one."""
+        name = step.text
+        if kind == "timeout":
+            self.trace[-1] += " <- it hangs beyond its timeout"
+        if self._lasts(step, kind, "all attempts fail"):
+            self.trace[-1] += " <- it fails before it does anything, in every attempt"
+            raise ConnectionError("failure injected by the test")
         if kind == "refusal" or name in self._refuses:
             self.trace[-1] += " <- it refuses"
             raise Refused("refusal injected by the test")
@@ -100,11 +171,20 @@ class Injector:
             self.late[name] = action
             raise ConnectionError("delay injected by the test")
 
-    def after_step(self, kind: Kind | None) -> None:
+    def after_step(self, step: Event, kind: Kind | None) -> None:
         """Raise the exception that stands for a fault at the end of a step, if there is one."""
         if kind == "lost response":
             self.trace[-1] += " <- the response is lost, so it is retried"
             raise ConnectionError("lost response injected by the test")
+        if self._lasts(step, kind, "all responses lost"):
+            self.trace[-1] += " <- the response is lost, in every attempt"
+            raise ConnectionError("lost response injected by the test")
+
+    def _lasts(self, step: Event, kind: Kind | None, lasting: Kind) -> bool:
+        """Return whether the fault `lasting` is due now, or was at an earlier attempt of this step."""
+        if kind == lasting:
+            self._lasting[step] = lasting
+        return self._lasting.get(step) == lasting
 
     def note_failure(self, name: str, error: Exception) -> None:
         """Record an exception of a step's own code."""
@@ -118,6 +198,9 @@ def writes_of(command: Answer) -> Iterator[tuple[str, str]]:
     """Yield what a worker's command stores, each as a description and the id of its step."""
     entry: Mapping[str, Any]
     for entry in command.get("entries", ()):
-        yield _ENTRIES[entry["kind"]].format(name=entry.get("name")), f"{command['gid']}/{entry['id']}"
+        what = _ENTRIES[entry["kind"]].format(name=entry.get("name"), type=entry.get("type"))
+        yield what, f"{command['gid']}/{entry['id']}"
+    if "restart" in command:
+        yield "the beginning of the next round", command["gid"]
     if command.get("status") in ("succeed", "failed"):
         yield "the end", command["gid"]

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from functools import partial
 from queue import SimpleQueue
-from threading import RLock
+from threading import RLock, get_ident
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
 
-from ..http import Reply
+from ..http import NO_ANSWER_IN_TIME, Reply
 from ..responses import Response
 from ..signing import VerifiedQuery
+from ..workflows.attempts import Attempts
 from ..workflows.branches import Branch
 from ..workflows.children import CALLER
 from .io_loop import IoLoop
@@ -26,6 +29,9 @@ Service: TypeAlias = Callable[[Mapping[str, str], bytes], Response | Awaitable[R
 counts as verified, since the call never leaves this process."""
 
 BEGAN_UNIX_S: Final = 1_700_000_000.0
+
+HANG_S: Final[ContextVar[float]] = ContextVar("hang", default=0.0)
+"""How long the current attempt hangs before its function is called."""
 
 _AWAITED: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("awaited")
 """What the current blocking step has waited for. Cancelling the step cancels these."""
@@ -51,6 +57,7 @@ class SimulatedWorld:
         self._requests: SimpleQueue[_Request | None] = SimpleQueue()
         """Only one thread runs at a time, and it waits for each of its requests."""
         self._driving = RLock()
+        self._thread, self._really_sleep = get_ident(), time.sleep
 
     def unix_s(self) -> float:
         return BEGAN_UNIX_S + self._loop.time()
@@ -59,8 +66,14 @@ class SimulatedWorld:
         return round(self.unix_s() * 1000)
 
     async def call(self, function: Callable[[], Any]) -> Any:
+        if hang_s := HANG_S.get():
+            HANG_S.set(0.0)
         if inspect.iscoroutinefunction(function):
+            if hang_s:
+                await asyncio.sleep(hang_s)
             return await function()
+        if hang_s:
+            function = partial(self._call_after, hang_s, function)
         awaited: list[asyncio.Task[Any]] = []
         context = copy_context()
         context.run(_AWAITED.set, awaited)
@@ -75,6 +88,29 @@ class SimulatedWorld:
                 result.close()
                 raise
         return await result if inspect.isawaitable(result) else result
+
+    def _call_after(self, seconds: float, function: Callable[[], Any]) -> Any:
+        self.sleep(seconds)
+        return function()
+
+    def sleep(self, seconds: float) -> None:
+        """Replaces `time.sleep`. If a blocking step sleeps beyond its timeout, the event loop goes on.
+
+        Like a thread, the step cannot be cancelled. Only the end of its process ends it early.
+        """
+        caller = CALLER.get()
+        timeout_s = caller._work.timeout_s if isinstance(caller, Attempts) else None
+        if (
+            timeout_s is None
+            or seconds <= timeout_s
+            or get_ident() != self._thread
+            or self._loop.is_running()
+        ):
+            return self._really_sleep(seconds)
+        task = self._loop.create_task(asyncio.sleep(seconds), context=Context())
+        with suppress(asyncio.CancelledError):
+            return self._loop.run(task)
+        raise CancelledError
 
     async def listen(self, thread: Future[Result]) -> Result:
         """Block the event loop until the thread comes to a step, or waits for a child workflow."""
@@ -118,8 +154,16 @@ class SimulatedWorld:
         if url not in self._services:
             self._give_up(f"nobody answers at {url}: name it in `services`")
         answer = self._services[url](VerifiedQuery(params), payload.encode())
-        response = await answer if inspect.isawaitable(answer) else answer
-        return Reply(response.status, response.body)
+        if inspect.isawaitable(answer):
+            timeout = asyncio.timeout(timeout_s)
+            try:
+                async with timeout:
+                    answer = await answer
+            except TimeoutError:
+                if not timeout.expired():
+                    raise
+                return Reply(0, NO_ANSWER_IN_TIME)
+        return Reply(answer.status, answer.body)
 
     def stop_steps(self) -> None:
         pass

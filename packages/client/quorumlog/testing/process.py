@@ -1,0 +1,221 @@
+"""A simulated process: the real workers and clients, whose steps and writes meet the injected faults."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Coroutine
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from ..errors import Rejected, Unavailable
+from ..http import Reply
+from ..workflows import WorkflowClient, Workflows
+from ..workflows.attempts import Attempts
+from ..workflows.connection import Answer
+from ..workflows.execution import Execution
+from ..workflows.journal import Ended
+from ..workflows.scopes import Operation
+from ..workflows.service_client import ServiceClient
+from ..workflows.signals import Gone
+from ..workflows.worker import Worker
+from .faults import Action, Event, Kind, writes_of
+from .world import HANG_S
+
+if TYPE_CHECKING:
+    from .simulation import Simulation
+
+FAILURES_MAX: Final = 8
+"""Failures of a step without a limit of attempts after which a run is given up. Faults cause fewer."""
+ROUNDS_MAX: Final = 100
+"""A workflow that continues as new this often is taken to be endless, unless the test has set `rounds`."""
+OVERDUE_S: Final = 2.0
+"""By how much a step that is made to hang exceeds its timeout: more than the first backoff, so that it ends
+after its retry."""
+
+
+class Process:
+    """Has a worker for each `Workflows` that it uses. It is also their `Transport`."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation = simulation
+        self.workers: dict[Workflows, Worker] = {}
+        self.steps: set[asyncio.Task[Any]] = set()
+        """The tasks of the attempts that are running."""
+        self.limited: set[str] = set()
+        """The steps with a limit of attempts, as GID/ID/action. They may fail any number of times."""
+        self._clients: dict[WorkflowClient, ServiceClient] = {}
+        self._coordinator = simulation.coordinator
+        self._killed = simulation.loop.create_future()
+        self._worker_ids: set[str] = set()
+
+    def worker_of(self, flows: Workflows) -> Worker:
+        """Return the worker of a service, after starting it if necessary."""
+        if flows not in self.workers:
+            context = self.simulation.context
+            settings = flows._settings._replace(attempts_max=FAILURES_MAX)
+            worker = self.workers[flows] = Worker(settings, self, self.simulation.world, context)
+            worker.execution_class = partial(_Observed, self)  # type: ignore[assignment]
+            asyncio.create_task(self._open(worker), context=context.copy())  # noqa: RUF006
+        return self.workers[flows]
+
+    def client_of(self, client: WorkflowClient) -> ServiceClient:
+        """Return what sends a client's requests to the coordinator in memory."""
+        if client not in self._clients:
+            self._clients[client] = ServiceClient(client.name, self, client._home, Context())
+        return self._clients[client]
+
+    async def _open(self, worker: Worker) -> None:
+        with suppress(Unavailable):  # the process has crashed
+            await worker.open()
+
+    async def run(self, main: Coroutine[Any, Any, None]) -> bool:
+        """Run a coroutine, and return whether it has ended before this process was killed."""
+        running = asyncio.create_task(main)
+        running.add_done_callback(lambda _: running.cancelled() or running.exception())
+        await asyncio.wait([running, self._killed], return_when=asyncio.FIRST_COMPLETED)
+        if self._killed.done():
+            return False
+        running.result()
+        return True
+
+    def kill(self) -> None:
+        """Store nothing more and begin no further step. Running steps are cancelled, so they roll back."""
+        if not self._killed.done():
+            self._killed.set_result(None)
+            for worker in self.workers.values():
+                for execution in [*worker.executions.values()]:
+                    execution.abandon()
+
+    async def end(self) -> None:
+        """Kill the process, wait until nothing of it is left, and end its leases."""
+        self.kill()
+        for each in [*self.workers.values(), *self._clients.values()]:
+            await each.close()
+        await self.simulation.loop.cancel_tasks()
+        for worker_id in self._worker_ids:
+            self._coordinator.leave(worker_id)
+
+    def reach(self, event: Event) -> Kind | None:
+        """Record an event, and return the fault that is due there. Raises Gone if the process is dead."""
+        self.simulation.loop.note_progress()
+        kind = None if self._killed.done() else self.simulation.injector.reach(event)
+        if self._killed.done():
+            raise Gone
+        return kind
+
+    # --- the transport --------------------------------------------------------------------------------------
+
+    async def post(self, route: str, body: str, gid: str = "") -> Reply:
+        with suppress(Gone):
+            if not self._killed.done():
+                try:
+                    return Reply(200, json.dumps(await self._answer(route, json.loads(body))))
+                except Rejected as error:
+                    return Reply(409, json.dumps({"error": str(error)}))
+        raise Unavailable(gid, "the worker has crashed")
+
+    async def close(self) -> None:
+        pass
+
+    async def _answer(self, route: str, request: Answer) -> Answer:
+        service, worker, coordinator = request["service"], request["process"], self._coordinator
+        self._worker_ids.add(worker)
+        if route == "poll":
+            return await coordinator.poll(service, worker, request)
+        if route == "await":
+            return await coordinator.await_ends(request)
+        if route == "batch":
+            return {"answers": [self._command(service, worker, each) for each in request["commands"]]}
+        if route == "message" and request["gid"] in coordinator.records:
+            coordinator.send_message(request["gid"], request["name"], request["message_id"], request["data"])
+        with suppress(Rejected):  # the other workflow may be one that the test does not run
+            if route == "send":
+                coordinator.send(request["gid"], request["event"], request["data"])
+            elif route == "cancel":
+                coordinator.cancel(request["gid"], request["data"])
+        return {}
+
+    def _command(self, service: str, worker: str, command: Answer) -> Answer:
+        gid, attention = command["gid"], command.get("attention", "")
+        is_limited = f"{gid}/{attention.partition(',')[0]}" in self.limited
+        if f"{FAILURES_MAX} failures in a row" in attention and not is_limited:
+            self.simulation.give_up(attention)
+        if "restart" in command and self._is_endless(gid):
+            self.simulation.give_up(
+                f"workflow {gid} has continued as new {ROUNDS_MAX} times. If it never ends, pass `rounds`"
+            )
+        writes = [*writes_of(command)]
+        for what, step_id in writes:
+            self.reach(Event(f"{what} is sent to the journal", step_id))
+        answer = self._coordinator.command(service, worker, command)
+        for what, step_id in writes:
+            self.reach(Event(f"{what} is stored", step_id))
+        if "suspend" in command and answer["is"] == "released":
+            self.reach(Event("the workflow is suspended", gid))
+        return answer
+
+    def _is_endless(self, gid: str) -> bool:
+        return (
+            self.simulation.setup.rounds is None and self._coordinator.records[gid].generation >= ROUNDS_MAX
+        )
+
+
+class _Observed(Execution):
+    """An execution whose steps meet the injected faults."""
+
+    def __init__(self, process: Process, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._process = process
+        self._simulation = process.simulation
+
+    async def run(self, *arguments: Any) -> Ended:
+        try:
+            return await super().run(*arguments)
+        except Exception as error:  # it has halted, and nobody may be waiting for it
+            self._simulation.fail(error)
+            raise Gone from None
+
+    def start(self, operation: Operation) -> None:
+        operation.may_have_run |= self._simulation.setup.is_saga  # that also compensates a refused step
+        super().start(operation)
+
+    def attempt(self, attempts: Attempts, action: Action) -> Awaitable[Any]:
+        return action() if attempts.only_waits else self._attempt(attempts, action)
+
+    async def _attempt(self, attempts: Attempts, action: Action) -> Any:
+        entry, work, process = attempts.operation.entry, attempts._work, self._process
+        injector, task = self._simulation.injector, asyncio.current_task()
+        assert task is not None
+        name = f"{entry.undo} (compensation)" if attempts.is_undo else entry.name
+        is_call = not attempts.is_undo and entry.type in ("step", "transaction", "post")
+        step = Event(name, f"{self.gid}/{entry.id}", is_limited=work.retry.attempts is not None)
+        if step.is_limited:
+            process.limited.add(f"{step.step_id}/action")
+        begins = step._replace(
+            text=f"{name} begins",
+            is_step=is_call,
+            is_sent=is_call and entry.type == "post",
+            is_timed=work.timeout_s is not None,
+        )
+        kind = process.reach(begins)
+        injector.before_step(step, kind, action)
+        if kind == "timeout" and work.timeout_s:
+            HANG_S.set(work.timeout_s + OVERDUE_S)
+        process.steps.add(task)
+        try:
+            with self._simulation.in_step(name):
+                result = await action()
+        except Exception as error:
+            injector.note_failure(name, error)
+            raise
+        finally:
+            process.steps.discard(task)
+        injector.after_step(step, process.reach(step._replace(text=f"{name} is done", is_finished=is_call)))
+        return result
+
+    def note_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
+        self._simulation.injector.trace.append(f"    {name} times out")
+        super().note_overdue(attempt, name)
