@@ -79,23 +79,25 @@ class Workflows:
     async def send(self, request: Request) -> Response:
         body = bodies.read_body(request)
         data, event = _read_data(body), read_event_name(body)
-        await self._coordinator.workflows.send(await self._own_gid(request), event, data)
+        # The library names its own service here, and has always been able to send to another one.
+        await self._coordinator.workflows.send(await self._own_gid(request, None), event, data)
         return answer({})
 
     async def cancel(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        reason, gid = body.text("data")[:REASON_CHARACTERS_MAX], await self._own_gid(request)
+        reason = body.text("data")[:REASON_CHARACTERS_MAX]
+        gid = await self._own_gid(request, body.text("service") or None)
         await self._coordinator.roll_back(gid, request.caller, reason, cause="cancelled")
         return answer({})
 
-    async def _own_gid(self, request: Request) -> str:
-        """Return the id in a request, once it is known to be a workflow that the sender may reach. The field
-        `service` is optional here."""
+    async def _own_gid(self, request: Request, service: str | None) -> str:
+        """Return the id in a request, once it is known to be a workflow that the sender may reach: one of
+        the service to which its token is bound, or else of `service`, if that is given."""
         body = bodies.read_body(request)
         gid, own = bodies.read_gid(body), request.scope.service
         if own and body.text("service") not in ("", own):
             raise Forbidden(f"the token is bound to the service {own}")
-        await self._coordinator.workflows.of_service(gid, own or body.text("service") or None)
+        await self._coordinator.workflows.of_service(gid, own or service)
         return gid
 
 

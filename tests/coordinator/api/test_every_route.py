@@ -240,10 +240,19 @@ async def test_a_worker_with_an_unbound_token_stays_in_its_service_and_model() -
         foreign = [(gid, "billing") for gid in (*TRANSACTIONS, *WORKFLOWS, "child")]
         for gid, service in (*foreign, *((gid, name) for gid in TRANSACTIONS for name in ("shop", ""))):
             for line, body in worker_requests(gid, service):
+                if line.endswith("/send") and gid not in TRANSACTIONS:
+                    continue
                 if service == "billing" or not line.endswith(("poll", "await", "renew", "leave", "schedule")):
                     answer = await api.ask("unbound submit", line, body)
                     assert_reveals_nothing(answer.text, (line, body))
                     assert of_the_shop(world) == before, (line, body)
+
+
+@virtually
+async def test_a_worker_with_an_unbound_token_may_send_an_event_to_another_service() -> None:
+    async with shop() as (_, api):
+        body = {"gid": "running", "service": "billing", "process": "p", "event": "paid"}
+        await api.ok("unbound submit", "POST /v1/workflows/send", body)
 
 
 @virtually

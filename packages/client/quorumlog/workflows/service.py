@@ -146,7 +146,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
             value: Any JSON value or pydantic model. Defaults to None.
 
         Raises:
-            Rejected: This service has no such workflow; it has ended or is being rolled back; it has an event
+            Rejected: There is no such workflow; it has ended or is being rolled back; it has an event
                 of this name with a different value; or the value has over 400,000 bytes.
             ValueError: The value is not JSON.
         """
