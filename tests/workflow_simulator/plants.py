@@ -82,7 +82,7 @@ def cancel_abandons_threads():
 def cancel_spares_children():
     """A rollback does not cancel the workflows that it has waited for."""
 
-    async def is_child(flows, gid, parent):
+    async def is_child(flows, gid, parent, service):
         return False
 
     return patch.object(Workflows, "is_child", is_child)
@@ -135,7 +135,7 @@ def event_lost_after_timeout():
     def end_waits(original, replay):
         for operation in replay.operations.values():
             if operation.entry.kind == "wait" and operation.result.done():
-                replay._events.pop(operation.entry.name, None)
+                replay.inbox._events.pop(operation.entry.name, None)
         original(replay)
 
     return _wrapped(Replay, "_end_waits", end_waits)
@@ -145,10 +145,10 @@ def event_lost_after_timeout():
 def late_event_in_time():
     """An event is stored before the timers that were due when it arrived."""
 
-    def send(original, run, name, data, unix_ms):
-        return original(run, name, data, 0)
+    def deliver(original, run, entry, now):
+        return original(run, entry, now._replace(reached_ms=0))
 
-    return _wrapped(machine, "send", send)
+    return _wrapped(machine, "_deliver", deliver)
 
 
 @plant

@@ -61,7 +61,7 @@ class Shop:
         self._calls.append(call)
         return len(self._calls) - 1
 
-    async def post(self, url, params, payload):
+    async def post(self, url, params, payload, timeout_s):
         """Call the participant. The request arrives even if its sender is cancelled or dies."""
         loop = asyncio.get_running_loop()
         reply = loop.create_future()

@@ -305,7 +305,7 @@ class Simulation(logging.Handler):
             self._acknowledge(self.history.cancelled, gid, gid, error)
 
     def _acknowledge(self, times, key, gid, error):
-        if error is None:
+        if not isinstance(error, Exception):
             times.setdefault(key, now())
         elif self.history.records[gid].status == "submitted" and gid not in self.history.rewound:
             self.history.fail("rejected", f"{gid} is running, and a request for it gets: {error}")
