@@ -21,6 +21,7 @@ from quorumlog import (
     SyncCoordinator,
     SyncWorkflows,
     Unavailable,
+    WorkflowClient,
     Workflows,
     outbox,
     xa_branch,
@@ -29,6 +30,7 @@ from quorumlog_cli.server import coordinator as serving
 from raft import ConfigError
 from tests.certificates import make_authority, make_certificate
 from tests.cluster.cluster import run
+from tests.library.outbox.producer import until
 from tests.ports import free_port
 from tests.server.members import config_for, running
 
@@ -180,13 +182,13 @@ async def test_the_relay_and_xa_use_their_arguments() -> None:
     outbox.create_table(connect)
     with closing(connect()) as connection, connection:
         outbox.add(connection, "topic://orders")
+        WorkflowClient("shop").start_in_transaction(connection, "order", "order-1")
     async with (
         member("--trusted-ca-file", "ca.crt") as (url, _),
         outbox.Relay(connect, coordinator=url, **OWN),
     ):
-        while not (stuck := outbox.status(connect).stuck):  # noqa: ASYNC110 - it has no event
-            await asyncio.sleep(0.02)
-    assert "nobody subscribes" in stuck[0].reason
+        await until(lambda: outbox.status(connect).stuck and outbox.status(connect).waiting == 1)
+    assert "nobody subscribes" in outbox.status(connect).stuck[0].reason
     query = {"gid": "a", "trans_type": "xa", "branch_id": "01", "op": "action", "phase2_url": "http://a/"}
     with pytest.raises(ValueError, match="cannot read missing"):
         async with xa_branch(connect, query, url, cacert="missing"):

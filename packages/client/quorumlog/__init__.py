@@ -33,6 +33,7 @@ from .errors import (
     Stopped,
     TransactionError,
     Unavailable,
+    WorkflowNotFound,
 )
 from .frameworks import (
     aiohttp_check_back,
@@ -100,6 +101,7 @@ __all__ = [
     "Unavailable",
     "Workflow",
     "WorkflowClient",
+    "WorkflowNotFound",
     "Workflows",
     "Xa",
     "aiohttp_check_back",

@@ -5,6 +5,7 @@ transaction gets a `TransactionError`:
 
     TransactionError      will the work be done?   what to do
       Rejected            no                       correct the request: a retry is rejected again
+        WorkflowNotFound  no                       check the id, or wait if its start is still in an outbox
       Unavailable         no                       retry later
       RolledBack          no, all is compensated   tell your customer; `reason` says why
         RollingBack       no                       the same, but some compensations are still running
@@ -72,6 +73,13 @@ class TransactionError(Exception):
 
 class Rejected(TransactionError):
     """The request is invalid or not authorized, and had no effect. A retry is rejected again."""
+
+
+class WorkflowNotFound(Rejected):
+    """The service has no workflow with this id: it has not been started yet, or the cluster has forgotten it.
+
+    After `start_in_transaction`, that is so until a relay has delivered the start.
+    """
 
 
 class Unavailable(TransactionError):

@@ -1,4 +1,4 @@
-"""A producer whose relays retry failed calls at once, and an HTTP server for them to call."""
+"""A producer whose relays retry failed calls at once, and the servers that they call."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from kvstore import Store
 from quorumlog.outbox import leases
+from tests.coordinator.api.conftest import SETTINGS
+from tests.coordinator.api.serving import ApiServer
+from tests.coordinator.api.test_dtmcli import coordinator_on
 from tests.library.outbox.network import Endpoints
 from tests.library.outbox.producer import Producer, connect_fast
 
@@ -17,6 +21,15 @@ from tests.library.outbox.producer import Producer, connect_fast
 def producer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Producer:
     monkeypatch.setattr(leases, "BACKOFF_S_MAX", 0.0)
     return Producer(partial(connect_fast, tmp_path / "producer.db"))
+
+
+@pytest.fixture
+async def url(tmp_path: Path) -> AsyncIterator[str]:
+    """The coordinator's."""
+    store = Store(str(tmp_path / "store"))
+    async with coordinator_on(store) as coordinator, ApiServer(coordinator, SETTINGS) as api:
+        yield str(api.make_url("")).rstrip("/")
+    store.close()
 
 
 @pytest.fixture

@@ -3,30 +3,16 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
 
-from kvstore import Store
 from quorumlog.transactions import to_payload
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
-from tests.coordinator.api.test_dtmcli import coordinator_on
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.network import Endpoints, Proxy
 from tests.library.outbox.producer import Producer, largest_payload, until
-
-
-@pytest.fixture
-async def url(tmp_path: Path) -> AsyncIterator[str]:
-    """The coordinator's."""
-    store = Store(str(tmp_path / "store"))
-    async with coordinator_on(store) as coordinator, ApiServer(coordinator, SETTINGS) as api:
-        yield str(api.make_url("")).rstrip("/")
-    store.close()
 
 
 async def subscribe(url: str, *subscribers: str) -> None:

@@ -5,6 +5,7 @@
     with outbox.Relay(connect): ...                           # delivers while the block runs
 
 Delivery is at least once, and needs no coordinator. `status`, `retry` and `drop` are for operators.
+`WorkflowClient.start_in_transaction` stores the start of a workflow as such a message.
 
 The service and its relays share the table `quorumlog_outbox`, which has a row for each message:
 

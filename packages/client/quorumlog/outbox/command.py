@@ -35,7 +35,8 @@ examples:
 
 A relay takes its settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and QUORUMLOG_RABBITMQ
 name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers for consumers: {"URL": {"NAME": "VALUE"}}.
-QUORUMLOG_SIGNING_SECRET signs its HTTP calls.
+QUORUMLOG_SIGNING_SECRET signs its HTTP calls. Starts of workflows, and messages to them or to topics, go to
+the coordinator, with QUORUMLOG_COORDINATOR_TOKEN, QUORUMLOG_CACERT, QUORUMLOG_CERT and QUORUMLOG_KEY.
 """
 
 

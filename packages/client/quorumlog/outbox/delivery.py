@@ -2,6 +2,7 @@
 
 http, https   calls.py      directly to the consumer
 topic         topics.py     through the coordinator, to all subscribers
+workflow      workflows.py  to the coordinator, which starts a workflow or sends it a message
 kafka         kafka.py
 rabbitmq      rabbitmq.py
 """
@@ -20,6 +21,7 @@ from .kafka import Kafka
 from .rabbitmq import RabbitMq
 from .table import AttemptResult, Message, Result
 from .topics import Topics
+from .workflows import WorkflowRequests
 
 GRACE_S: Final = 2.0
 """How long a transport may exceed its own timeout, or take to close, before the relay abandons it."""
@@ -35,6 +37,7 @@ class Brokers(NamedTuple):
     rabbitmq: str | None
     """A URL like amqp://USER:PASSWORD@HOST/."""
     coordinator_tls: TlsFiles
+    coordinator_token: str | None = None
 
 
 class Transport(Protocol):
@@ -72,8 +75,11 @@ class Delivery:
             )
 
     def _new_transport(self, scheme: str) -> Transport:
-        if scheme == "topic":
-            return Topics(self._brokers.coordinator, self._brokers.coordinator_tls, self._timeout_s)
+        if scheme in ("topic", "workflow"):
+            kind, brokers = Topics if scheme == "topic" else WorkflowRequests, self._brokers
+            return kind(
+                brokers.coordinator, brokers.coordinator_token, brokers.coordinator_tls, self._timeout_s
+            )
         if scheme == "kafka":
             return Kafka(self._brokers.kafka, self._timeout_s)
         if scheme == "rabbitmq":

@@ -42,6 +42,7 @@ class Relay:
         connect: Source,
         *,
         coordinator: str | None = None,
+        token: str | None = None,
         cacert: File = None,
         cert: File = None,
         key: File = None,
@@ -59,8 +60,10 @@ class Relay:
             connect: The service's database: a function that opens a connection, such as `lambda:
                 sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
                 `django.db.connection`.
-            coordinator: For `topic://` URLs: the base URLs of the coordinator's nodes, separated by commas.
-                Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to a local cluster.
+            coordinator: For workflows and `topic://` URLs: the base URLs of the coordinator's nodes,
+                separated by commas. Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to a
+                local cluster.
+            token: The coordinator's bearer token. Defaults to QUORUMLOG_COORDINATOR_TOKEN, if that is set.
             cacert, cert, key: For a coordinator with https: the CA, the client certificate and its key, as
                 for `Coordinator`.
             kafka: For `kafka://` URLs: "HOST:PORT,...", or librdkafka's settings. Defaults to
@@ -84,7 +87,7 @@ class Relay:
         if timeout_s <= 0 or poll_s <= 0 or keep_s < 0:
             raise ValueError("timeout_s and poll_s must be more than 0, and keep_s at least 0")
         self._connect = connect
-        self._brokers = Brokers(coordinator, kafka, rabbitmq, TlsFiles(cacert, cert, key))
+        self._brokers = Brokers(coordinator, kafka, rabbitmq, TlsFiles(cacert, cert, key), token)
         self._credentials = Credentials(headers, signing_secret)
         self._timeout_s = timeout_s
         self._poll_s = poll_s

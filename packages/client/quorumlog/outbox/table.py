@@ -136,7 +136,19 @@ def add(
     _check_urls(url, reverse, check_back)
     if failures_max < 1:
         raise ValueError("failures_max must be at least 1")
-    content = to_payload(payload)
+    return store(connection, url, to_payload(payload), key, reverse, check_back, failures_max)
+
+
+def store(
+    connection: Any,
+    url: str,
+    content: str,
+    key: str | int,
+    reverse: str = "",
+    check_back: str = "",
+    failures_max: int = FAILURES_MAX,
+) -> str | Awaitable[str]:
+    """Like `add`, for URLs that are known to be valid, and a payload that is JSON already."""
     gid = new_gid()
     message_key = gid if key in ("", None) else check_name("key", str(key), 128)
     check_size(url, gid, message_key, content)

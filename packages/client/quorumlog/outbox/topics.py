@@ -16,8 +16,8 @@ from .table import AttemptResult, Message
 class Topics:
     """The transport for `topic://`."""
 
-    def __init__(self, urls: str | None, tls: TlsFiles, timeout_s: float) -> None:
-        self._coordinator = Coordinator(urls, timeout_s=timeout_s, **tls._asdict())
+    def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
+        self._coordinator = Coordinator(urls, token=token, timeout_s=timeout_s, **tls._asdict())
 
     async def close(self) -> None:
         await self._coordinator.close()

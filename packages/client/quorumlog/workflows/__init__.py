@@ -7,6 +7,7 @@ The API:
 
     service.py     `Workflows` and `Workflow`
     client.py      `WorkflowClient`, which runs no workflows; blocking_client.py has it without asyncio
+    transactional.py  its starts and messages that go through the outbox
     run.py         `Run`: the steps that a workflow can execute
     options.py     limits, retry policies and schedules
     blocking.py    the same API for programs without asyncio, on the event loop of background.py

@@ -14,16 +14,25 @@ from ..values import from_json, has_model, parameter_types, result_type, signatu
 NAME_CHARACTERS_MAX: Final = 256
 
 
-def check_name(name: object, what: str) -> None:
+def check_name(name: object, what: str, characters_max: int = NAME_CHARACTERS_MAX) -> None:
     """Raise ValueError unless the coordinator accepts a name. `what` is its meaning, for the message."""
-    if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARACTERS_MAX and name.isprintable()):
-        raise ValueError(f"{what} must be a string of 1 to {NAME_CHARACTERS_MAX} printable characters")
+    if not (isinstance(name, str) and 0 < len(name) <= characters_max and name.isprintable()):
+        raise ValueError(f"{what} must be a string of 1 to {characters_max} printable characters")
 
 
 class HasFunction:
     """The base class of workflows, whose methods return the result of their `function`."""
 
     function: Callable[..., Any]
+
+
+def function_of(workflow: str | HasFunction | Callable[..., Any]) -> str | Callable[..., Any]:
+    """Return the function of a workflow, or its name if only that is given. Raises TypeError."""
+    if isinstance(workflow, HasFunction):
+        return workflow.function
+    if not (isinstance(workflow, str) or hasattr(workflow, "__name__")):
+        raise TypeError(f"give a workflow by its name or its function, and not as {type(workflow).__name__}")
+    return workflow
 
 
 def workflow_of(function: Callable[..., Any]) -> HasFunction | None:

@@ -12,12 +12,13 @@ from ..tls import File
 from . import background
 from .client import Typed, WorkflowClient
 from .steps import may_wait_for
+from .transactional import Transactional
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
 
-class SyncWorkflowClient:
+class SyncWorkflowClient(Transactional):
     """Starts, awaits, signals and cancels the workflows of a service, in a program without asyncio.
 
     It is `WorkflowClient` without `await`, and `help(WorkflowClient)` describes its methods in full. Threads

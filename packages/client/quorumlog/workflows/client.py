@@ -10,12 +10,13 @@ from ..acks import Ack
 from ..initiator import TIMEOUT_S
 from ..tls import File, TlsFiles
 from ..values import result_type
-from .arguments import HasFunction
+from .arguments import function_of
 from .blocking import SyncRun, SyncWorkflow
 from .connection import HttpTransport, Transport
 from .run import Run
 from .service import Workflow
 from .service_client import Call, ServiceClient
+from .transactional import Transactional
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -29,16 +30,7 @@ Typed: TypeAlias = (
 """A workflow whose arguments and result a type checker knows: its function, with or without the decorator."""
 
 
-def function_of(workflow: str | Typed[..., Any]) -> str | Callable[..., Any]:
-    """Return the function of a workflow, or its name if only that is given. Raises TypeError."""
-    if isinstance(workflow, HasFunction):
-        return workflow.function
-    if not (isinstance(workflow, str) or hasattr(workflow, "__name__")):
-        raise TypeError(f"give a workflow by its name or its function, and not as {type(workflow).__name__}")
-    return workflow
-
-
-class WorkflowClient:
+class WorkflowClient(Transactional):
     """Starts, awaits, signals and cancels the workflows of a service. It runs none: workers do that.
 
         async with WorkflowClient("shop") as shop:
@@ -47,8 +39,8 @@ class WorkflowClient:
 
     Give a workflow by its name, or as the function itself. Then its arguments and its result are
     type-checked, and converted by their annotations. Share one client in a process, and close it at the end.
-    Its methods raise `Unavailable` or `OutcomeUnknown` if the coordinator does not answer, and `Rejected` if
-    the service has no workflow with the id. Without asyncio, use `SyncWorkflowClient`.
+    Its methods raise `Unavailable` or `OutcomeUnknown` if the coordinator does not answer, and
+    `WorkflowNotFound` if the service has no workflow with the id. Without asyncio, use `SyncWorkflowClient`.
     """
 
     def __init__(

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextvars import Context
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable
+from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, WorkflowNotFound
 from ..http import Reply
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
@@ -65,6 +65,11 @@ class Restored(Unavailable):
 
 class AccessDenied(Rejected):
     """The coordinator refuses the worker's token. That is no verdict on a workflow, and may be corrected."""
+
+
+def rejection(status: int) -> type[Rejected]:
+    """Return the class of the error for an HTTP status with which the coordinator has refused a request."""
+    return {401: AccessDenied, 403: AccessDenied, 404: WorkflowNotFound}.get(status, Rejected)
 
 
 class _Command(NamedTuple):
@@ -180,8 +185,7 @@ class Connection:
         if reply.status == 410:
             raise Restored(gid, message_of(reply))
         if reply.status != 200:
-            kind = AccessDenied if reply.status in (401, 403) else Rejected
-            raise kind(gid, f"{reply.status}: {message_of(reply)}")
+            raise rejection(reply.status)(gid, f"{reply.status}: {message_of(reply)}")
         if not isinstance(content, dict):
             raise OutcomeUnknown(gid, "the response does not come from a coordinator")
         return content

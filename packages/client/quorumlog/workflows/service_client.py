@@ -31,7 +31,7 @@ from ..values import to_json
 from .arguments import are_equal_arguments, check_name, decode_result, encode_arguments, fingerprint, untyped
 from .branches import Branch
 from .children import Caller, current_caller
-from .connection import AccessDenied, Answer, Connection, Transport
+from .connection import AccessDenied, Answer, Connection, Transport, rejection
 from .journal import Ended
 from .options import Limits
 from .places import Places
@@ -39,7 +39,7 @@ from .results import Results
 
 Value = TypeVar("Value")
 
-_GID: Final = re.compile(r"\S{1,128}")
+_GID: Final = re.compile(r"(?!\.\.?$)\S{1,128}")
 
 
 class Call(NamedTuple):
@@ -65,7 +65,17 @@ class Call(NamedTuple):
 def check_gid(gid: str) -> None:
     """Raise Rejected for an invalid id. It could spoil a whole batch."""
     if not _GID.fullmatch(str(gid)) or not str(gid).isprintable():
-        raise Rejected(repr(gid)[:200], "gid must be 1 to 128 printable characters without white space")
+        raise Rejected(
+            repr(gid)[:200], "gid must be 1 to 128 printable characters without white space, and not . or .."
+        )
+
+
+def message_fields(name: str, value: Any, message_id: str | None) -> dict[str, str]:
+    """Encode a message. Without an id, a random one still makes the library's own retries idempotent."""
+    message_id = secrets.token_hex(12) if message_id is None else message_id
+    check_name(name, "the name of a message")
+    check_name(message_id, "the id of a message")
+    return {"name": name, "message_id": message_id, "data": to_json(value, "a message", Any)}
 
 
 class ServiceClient:
@@ -239,12 +249,7 @@ class ServiceClient:
         return await self._tell(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
 
     async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
-        """Without an id, a random one still makes the library's own retries idempotent."""
-        message_id = secrets.token_hex(12) if message_id is None else message_id
-        check_name(name, "the name of a message")
-        check_name(message_id, "the id of a message")
-        body = {"name": name, "message_id": message_id, "data": to_json(value, "a message", Any)}
-        return await self._tell(gid, "message", body)
+        return await self._tell(gid, "message", message_fields(name, value, message_id))
 
     async def cancel(self, gid: str, reason: str) -> Ack:
         return await self._tell(gid, "cancel", {"data": reason})
@@ -265,7 +270,7 @@ class ServiceClient:
         self._check_open()
         answer = await self.connection.command(gid, command)
         if answer["is"] == "error":
-            raise (Unavailable if answer["retry"] else Rejected)(
+            raise (Unavailable if answer["retry"] else rejection(answer["status"]))(
                 gid, f"{answer['status']}: {answer['error']}"
             )
         return answer

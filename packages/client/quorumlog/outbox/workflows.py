@@ -1,0 +1,45 @@
+"""Delivers starts of workflows, and messages to them: `workflow://start` and `workflow://message`.
+
+The payload is the body of a request to the coordinator. A row has no address and no credential: those are the
+relay's. A relay that does not know this scheme fails each attempt, and so leaves the row to a newer one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..errors import TransactionError
+from ..initiator import nodes_at
+from ..io import LoopIo
+from ..nodes import content_of, message_of
+from ..tls import TlsFiles
+from .table import AttemptResult, Message
+
+START_URL: Final = "workflow://start"
+MESSAGE_URL: Final = "workflow://message"
+
+_PATHS: Final = {START_URL: "/v1/workflows/start", MESSAGE_URL: "/v1/workflows/message"}
+
+
+class WorkflowRequests:
+    """The transport for `workflow://`."""
+
+    def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
+        self._nodes = nodes_at(LoopIo(), urls, token, timeout_s, tls)
+
+    async def close(self) -> None:
+        await self._nodes.close()
+
+    async def deliver(self, message: Message) -> AttemptResult:
+        """Send the request, which is idempotent. It is delivered once it is stored as the ack policy asks."""
+        if message.url not in _PATHS:
+            return AttemptResult("", f"{message.url}: this relay does not know the request. Upgrade it")
+        try:
+            reply = await self._nodes.post_native(_PATHS[message.url], message.payload)
+        except TransactionError as error:
+            return AttemptResult("", f"{message.url}: {error}")
+        if reply.status != 200:
+            return AttemptResult("", f"{message.url}: HTTP {reply.status}: {message_of(reply)}")
+        if not isinstance(content_of(reply), dict):
+            return AttemptResult("", f"{message.url}: the response does not come from a coordinator")
+        return AttemptResult("SUCCESS")
