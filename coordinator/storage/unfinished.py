@@ -23,11 +23,13 @@ class Unfinished:
     def __init__(self, kv: KV) -> None:
         self._kv = kv
         self._keys: list[str] = []
+        """In descending order, which puts the newest last. So adding and removing those moves few others,
+        however many workflows have been waiting for long."""
 
     async def load(self) -> None:
         """Read everything again. `receive` keeps it up to date."""
         items = [item for index in INDEXES for item in await self._kv.range(index, prefix_end(index))]
-        self._keys = sorted(item.key for item in items)
+        self._keys = sorted((item.key for item in items), reverse=True)
 
     def receive(self, change: Change) -> None:
         """Apply a change of an index."""
@@ -35,7 +37,7 @@ class Unfinished:
         if not key.startswith(INDEXES):
             return
         known = self._keys
-        index = bisect_left(known, key)
+        index = bisect_left(known, True, key=key.__ge__)
         is_known = index < len(known) and known[index] == key
         if value is not None and not is_known:
             known.insert(index, key)
@@ -44,7 +46,7 @@ class Unfinished:
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         """Return the entries in [start, end) as the store does, but without values."""
-        first, last = bisect_left(self._keys, start), bisect_left(self._keys, end)
+        first, last = (bisect_left(self._keys, True, key=bound.__gt__) for bound in (end, start))
         if limit:
-            first, last = (max(first, last - limit), last) if backwards else (first, min(last, first + limit))
-        return [Item(key, b"", 0) for key in self._keys[first:last][:: -1 if backwards else 1]]
+            first, last = (first, min(last, first + limit)) if backwards else (max(first, last - limit), last)
+        return [Item(key, b"", 0) for key in self._keys[first:last][:: 1 if backwards else -1]]
