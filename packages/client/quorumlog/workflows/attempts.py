@@ -97,6 +97,12 @@ class Attempts:
 
     async def _run(self) -> Entry | None:
         CALLER.set(self)
+        try:
+            return await self._retry()
+        finally:
+            CALLER.set(None)  # this object and its task would keep each other in memory
+
+    async def _retry(self) -> Entry | None:
         operation, world, limit = self.operation, self.execution.world, self._work.retry.attempts
         attempts = operation.attempts if limit else 0
         is_resumed = operation.id in self.execution.replay.recorded

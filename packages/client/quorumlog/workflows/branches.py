@@ -111,6 +111,8 @@ class Branch:
         except Exception as error:
             self._check_end(f"its function raises {type(error).__name__}: {error}")
             raise
+        finally:
+            self._task = None  # its context refers to this branch
         self._check_end("its function returns")
         return result
 

@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, NoReturn, TypeVar
+from weakref import proxy
 
 from ..errors import NeedsAttention
 from ..values import NotStorable, to_json
@@ -57,7 +58,11 @@ logger = logging.getLogger("quorumlog.workflows")
 
 
 class Execution:
-    """Connects a workflow's function, its `Replay` and its `Journal`."""
+    """Connects a workflow's function, its `Replay` and its `Journal`.
+
+    Once it is over, it is in no reference cycle. An idle worker never runs the garbage collector, and so
+    would keep the memory of the workflows that it has suspended.
+    """
 
     replay: Replay
 
@@ -71,7 +76,7 @@ class Execution:
         self.loop = asyncio.get_running_loop()
         self.began_s = self.loop.time()
         self.attempts_max = attempts_max
-        self.journal = Journal(connection, gid, claimed, self)
+        self.journal = Journal(connection, gid, claimed, proxy(self))
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
         self.home: object = None
         """Identifies the cluster. Only a workflow with the same one can be its child."""
@@ -148,7 +153,7 @@ class Execution:
                 self._undone.add(entry.id)
             elif entry.kind == "child":
                 self._children[entry.name] = True
-        self.replay, self._is_open = Replay(legacy, recorded, self), True
+        self.replay, self._is_open = Replay(legacy, recorded, proxy(self)), True
         self.replay.is_paused = self._is_leaving
         self.progressed()
 
@@ -269,6 +274,8 @@ class Execution:
         self.journal.close()
         self._stop_steps(interrupt=ended is None or not ended.succeeded)
         self._stop_function()
+        if self._is_open:
+            self.replay.discard()
         self.progressed()
 
     def halt(self, error: Halted) -> None:
@@ -367,7 +374,7 @@ class Execution:
 
     def _forget_task(self, task: asyncio.Task[Any]) -> None:
         del self.tasks[task]
-        if not task.cancelled():
+        with suppress(asyncio.CancelledError):  # the task drops that now, and with it the function's frames
             task.exception()  # nobody may be left to retrieve it
         self.progressed()
 

@@ -175,6 +175,7 @@ class Journal:
         for pending in (self._timer, self._sender):
             if pending is not None and pending is not asyncio.current_task():
                 pending.cancel()
+        self._timer = self._sender = None
 
     def _send(self, **fields: Any) -> None:
         self._fields |= fields

@@ -72,7 +72,7 @@ class Replay:
         self._effects = effects
         self._unread = deque([*legacy.entries, *recorded])
         self._offset, self._recorded_length = len(legacy.entries), len(self._unread)
-        self._is_scheduled = False
+        self._is_scheduled = self._is_discarded = False
         self._ready: list[Operation] = []
         self.inbox = Inbox()
         self._fired: dict[str, int] = {}
@@ -261,6 +261,15 @@ class Replay:
         operation.is_running = False
         self._resolve(operation, None)
 
+    def discard(self) -> None:
+        """Hand over nothing more, and drop the operations, which refer to the function and its execution."""
+        self._is_discarded = True
+        for operation in self.operations.values():
+            operation.scope.waiting.clear()
+            operation.result.defer_cancel = None
+        for operations in (self.operations, self._waits, self._deferred, self._ready):
+            operations.clear()
+
     def record_closures(self) -> None:
         """Append the closures on which the next entry may depend."""
         left = [scope for scope in self._to_record if scope.is_left]
@@ -281,6 +290,8 @@ class Replay:
 
     def _advance(self) -> None:
         """Hand over entries until one wakes the function. After the last one, start the new steps."""
+        if self._is_discarded:
+            return
         self._is_scheduled = False
         while not self._is_scheduled:
             for scope in [*filter(self._is_due, self._to_close)]:
@@ -339,9 +350,9 @@ class Replay:
                 self._waits[entry.id] = self.operations[entry.id]
             case "event" | "message":
                 self.inbox.add(position, entry)
-            case "granted":
+            case "granted" if entry.id in self.operations:  # or it is from before `continue_as_new`
                 self._resolve(self.operations[entry.id], entry)
-            case "fired" if entry.id in self.operations:  # or it is from before `continue_as_new`
+            case "fired" if entry.id in self.operations:
                 self._fired.setdefault(entry.id, position)
                 self._resolve(self.operations[entry.id], entry)
             case "closed":
