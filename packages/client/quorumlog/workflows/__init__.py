@@ -38,6 +38,7 @@ One worker:
     world.py       the clock, threads and other services
     steps.py       the thread pool for steps that block
     threads.py     runs blocking workflow functions in threads
+    shutdown.py    the signals that end `serve`
     places.py      limits how many workflows run concurrently
 """
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import Context, copy_context
 from functools import partial, wraps
+from queue import SimpleQueue
 from threading import Lock, RLock, current_thread
 from typing import (
     TYPE_CHECKING,
@@ -36,6 +37,7 @@ from .branches import Race
 from .options import FOREVER, Retry
 from .run import STEP_IN_STEP, Run
 from .service import Workflow, Workflows
+from .shutdown import on_stop_signal
 from .steps import may_wait_for
 from .threads import Waiting, in_thread
 
@@ -427,6 +429,15 @@ class SyncWorkflows:
         """
         self.opened(copy_context())
         return self
+
+    def serve(self) -> None:
+        """Run the worker until the process gets SIGTERM or SIGINT, and then close it.
+
+        This is the main function of a process that is only a worker. Call it in the main thread.
+        """
+        signals: SimpleQueue[None] = SimpleQueue()  # unlike an Event, it is safe in a signal handler
+        with self, on_stop_signal(lambda: signals.put(None)):
+            signals.get()
 
     def opened(self, context: Context | None = None) -> Workflows:
         """Internal: return this process's running `Workflows`, after starting it if necessary.

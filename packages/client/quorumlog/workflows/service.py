@@ -19,6 +19,7 @@ from .connection import HttpTransport, Transport
 from .options import Definition, Limits, Schedule
 from .run import Run
 from .service_client import Call, not_running
+from .shutdown import on_stop_signal
 from .worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
 from .world import RealWorld, World
 
@@ -367,6 +368,17 @@ class Workflows:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    async def serve(self) -> None:
+        """Run the worker until the process gets SIGTERM or SIGINT, and then close it.
+
+        This is the main function of a process that is only a worker: `asyncio.run(flows.serve())`. It must
+        run in the main thread.
+        """
+        loop, stopped = asyncio.get_running_loop(), asyncio.Event()
+        async with self:
+            with on_stop_signal(lambda: loop.call_soon_threadsafe(stopped.set)):
+                await stopped.wait()
 
     async def open(self, transport: Transport, world: World) -> None:
         """Internal: start the worker with a given transport and world, which `close` closes."""
