@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from itertools import chain, repeat
@@ -12,6 +13,7 @@ from typing import Any, Final
 from ..values import from_json, has_model, parameter_types, result_type, signature_of, to_json
 
 NAME_CHARACTERS_MAX: Final = 256
+PROGRESS_BYTES_MAX: Final = 65_536
 
 
 def check_name(name: object, what: str, characters_max: int = NAME_CHARACTERS_MAX) -> None:
@@ -65,6 +67,14 @@ def decode_result(text: str, annotation: Any) -> Any:
     return None if text == "null" else from_json(text, annotation)
 
 
+def encode_progress(value: Any) -> str:
+    """Return a workflow's progress as JSON. Raises ValueError."""
+    data = to_json(value, "the progress")
+    if len(data) > PROGRESS_BYTES_MAX:
+        raise ValueError(f"the progress has {len(data)} bytes as JSON, and may have {PROGRESS_BYTES_MAX}")
+    return data
+
+
 def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
     """Stands for a workflow function of which only the name is known."""
 
@@ -77,6 +87,8 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
     signature_of(function).bind(None, *args, **kwargs)
 
     def encode(value: Any, name: str, annotation: Any) -> Any:
+        if function is untyped:
+            return json.loads(to_json(value, "an argument of a workflow"))
         return json.loads(to_json(value, f"the argument {name} of a workflow", annotation))
 
     return json.dumps(_map_arguments(function, args, kwargs, encode))
@@ -93,11 +105,10 @@ def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any]
 def fingerprint(function: Callable[..., Any], text: str) -> str:
     """Return a hash of encoded arguments that does not depend on the order of keys, or on which are named."""
     args, kwargs = json.loads(text)
-    try:
-        arguments: Any = signature_of(function).bind(None, *args, **kwargs).arguments
-    except TypeError:
-        arguments = [args, kwargs]
-    return sha256(json.dumps(arguments, sort_keys=True).encode()).hexdigest()[:32]
+    with suppress(TypeError):  # positional where possible, as a caller who has only the name passes them
+        bound = signature_of(function).bind(None, *args, **kwargs)
+        args, kwargs = bound.args[1:], bound.kwargs
+    return sha256(json.dumps([args, kwargs], sort_keys=True).encode()).hexdigest()[:32]
 
 
 def are_equal_arguments(function: Callable[..., Any], first: str, second: str) -> bool:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from ..backoff import backoff_s
 from ..databases import WrongUse
 from ..errors import Refused, RolledBack
 from ..hints import tx_command
@@ -83,6 +82,10 @@ class Attempts:
         self._failures = 0
         if self._backoff is not None:
             self._backoff.set()
+
+    def note_child(self, gid: str) -> Entry:
+        """Implements `children.Caller`."""
+        return Entry("child", self.operation.id, name=gid, patches=self.operation.entry.patches)
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
         """Implements `children.Caller`."""
@@ -199,14 +202,11 @@ class Attempts:
             self.execution.health.flag(self.operation.id, attention)
 
     async def _back_off(self) -> None:
-        retry = self._work.retry
         self._backoff = asyncio.Event()
         self.execution.progressed()
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(
-                    backoff_s(self._failures - 1, first_s=retry.first_s, max_s=retry.max_s)
-                ):
+                async with asyncio.timeout(self._work.retry.backoff_s(self._failures - 1)):
                     await self._backoff.wait()
             if len(self._overdue) >= OVERDUE_MAX:
                 await asyncio.wait(self._overdue, return_when=asyncio.FIRST_COMPLETED)

@@ -8,16 +8,32 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from threading import Lock
 from typing import Any, Final, TypeVar
+from weakref import WeakMethod
 
 from ..loops import start_loop
 
 Result = TypeVar("Result")
 
 
+_FORGETTERS: Final[set[WeakMethod[Callable[[], None]]]] = set()
+
+
 def after_fork(forget: Callable[[], None]) -> None:
-    """Call `forget` in each forked child, which inherits none of this process's threads."""
-    if hasattr(os, "register_at_fork"):  # not on Windows
-        os.register_at_fork(after_in_child=forget)
+    """Call the method `forget` in each forked child, which inherits none of this process's threads.
+
+    This does not keep its object alive: a program may create a client for each request.
+    """
+    _FORGETTERS.add(WeakMethod(forget, _FORGETTERS.discard))
+
+
+def _forget_all() -> None:
+    for reference in [*_FORGETTERS]:
+        if forget := reference():
+            forget()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_forget_all)
 
 
 class _Loop:

@@ -32,7 +32,7 @@ from typing import (
 from ..acks import Ack
 from ..databases import WrongUse
 from . import background
-from .arguments import HasFunction
+from .arguments import HasFunction, encode_progress
 from .branches import Race
 from .options import FOREVER, Retry
 from .run import STEP_IN_STEP, Run
@@ -75,7 +75,6 @@ class SyncRun:
         event(name, *, timeout_s=None)                     wait for an event, or raise TimeoutError
         receive(name, *, timeout_s=None, returns=Any)      wait for the next message
         lock(*keys)                                        exclude other workflows, and get a fencing token
-        set_progress(value)                                publish how far the workflow is
         patched(name)                                      whether to take the new path of a change
         continue_as_new(*args, **kwargs)                   begin again, with an empty journal
         now(), uuid()                                      the time and a random UUID, the same on replay
@@ -129,7 +128,6 @@ class SyncRun:
         def receive(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
         def receive(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
         def lock(self, *keys: str) -> int: ...
-        def set_progress(self, value: Any) -> None: ...
         def patched(self, name: str) -> bool: ...
         def continue_as_new(self, *args: Any, **kwargs: Any) -> NoReturn: ...
         def sleep(self, seconds: float) -> None: ...
@@ -183,6 +181,14 @@ class SyncRun:
         return self._wait(
             self._run.step(function, *arguments, undo=undo, timeout_s=timeout_s, retry=retry, name=name)
         )
+
+    def set_progress(self, value: Any) -> None:
+        """Publish how far the workflow is, as `Run.set_progress` does. A running step may call this too."""
+        if current_thread() is self._thread:
+            self._wait(self._run.set_progress(value))
+        else:
+            execution = self._run._execution
+            execution.loop.call_soon_threadsafe(execution.set_progress, encode_progress(value))
 
     def gather(self, *functions: Callable[[SyncRun], Result]) -> tuple[Result, ...]:
         """Run `functions` concurrently, and return their results as a tuple in the same order.

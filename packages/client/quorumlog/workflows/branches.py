@@ -11,6 +11,7 @@ from hashlib import sha256
 from typing import Any, Final, Generic, TypeVar
 
 from .children import CALLER
+from .entries import Entry
 from .execution import Execution
 from .refusals import reason_to_roll_back
 from .scopes import Scope
@@ -77,16 +78,18 @@ class Branch:
             return ""
         return " ".join(name for name, is_new in self._current()[0]._patches.items() if is_new)
 
-    def note_child(self, gid: str) -> None:
-        """Derive the ids of a task that begins by awaiting a child workflow from the child's id.
+    def note_child(self, gid: str) -> Entry:
+        """Implements `children.Caller`. A task that begins by awaiting a child derives its ids from that.
 
         The journal does not say in which order children end, so ids that are taken afterwards would vary.
         """
         branch, is_new_task = self._current()
+        entry = Entry("child", branch.peek(), name=gid, patches=self.patches)
         if is_new_task:
             name = sha256(gid.encode(errors="replace")).hexdigest()[:8]
             branch._children[name] += 1
             self._begin_task(f"{branch._prefix}{name}{branch._children[name]:02}")
+        return entry
 
     def _current(self) -> tuple[Branch, bool]:
         """Return the sequence of ids that the current task uses, and whether it is still another task's."""

@@ -78,8 +78,9 @@ class Step(NamedTuple):
             barrier = partial(Barrier, gid, KIND, self.id, "compensate", action_done=is_done)
             return call(bind(undo, *kept, **named), barrier, UNKNOWN)
 
-        identity = (options.name, NAMED) if options.name else identify(function)
-        entry = Entry("begun", self.id, kind, *identity, undo=identify(undo)[0] if undo else "")
+        entry = Entry(
+            "begun", self.id, kind, *identify(function, options.name), undo=identify(undo)[0] if undo else ""
+        )
         work = Work(act, returns, undo and partial(compensate, undo), False, options.retry, options.timeout_s)
         return entry, work
 
@@ -126,9 +127,8 @@ class Step(NamedTuple):
         def compensate(data: str, is_done: bool) -> Awaitable[Any]:
             return call(undo, "compensate", action_done=is_done)
 
-        entry = Entry(
-            "begun", self.id, "post", name or _without_query(url), undo=undo and _without_query(undo)
-        )
+        identity = (name, NAMED) if name else (_without_query(url), "")
+        entry = Entry("begun", self.id, "post", *identity, undo=undo and _without_query(undo))
         return entry, Work(lambda: call(url, "action"), returns, compensate if undo else None, retry=retry)
 
 

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 if TYPE_CHECKING:
+    from .entries import Entry
     from .execution import Execution
 
 Result = TypeVar("Result")
@@ -26,6 +27,9 @@ class Caller(Protocol):
     @property
     def has_ended(self) -> bool:
         """A task that a step has created may outlive it."""
+
+    def note_child(self, gid: str) -> Entry:
+        """Return the entry that records the wait for a workflow, with its place in the function."""
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
         """Wait for a workflow. A rollback or a shutdown interrupts this."""

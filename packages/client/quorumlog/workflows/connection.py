@@ -76,6 +76,7 @@ class _Command(NamedTuple):
     gid: str
     text: str
     answer: asyncio.Future[Answer]
+    is_read: bool
 
 
 class Connection:
@@ -109,10 +110,12 @@ class Connection:
         self._cluster, self._has_lease = news["cluster"], True
         return news
 
-    def command(self, gid: str, command: Mapping[str, Any]) -> asyncio.Future[Answer]:
-        """Send a command with the next batch."""
+    def command(
+        self, gid: str, command: Mapping[str, Any], *, is_read: bool = False
+    ) -> asyncio.Future[Answer]:
+        """Send a command with the next batch. A read need not wait for the others of its workflow."""
         answer = asyncio.get_running_loop().create_future()
-        self._queue.append(_Command(gid, json.dumps({"gid": gid, **command}), answer))
+        self._queue.append(_Command(gid, json.dumps({"gid": gid, **command}), answer, is_read))
         self._add_sender()
         return answer
 
@@ -146,10 +149,11 @@ class Connection:
             if batch and size + len(self._queue[0].text) > BATCH_BYTES_MAX:
                 break
             command = self._queue.popleft()
-            if command.gid in self._in_flight:
+            if command.gid in self._in_flight and not command.is_read:
                 later.append(command)
             elif not command.answer.cancelled():
-                self._in_flight.add(command.gid)
+                if not command.is_read:
+                    self._in_flight.add(command.gid)
                 batch.append(command)
                 size += len(command.text)
         self._queue.extendleft(reversed(later))
@@ -177,7 +181,7 @@ class Connection:
                 elif not command.answer.done():
                     command.answer.set_result(answer)
         finally:
-            self._in_flight.difference_update(command.gid for command in batch)
+            self._in_flight.difference_update(command.gid for command in batch if not command.is_read)
 
     async def _post(self, route: str, body: str, gid: str) -> Answer:
         reply = await self._transport.post(route, body, gid)

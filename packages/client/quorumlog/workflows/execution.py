@@ -414,11 +414,18 @@ class Execution:
             self._computing -= 1
             self.progressed()
 
-    async def record_child(self, gid: str) -> None:
+    def set_progress(self, data: str) -> None:
+        """Publish the progress, unless an earlier execution has done so, and perhaps a later one."""
+        if not (self.is_over or self.replay.is_replaying):
+            self.journal.set_progress(data)
+
+    async def record_child(self, entry: Entry) -> None:
         """Store that this workflow waits for another one, before that is created. Raises Gone."""
+        gid = entry.name
+        self.replay.children_ahead.pop(gid, None)
         if gid not in self._children:
             self._children[gid] = False
-            self.journal.append(Entry("child", name=gid))
+            self.journal.append(entry)
         await self._until(lambda: self._children[gid], unless_halted=False)
 
     @contextmanager

@@ -21,7 +21,7 @@ CHILD: Final = "workflow"
 _LAMBDA: Final = "lambda:"
 
 
-def identify(function: Callable[..., Any]) -> tuple[str, str]:
+def identify(function: Callable[..., Any], given_name: str = "") -> tuple[str, str]:
     """Return the name of a step's function, and its origin: its module and qualified name.
 
     A lambda has neither, so its origin is the names that it uses. A child workflow is named like `pack.run`.
@@ -30,7 +30,9 @@ def identify(function: Callable[..., Any]) -> tuple[str, str]:
         function = function.func
     name = getattr(function, "__name__", None) or type(function).__name__
     if workflow := workflow_of(function):
-        return f"{workflow.function.__name__}.{name}", CHILD
+        return given_name or f"{workflow.function.__name__}.{name}", CHILD
+    if given_name:
+        return given_name, NAMED
     if name == "<lambda>":
         return name, _LAMBDA + " ".join(function.__code__.co_names)
     if inspect.ismethod(function):
@@ -46,10 +48,14 @@ def is_same_step(recorded: Entry, asked: Entry) -> bool:
     if recorded.type != asked.type:
         return False
     if recorded.type == "post":
-        return urlsplit(recorded.name).path == urlsplit(asked.name).path
+        return _name_or_path(recorded) == _name_or_path(asked)
     if asked.origin and not recorded.origin:  # release 7a785aa recorded only the short name
         return recorded.name == asked.name.rpartition(".")[2]
     return recorded.name == asked.name and _is_same_function(recorded.origin, asked.origin)
+
+
+def _name_or_path(post: Entry) -> str:
+    return post.name if post.origin == NAMED else urlsplit(post.name).path
 
 
 def _is_same_function(recorded: str, asked: str) -> bool:

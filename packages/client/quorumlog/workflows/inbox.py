@@ -13,14 +13,22 @@ class Inbox:
     """An event can be read any number of times. A message is received once, in the order of the numbers."""
 
     def __init__(self) -> None:
-        self.received = 0
-        """How many messages the function has received."""
-        self.received_bytes = 0
         self._events: dict[str, tuple[int, Entry]] = {}
         """By name, each with its position in the journal."""
         self._messages: defaultdict[str, list[tuple[int, int, Entry]]] = defaultdict(list)
         """By name: a heap of those that were not received, each with its number and its position."""
         self._numbers: set[str] = set()
+        self._taken: dict[str, tuple[int, int, Entry]] = {}
+        """The received messages, by the ids of their waits."""
+
+    @property
+    def received(self) -> int:
+        """How many messages the function has received."""
+        return len(self._taken)
+
+    @property
+    def received_bytes(self) -> int:
+        return sum(len(entry.data.encode()) for *_, entry in self._taken.values())
 
     def add(self, position: int, entry: Entry) -> None:
         """Add an event or a message. `continue_as_new` makes copies, which may be duplicates, or follow newer
@@ -39,10 +47,14 @@ class Inbox:
         queue = self._messages.get(wait.name)
         if not queue or (before is not None and queue[0][1] > before):
             return None
-        data = heappop(queue)[2].data
-        self.received += 1
-        self.received_bytes += len(data.encode())
-        return data
+        *_, entry = self._taken[wait.id] = heappop(queue)
+        return entry.data
+
+    def put_back(self, wait_id: str) -> bool:
+        """Return the message of a wait to its queue, and return whether it had one."""
+        if taken := self._taken.pop(wait_id, None):
+            heappush(self._messages[taken[2].name], taken)
+        return taken is not None
 
     def remaining(self) -> Iterator[Entry]:
         """Yield all events, and the messages that were not received."""

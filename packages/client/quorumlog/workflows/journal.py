@@ -219,6 +219,8 @@ class Journal:
             entries.append(self._entries.popleft().to_json())
         if entries:
             command["entries"] = entries
+        if "progress" in self._fields:  # a replay that has a later entry does not publish it again
+            command["progress"] = self._fields.pop("progress")
         if not self._entries and (not entries or size + len(json.dumps(self._fields)) <= BYTES_MAX):
             command |= self._fields
             self._fields = {}

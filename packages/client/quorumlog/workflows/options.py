@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
+from ..backoff import backoff_s
 from .arguments import check_name
 
 SECONDS_MAX: Final = 1_000 * 365 * 86_400
@@ -36,7 +37,7 @@ class Retry:
             attempt during which the worker dies counts too, so 1 means at most once. The default, None,
             retries until the step succeeds or is refused.
         first_s: The backoff after the first failure, in seconds. It doubles each time, and has jitter.
-        max_s: The longest backoff.
+        max_s: The longest backoff. Defaults to 60 seconds, or to `first_s` if that is longer.
 
     Raises:
         ValueError: A value is out of range.
@@ -44,13 +45,18 @@ class Retry:
 
     attempts: int | None = None
     first_s: float = 0.5
-    max_s: float = 60.0
+    max_s: float | None = None
 
     def __post_init__(self) -> None:
         if self.attempts is not None and self.attempts not in range(1, 1_001):
             raise ValueError("attempts must be from 1 to 1,000, or None for no limit")
-        if not (0 <= self.first_s < inf and 0 <= self.max_s < inf):
+        if not (0 <= self.first_s < inf and 0 <= (self.max_s or 0) < inf):
             raise ValueError("first_s and max_s must be numbers of seconds, and not negative")
+
+    def backoff_s(self, retries: int) -> float:
+        """Internal: return how long to wait after this many retries."""
+        max_s = max(60.0, self.first_s) if self.max_s is None else self.max_s
+        return backoff_s(retries, first_s=self.first_s, max_s=max_s)
 
 
 FOREVER: Final = Retry()

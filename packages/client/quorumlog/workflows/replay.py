@@ -19,6 +19,7 @@ import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import chain
 from typing import Protocol
 
 from .entries import ASKED_KINDS, OUTCOME_KINDS, Entry
@@ -91,6 +92,8 @@ class Replay:
     def _index(self, entries: Sequence[Entry]) -> None:
         self.recorded: dict[str, Entry] = {}
         """The first entry of each step that the journal had at the claim."""
+        self.children_ahead = {entry.name: entry for entry in entries if entry.kind == "child"}
+        """The recorded waits for other workflows to which the function has not come yet, by their ids."""
         self._has_result: set[str] = set()
         self._attempts: dict[str, int] = {}
         self._recorded_branches: dict[str, Entry] = {}
@@ -126,6 +129,11 @@ class Replay:
     def has_rollback(self) -> bool:
         """Whether the journal has the beginning of a rollback, even if that is still to be handed over."""
         return self.rollback is not None or any(each.kind in ("cancel", "rollback") for each in self._unread)
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether no earlier execution has recorded a step, or may have begun one that has a compensation."""
+        return not (self.recorded or self.legacy.has_run)
 
     @property
     def is_caught_up(self) -> bool:
@@ -205,8 +213,9 @@ class Replay:
         """Return whether a branch takes the new path of a patch, given the id of its next step.
 
         It does unless it has been further, and the first entry from there on was written without the patch.
+        The wait for a child may be its only trace.
         """
-        for entry in self.recorded.values():
+        for entry in chain(self.recorded.values(), self.children_ahead.values()):
             if entry.id.startswith(prefix) and _first_number(entry.id.removeprefix(prefix)) >= number:
                 return name in entry.patches.split()
         return not self._frontier.may_have_run(f"{prefix}{number:02}")
@@ -247,6 +256,8 @@ class Replay:
             self._cancel(operation)
         else:
             self.close(scope)
+            if self.inbox.put_back(operation.id):  # the message came together with the cancellation
+                self._end_waits()
 
     # --- what the execution does ----------------------------------------------------------------------------
 
@@ -369,7 +380,8 @@ class Replay:
         """A wait ends with its event or message, or with its timer: whichever is first in the journal."""
         for wait in [*self._waits.values()]:
             timer, fired = wait.entry.timer, self._fired.get(wait.entry.timer)
-            data = None if wait.result.done() else self.inbox.take(wait.entry, before=fired)
+            is_over = wait.result.done() or wait.id in self._closures
+            data = None if is_over else self.inbox.take(wait.entry, before=fired)
             if data is not None:
                 self._resolve(wait, Entry("done", data=f"[{data}]"))
                 if timer and fired is None:

@@ -16,8 +16,8 @@ from ..barrier import Json
 from ..databases import Source, WrongUse, check_source
 from ..http import split_url
 from ..transactions import to_payload
-from ..values import InvalidValue, from_json, to_json
-from .arguments import check_name, decode_result, encode_arguments
+from ..values import InvalidValue, from_json
+from .arguments import check_name, decode_result, encode_arguments, encode_progress
 from .attempts import Attempts
 from .branches import Branch, Fork, Race
 from .calls import Step, check_call
@@ -39,7 +39,6 @@ Arguments = TypeVarTuple("Arguments")
 
 POST_TIMEOUT_S: Final = 8.0
 LOCK_KEYS_MAX: Final = 100
-PROGRESS_BYTES_MAX: Final = 65_536
 STEP_IN_STEP: Final = (
     "a step must not execute steps, since a replay would skip them. Call that function directly, as in"
     " `await pay(run)`, and not through run.step"
@@ -435,16 +434,12 @@ class Run:
         """Publish how far the workflow is. `progress` returns the latest value, also while no worker runs.
 
         This is not a step, so you may add or remove it in any deploy. The value is stored in the background,
-        at the latest with the next step's result.
+        at the latest with the next step's result. A running step may call this too.
 
         Args:
             value: Any JSON value, model or dataclass, of up to 65,536 bytes as JSON.
         """
-        data = to_json(value, "the progress", Any)
-        if len(data) > PROGRESS_BYTES_MAX:
-            raise ValueError(f"the progress has {len(data)} bytes as JSON, and may have {PROGRESS_BYTES_MAX}")
-        if not (self._execution.is_over or self._execution.replay.is_replaying):
-            self._execution.journal.set_progress(data)
+        self._execution.set_progress(encode_progress(value))
 
     async def continue_as_new(self, *args: Any, **kwargs: Any) -> NoReturn:
         """End this run of the function, and begin it again with new arguments and an empty journal.

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ..acks import Ack, read_ack
 from ..backoff import backoff_s
+from ..databases import WrongUse
 from ..errors import (
     NeedsAttention,
     OutcomeUnknown,
@@ -75,7 +76,7 @@ def message_fields(name: str, value: Any, message_id: str | None) -> dict[str, s
     message_id = secrets.token_hex(12) if message_id is None else message_id
     check_name(name, "the name of a message")
     check_name(message_id, "the id of a message")
-    return {"name": name, "message_id": message_id, "data": to_json(value, "a message", Any)}
+    return {"name": name, "message_id": message_id, "data": to_json(value, "a message")}
 
 
 class ServiceClient:
@@ -134,12 +135,11 @@ class ServiceClient:
     async def outcome(self, call: Call) -> Ended:
         """Start a workflow unless it exists, and wait for its end."""
         caller, parent = current_caller(), ""
-        if isinstance(caller, Branch):
-            caller.note_child(call.gid)
+        entry = caller and caller.note_child(call.gid)
         with self._places.lent(call.gid):
-            if caller is not None and not caller.is_undo and caller.execution.home == self._home:
+            if caller and entry and not caller.is_undo and caller.execution.home == self._home:
                 parent = caller.execution.gid
-                await caller.execution.record_child(call.gid)
+                await caller.execution.record_child(entry)
             with _awaiting(caller, parent and call.gid):
                 return await self._until_ended(call.gid, partial(self._ask_to_start, call, parent), caller)
 
@@ -249,6 +249,10 @@ class ServiceClient:
         return await self._tell(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
 
     async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
+        if message_id is None and isinstance(current_caller(), Branch):
+            raise WrongUse(
+                "each replay would send this again: pass a message_id, or send the message in a step"
+            )
         return await self._tell(gid, "message", message_fields(name, value, message_id))
 
     async def cancel(self, gid: str, reason: str) -> Ack:
@@ -268,7 +272,13 @@ class ServiceClient:
         """Send a command that changes nothing."""
         check_gid(gid)
         self._check_open()
-        answer = await self.connection.command(gid, command)
+        asked = self.connection.command(gid, command, is_read=True)
+        try:
+            await asyncio.wait([asked])  # `close` cancels it, and that must not cancel the caller
+        finally:
+            asked.cancel()
+        self._check_open()
+        answer = asked.result()
         if answer["is"] == "error":
             raise (Unavailable if answer["retry"] else rejection(answer["status"]))(
                 gid, f"{answer['status']}: {answer['error']}"

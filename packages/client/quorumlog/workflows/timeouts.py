@@ -26,21 +26,25 @@ class Timeout:
         """Return the result of an attempt, or cancel it and raise TimeoutError.
 
         A thread cannot be cancelled, so `on_overdue` then gets the task, which ends when the attempt does.
+        A cancellation is passed on to the attempt, and waits for it until the timeout.
         """
-        task = asyncio.create_task(attempt)
+        task, cancellation = asyncio.create_task(attempt), None
         try:
-            await asyncio.wait([task, self._expired], return_when=asyncio.FIRST_COMPLETED)
-        except asyncio.CancelledError:
-            task.cancel()
-            return await task
+            while not (task.done() or self._expired.done()):
+                try:
+                    await asyncio.wait([task, self._expired], return_when=asyncio.FIRST_COMPLETED)
+                except asyncio.CancelledError as error:
+                    task.cancel()
+                    cancellation = error
         finally:
             self._timer.cancel()
             self._expired.cancel()
         if task.done():
             return task.result()
-        task.cancel()
+        if cancellation is None:  # a second one would abandon its thread
+            task.cancel()
         on_overdue(task)
-        raise TimeoutError(f"no result within {self._seconds:g} s")
+        raise cancellation or TimeoutError(f"no result within {self._seconds:g} s")
 
     @contextmanager
     def suspended(self) -> Iterator[None]:

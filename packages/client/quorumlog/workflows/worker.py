@@ -27,7 +27,7 @@ from .options import Definition
 from .results import take_turns
 from .run import Run
 from .service_client import ServiceClient
-from .signals import Gone, Halted
+from .signals import Cancelled, Gone, Halted
 from .suspension import Suspender
 from .world import World
 
@@ -41,6 +41,8 @@ PROBATION_S_MAX: Final = 60.0
 """How long other suspects wait for one whose step is still running."""
 GRACE_S: Final = 3.0
 RUNNING_MAX: Final = 1_000
+CLAIMS_MAX: Final = 1_000
+"""The most workflows that one heartbeat asks for."""
 SUSPEND_AFTER_S: Final = 10.0
 CANCEL_S_MAX: Final = 1.0
 """How long cancelled steps get to end, after the grace period of a shutdown."""
@@ -171,7 +173,8 @@ class Worker(ServiceClient):
         return await self.connection.heartbeat(body)
 
     def _capacity(self) -> int:
-        return max(0, self._settings.running_max - self._suspender.working - len(self._claiming))
+        room = self._settings.running_max - self._suspender.working - len(self._claiming)
+        return int(min(max(0, room), CLAIMS_MAX))
 
     def _hear(self, news: Answer) -> list[asyncio.Task[bool]]:
         """Act on hints, and return the new claims of free workflows."""
@@ -292,6 +295,8 @@ class Worker(ServiceClient):
             try:
                 args, kwargs = decode_arguments(function, claimed["arguments"])
             except (TypeError, ValueError) as error:
+                if execution.replay.has_rollback and execution.replay.is_blank:  # nothing to compensate
+                    raise Cancelled from None
                 execution.fail(Halted(f"an argument that it was started with is {error}"))
             branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
             return await branch.run(lambda: function(Run(branch), *args, **kwargs))
