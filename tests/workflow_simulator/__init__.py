@@ -1,11 +1,12 @@
 """A seeded simulator of durable workflows: the real workers and the real coordinator, on virtual time.
 
-    simulation.py   one run: its clients, its operator and its phases
+    simulation.py   one run: its phases and its operator
+    clients.py      starts workflows, sends them events and messages, and cancels some
     programs.py     generates workflow functions; interpreter.py executes them
     faults.py       crashes, pauses, lost messages, stale nodes, outages, deploys and restores
     loop.py         an event loop with processes, which can be paused and killed
     cluster.py      the coordinator's nodes, each with its own copy of the store
-    workers.py      the workers, with their threads and their network
+    workers.py      the workers and a process with only a client, with their threads and their network
     services.py     what steps act on
     history.py      what has happened; checks.py and replays.py judge it
     plants.py       bugs that the simulator must find

@@ -27,6 +27,7 @@ class Cluster:
         for write in self.log:
             self.disk.write(write)
         self.nodes = {}
+        self.is_replaced = False
         self.down_until = 0.0
         """Until then there is no majority."""
 

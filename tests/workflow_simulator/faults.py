@@ -18,6 +18,7 @@ class Faults:
         kinds = [self.crash, self.pause, self.cut_off, self.lose_messages, self.deploy, self.retry]
         kinds = random.sample([*kinds, self.stale_node, self.crash_node, self.outage], random.randint(1, 3))
         faults = random.choices(kinds, k=random.randint(1, 5))
+        faults += [] if self._simulation.is_patched else [self.upgrade]
         return faults + random.choices(([], [self.change_code], [self.restore]), (6, 1, 1))[0]
 
     def _worker(self):
@@ -35,7 +36,7 @@ class Faults:
             self._note(f"{worker.name} crashes")
             worker.kill()
             await asyncio.sleep(self._random.random())
-            self._simulation.start_worker()
+            self._simulation.start_worker(worker.functions)
 
     async def pause(self):
         if worker := self._worker():
@@ -46,20 +47,37 @@ class Faults:
             self._note(f"{worker.name} resumes")
             worker.resume()
 
+    def _sender(self):
+        return self._simulation.web if self._random.random() < 0.2 else self._worker()
+
     async def cut_off(self):
-        if worker := self._worker():
+        if worker := self._sender():
             worker.may_lose_claims, worker.cut_off_until = True, now() + self._seconds()
             self._note(f"{worker.name} is cut off until {worker.cut_off_until:.3f}")
 
     async def lose_messages(self):
-        if worker := self._worker():
+        if worker := self._sender():
             worker.may_lose_claims, worker.lossy_until = True, now() + self._seconds()
             self._note(f"{worker.name} has a bad network until {worker.lossy_until:.3f}")
 
     async def deploy(self):
         if worker := self._worker():
-            self._simulation.start_worker()
+            self._simulation.start_worker(worker.functions)
             await self._shut_down(worker)
+
+    async def upgrade(self):
+        """Replace all workers, one by one, by those whose code has the patches."""
+        simulation = self._simulation
+        simulation.is_patched = True
+        while old := [each for each in simulation.workers if not (each.is_patched or each.died.done())]:
+            if old[0].is_open:
+                simulation.start_worker(old[0].functions)
+                if self._random.random() < 0.5:
+                    self._note(f"{old[0].name} is killed")
+                    old[0].kill()
+                else:
+                    await self._shut_down(old[0])
+            await asyncio.sleep(self._random.choice((0.001, 0.2)))
 
     async def _shut_down(self, worker):
         self._note(f"{worker.name} shuts down")
@@ -74,10 +92,10 @@ class Faults:
                 done = [each["data"] for each in record.journal if each["kind"] == "done"]
                 names = [data.strip('"').partition("-")[0] for data in done if data.startswith('"s')]
                 changed += self._random.sample(names, min(1, len(names)))
-            new = self._simulation.start_worker(changed)
+            new = self._simulation.start_worker(worker.functions, changed)
             await self._shut_down(worker)
             await asyncio.sleep(self._seconds())
-            self._simulation.start_worker()
+            self._simulation.start_worker(worker.functions)
             await self._shut_down(new)
 
     async def retry(self):
@@ -117,6 +135,7 @@ class Faults:
         self._note("a backup is taken")
         backup, taken_s = [*simulation.cluster.log], now()
         await asyncio.sleep(self._random.random())
+        simulation.cluster.is_replaced = True
         for node in simulation.cluster.nodes.values():
             self._kill(node)
         await simulation.restore(backup, taken_s)

@@ -1,13 +1,15 @@
 """What has happened in a run: in the store, at the services and for the clients."""
 
+import json
 from collections import defaultdict
 from contextvars import Context
 from dataclasses import dataclass, field
+from itertools import count
 from typing import NamedTuple
 
-from coordinator.storage import encoding, keys, workflows
+from coordinator.storage import encoding, journals, keys, workflows
 from coordinator.testing.cluster import UNIX_MS
-from tests.workflow_simulator.loop import now
+from tests.workflow_simulator.loop import PROCESS, now
 
 
 class Violation(NamedTuple):
@@ -29,6 +31,30 @@ class Effect(NamedTuple):
 
 
 @dataclass
+class Observed:
+    """What the function has done and seen under one claim."""
+
+    messages: list = field(default_factory=list)
+    progress: list = field(default_factory=lambda: [None])
+    """The values that may be the last: the function's own, and those of branches that outlive it."""
+    has_ended: bool = False
+
+
+@dataclass
+class Generation:
+    """One run of a workflow's function, until it ends or continues as new."""
+
+    journal: list = field(default_factory=list)
+    arguments: list = field(default_factory=list)
+    claim: int = 0
+    """The last one."""
+    keys: frozenset = frozenset()
+    """Those that it has asked to lock."""
+    arrival: int = 0
+    token: int = 0
+
+
+@dataclass
 class Record:
     """A workflow as the store has it."""
 
@@ -37,9 +63,17 @@ class Record:
     result: str = ""
     run: workflows.Run | None = None
     claims: int = 0
-    journal: list = field(default_factory=list)
+    has_slot: bool = False
+    """Whether it would count against a limit of its function."""
+    entries: list = field(default_factory=list)
+    """All that it ever had."""
+    generations: list = field(default_factory=lambda: [Generation()])
     deadlines: dict = field(default_factory=dict)
     """Those of its timers, by the loop's clock."""
+
+    @property
+    def journal(self):
+        return self.generations[-1].journal
 
     @property
     def has_ended(self):
@@ -51,6 +85,7 @@ class History:
         self.programs = programs
         self.context = Context()
         """That of everything that belongs to no process."""
+        self.context.run(PROCESS.set, None)
         self.violation = None
         self.is_closed = False
         self.trace = []
@@ -59,17 +94,26 @@ class History:
         self.records = defaultdict(Record)
         self.effects = defaultdict(list)
         self.labels = {}
-        """For each workflow and step id: the label with which that step was executed."""
+        """For each workflow, step id and version of the code: the label with which that step was executed."""
         self.waits = set()
         """How waits have ended: the workflow, the event, which wait for it, and whether it came."""
         self.sent = {}
         """For each workflow and event: when it was first sent."""
         self.accepted = {}
-        """The same: when it was acknowledged."""
+        """The same, and also for each workflow, name and number of a message: when it was acknowledged."""
+        self.observed = defaultdict(Observed)
+        """For each workflow and claim."""
+        self.tokens = {}
+        """For each key: the `Generation` that has last held it."""
+        self._arrivals = count(1)
+        self.progress = {}
+        """For each workflow: what its caller has read after its end."""
         self.cancelled = {}
         """For each workflow: when a cancel was acknowledged."""
         self.outcomes = {}
         """For each workflow: the result that its caller got, or None if it was rolled back."""
+        self.restarts = []
+        """When nodes were started again."""
         self.rewound = set()
         """The workflows that a restore has set back. They may have had effects that no journal knows."""
 
@@ -93,21 +137,37 @@ class History:
 
     def receive(self, changes):
         """Apply a write. Return the id and the former `Run` of each workflow that it changes."""
-        changed = {}
-        for key, value, _ in changes:
+        changed, values = {}, {key: value for key, value, _ in changes}
+        for key, value in values.items():
+            if key.startswith(keys.GROUP) and value is not None:
+                self._receive_key(key.removeprefix(keys.GROUP).partition("/")[0], key, value)
+        for key, value in values.items():
             parts = key.removeprefix(keys.PREFIX).split("/")
             if parts[0] == "service" and parts[2] == "run":
                 changed[parts[3]] = self.records[parts[3]].run
-                self._receive_run(self.records[parts[3]], value)
-            elif key.startswith(keys.GROUP) and value is not None:
-                self._receive_key(parts[1], key, value)
+                self._receive_run(parts[3], value and workflows.run(value), values)
         return changed
 
-    def _receive_run(self, record, value):
-        record.run = value and workflows.run(value)
-        if record.run:
-            record.claims = record.run.starts
-            record.deadlines |= {timer: (at - UNIX_MS) / 1000 for timer, at in record.run.timers.items()}
+    def _receive_run(self, gid, run, values):
+        record = self.records[gid]
+        before, record.run = record.run, run
+        if run is None:
+            record.has_slot = False
+            return
+        record.claims = record.generations[-1].claim = run.starts
+        record.deadlines |= {timer: (at - UNIX_MS) / 1000 for timer, at in run.timers.items()}
+        if before and run.generation != before.generation:
+            self.note(f"{gid} continues as new")
+            journal, dropped = record.journal, run.first - before.first
+            arguments = json.loads(values[journals.arguments_key(gid)])[0]
+            record.generations.append(Generation(journal[dropped:], arguments))
+            del journal[dropped:]
+        elif run.is_suspended:
+            self.note(f"{gid} is suspended")
+        elif run.process:
+            record.has_slot |= not run.is_aborting
+        elif before and before.process:  # it has halted
+            record.has_slot = False
 
     def _receive_key(self, gid, key, value):
         record = self.records[gid]
@@ -122,6 +182,13 @@ class History:
                 shown = (f"{name}={entry[name]}" for name in _SHOWN if entry.get(name))
                 self.note(f"{gid} [{len(record.journal)}] {entry['kind']} {' '.join(shown)}")
                 record.journal.append(entry)
+                record.entries.append(entry)
+                generation = record.generations[-1]
+                if entry["kind"] == "lock":
+                    generation.keys = frozenset(json.loads(entry["name"]))
+                    generation.arrival = next(self._arrivals)
+                elif entry["kind"] == "granted":
+                    generation.token = int(entry["data"])
 
 
-_SHOWN = ("id", "type", "name", "seen", "data", "timer", "worker", "unsure")
+_SHOWN = ("id", "type", "name", "seen", "data", "timer", "worker", "unsure", "attempts", "patches")

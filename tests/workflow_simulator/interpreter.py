@@ -9,9 +9,8 @@ import zlib
 from contextvars import ContextVar
 from functools import partial
 
-from quorumlog import Refused, RolledBack
-from tests.workflow_simulator import services
-from tests.workflow_simulator.programs import Child, Either, Event, Race, Sleep, Step, Together, Try, WaitFor
+from quorumlog import Refused, Retry, RolledBack, StepFailed
+from tests.workflow_simulator import programs, services
 
 LABEL = ContextVar("label", default="")
 """The label of the step that this task is asking for."""
@@ -24,19 +23,34 @@ def _mix(*observed):
 def _is_refusal(error):
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_refusal, error.exceptions))
-    return isinstance(error, Refused | RolledBack)
+    return isinstance(error, Refused | RolledBack | StepFailed)
+
+
+async def _await(workflow, gid):
+    return await workflow.run(gid)
 
 
 class Interpreter:
-    def __init__(self, history, shop, run_child, changed=()):
-        """`run_child(gid)` awaits a workflow. `changed` names steps for which this code has others."""
+    def __init__(self, history, shop, workflow, changed=(), *, is_patched=True):
+        """`workflow(gid, parent)` returns what runs a child. `changed` names steps for which this code has
+        others. Old code is not patched."""
         self._history = history
         self._shop = shop
-        self._run_child = run_child
+        self._workflow = workflow
         self._changed = changed
+        self._is_patched = is_patched
 
-    async def run(self, run):
-        return await self._block(self._history.programs[run.id].body, 0, run)
+    async def run(self, run, start=0, seen=0):
+        """Execute a program from the statement with the index `start`."""
+        body = self._history.programs[run.id].body
+        try:
+            for index, statement in enumerate(body[start:], start):
+                if statement == programs.Continue():
+                    await run.continue_as_new(index + 1, seen)
+                seen = await self._block([statement], seen, run)
+            return seen
+        finally:
+            run._execution.observed.has_ended = True
 
     async def _block(self, block, seen, run):
         for statement in block:
@@ -45,50 +59,95 @@ class Interpreter:
 
     def _statement(self, statement, seen, run):
         match statement:
-            case Step():
+            case programs.Step():
                 return self._step(statement, seen, run)
-            case Sleep(seconds):
+            case programs.Sleep(seconds):
                 return run.sleep(seconds)
-            case Event():
+            case programs.Event():
                 return self._event(statement, run)
-            case Child(gid, is_step):
-                LABEL.set("")
-                return run.step(self._child, gid) if is_step else self._run_child(gid)
-            case Together("run.gather", branches):
+            case programs.Receive() | programs.Drain():
+                return self._receive(statement, run)
+            case programs.Progress(name):
+                return self._progress(name, run)
+            case programs.Lock(keys):
+                return run.lock(*keys)
+            case programs.Patched():
+                return self._patched(statement, seen, run)
+            case programs.Child():
+                return self._child(statement, run)
+            case programs.Together("run.gather", branches):
                 return run.gather(*(partial(self._block, each, seen) for each in branches))
-            case Together("asyncio.gather", branches):
+            case programs.Together("asyncio.gather", branches):
                 return asyncio.gather(*(self._block(each, seen, run) for each in branches))
-            case Together("TaskGroup", branches):
+            case programs.Together("TaskGroup", branches):
                 return self._task_group(branches, seen, run)
-            case Race():
+            case programs.Race():
                 return self._race(statement, seen, run)
-            case WaitFor():
+            case programs.WaitFor():
                 return self._wait_for(statement, seen, run)
-            case Either(branches):
+            case programs.Either(branches):
                 return self._block(branches[seen >> 8 & 1], seen, run)
-            case Try():
+            case programs.Try():
                 return self._try(statement, seen, run)
 
     async def _step(self, step, seen, run):
         call = services.Call(self._shop, step, f"{step.name}-{seen:08x}", run._execution)
         LABEL.set(call.label)
+        options = {"timeout_s": step.timeout_s} if step.timeout_s else {}
+        if step.attempts or step.timeout_s:
+            options["retry"] = Retry(attempts=step.attempts, first_s=0.05, max_s=0.3)
+        if step.is_named:
+            options["name"] = step.name
         if step.name in self._changed:
             result = await run.step(services.changed, call)
         elif step.how == "post":
             undo = "http://shop/undo" * step.has_undo
-            result = await run.post("http://shop/do", self._shop.register(call), undo=undo)
+            result = await run.post("http://shop/do", self._shop.register(call), undo=undo, **options)
         elif step.how == "transaction":
             undo = services.undo_in_database if step.has_undo else None
-            result = await run.transaction(self._shop.connect, services.do_in_database, call, undo=undo)
+            result = await run.transaction(
+                self._shop.connect, services.do_in_database, call, undo=undo, **options
+            )
         else:
             do, undo = services.PLAIN[step.how]
-            result = await run.step(do, call, undo=undo if step.has_undo else None)
+            result = await run.step(do, call, undo=undo if step.has_undo else None, **options)
         if result != call.label and run.id not in self._history.rewound:
             self._history.fail("replay", f"{run.id} asked for {call.label}, and got the result of {result}")
         return result
 
-    async def _child(self, gid):
-        return await self._run_child(gid)
+    def _child(self, child, run):
+        LABEL.set("")
+        workflow = self._workflow(child.gid, run.id)
+        if child.how == "function":
+            return workflow.run(child.gid)
+        return (
+            run.step(workflow.run, child.gid)
+            if child.how == "step"
+            else run.step(_await, workflow, child.gid)
+        )
+
+    async def _receive(self, statement, run):
+        is_drain = isinstance(statement, programs.Drain)
+        while True:
+            try:
+                number = await run.receive(
+                    statement.name, timeout_s=None if is_drain else statement.timeout_s
+                )
+            except TimeoutError:
+                return None
+            run._execution.observed.messages.append((statement.name, number))
+            if not is_drain or number >= statement.number:
+                return number
+
+    async def _progress(self, name, run):
+        observed = run._execution.observed
+        observed.progress = [*observed.progress, name] if observed.has_ended else [name]
+        await run.set_progress(name)
+
+    async def _patched(self, statement, seen, run):
+        if self._is_patched and await run.patched(statement.name):
+            seen = await self._block(statement.inserted, seen, run)
+        return await self._block(statement.body, seen, run)
 
     async def _event(self, event, run):
         for number, timeout_s in enumerate(event.timeouts_s):
@@ -130,7 +189,7 @@ class Interpreter:
                 self._history.fail("stop", f"`except Exception` in {run.id} has caught {error!r}")
             if statement.handler is None:
                 raise
-            reason = str(error) if isinstance(error, Refused) else ""
+            reason = str(error) if isinstance(error, Refused | StepFailed) else ""
             return await self._block(statement.handler, _mix(seen, reason), run)
         finally:
             await self._block(statement.final, seen, run)

@@ -65,7 +65,10 @@ class ProcessLoop(VirtualLoop):
         self.tasks_created = self._turns = 0
 
     def create_task(self, coro, *, name=None, context=None):
-        return _Task(coro, loop=self, context=context)
+        return _Task(coro, loop=self, context=_in_this_process(context))
+
+    def call_at(self, when, callback, *arguments, context=None):
+        return super().call_at(when, callback, *arguments, context=_in_this_process(context))
 
     def _write_to_self(self):
         pass
@@ -93,6 +96,14 @@ class ProcessLoop(VirtualLoop):
                     handle._run()
                 else:
                     process.held.append(handle)
+
+
+def _in_this_process(context):
+    """The engine gives some of its tasks and timers an empty context. They still die with their process."""
+    if context is not None and PROCESS not in context:
+        context = context.copy()
+        context.run(PROCESS.set, PROCESS.get())
+    return context
 
 
 def now():

@@ -1,10 +1,14 @@
 """Generates the programs of workflows, as trees of statements. A block is a list of statements."""
 
-from dataclasses import dataclass, fields
+from collections import Counter
+from dataclasses import dataclass, field, fields
 from itertools import count
 
 LIMITED = "limited"
-"""The function that has a concurrency limit. The other one is called `free`."""
+"""The function that has a concurrency limit."""
+COMMON = ("free", LIMITED)
+SPECIAL = ("special",)
+"""The two sets of functions. A worker defines one of them, or both."""
 
 
 @dataclass
@@ -16,6 +20,9 @@ class Step:
     refuses: bool = False
     failures: int = 0
     """How many attempts of the step fail, and as many of its undo."""
+    attempts: int | None = None
+    timeout_s: float | None = None
+    is_named: bool = False
 
 
 @dataclass
@@ -32,9 +39,48 @@ class Event:
 
 
 @dataclass
+class Receive:
+    name: str
+    timeout_s: float | None
+
+
+@dataclass
+class Drain:
+    """Receives messages up to this number. There are enough for that, whatever other statements take."""
+
+    name: str
+    number: int
+
+
+@dataclass
+class Progress:
+    name: str
+
+
+@dataclass
+class Lock:
+    keys: tuple
+
+
+@dataclass
+class Patched:
+    """New code executes `inserted` if `run.patched` says so. All code then executes `body`."""
+
+    name: str
+    inserted: list
+    body: list
+
+
+@dataclass
+class Continue:
+    """Continues as new, with the next statement of the program."""
+
+
+@dataclass
 class Child:
     gid: str
-    is_step: bool
+    how: str
+    """It is awaited by the "function", as a "step", or "inside" a step."""
 
 
 @dataclass
@@ -77,8 +123,10 @@ class Program:
     gid: str
     function: str
     parent: str
-    body: list
-    events: list
+    body: list = field(default_factory=list)
+    events: list = field(default_factory=list)
+    receives: Counter = field(default_factory=Counter)
+    """For each name of messages: how many statements receive one."""
 
 
 class Generator:
@@ -92,24 +140,43 @@ class Generator:
         self._compound = random.sample([*kinds, self._child, self._child], random.randint(2, 5))
         self._refusals = random.choice((0.0, 0.1, 0.25))
         self._limited = random.choice((0.0, 0.0, 0.7))
+        self._special = random.choice((0.0, 0.0, 0.4))
+        self._options = random.choice((0.0, 0.0, 0.6))
+        self._locks = random.choice((0.0, 0.0, 0.8))
+        self._continues = random.choice((0.0, 0.0, 0.5))
+        self._simple = [self._sleep, self._event]
+        self._simple += random.sample(
+            [self._receive, self._receive, self._progress, self._patched, *[None] * 3], 2
+        )
+        self._simple = [*filter(None, self._simple)]
 
     def generate(self):
         """Return the programs by their ids, with those of children."""
-        for _ in range(self._random.randint(1, 3)):
+        for _ in range(self._random.randint(2 if self._locks else 1, 3)):
             self._program()
         return self.programs
 
     def _program(self, parent=None):
         random = self._random
-        limited = self._limited / (3 if parent else 1)
-        function = LIMITED if random.random() < limited else "free"
-        program = Program(f"w{len(self.programs)}", function, parent.gid if parent else "", [], [])
+        function = LIMITED if random.random() < self._limited / (3 if parent else 1) else "free"
+        function = SPECIAL[0] if random.random() < self._special else function
+        program = Program(f"w{len(self.programs)}", function, parent.gid if parent else "")
         self.programs[program.gid] = program
-        program.body = self._block(program, random.choice((1, 2) if parent else (2, 2, 3)), 1)
-        # A timeout of asyncio is recorded only with the next step, and a full replay needs it.
-        if "WaitFor" in repr(program.body):
-            program.body.append(self._step())
+        while random.random() < self._continues and program.body.count(Continue()) < 2:
+            program.body += [*self._run(program, 1), Continue()]
+        program.body += self._run(program, random.choice((1, 2) if parent or program.body else (2, 2, 3)))
+        program.body += (Drain(name, count) for name, count in program.receives.items())
         return program
+
+    def _run(self, program, depth):
+        """Return the statements that share one journal."""
+        random, body = self._random, self._block(program, depth)
+        if random.random() < self._locks / (2 if program.parent else 1):
+            lock = Lock(tuple(random.sample("xyz", random.choice((1, 2, 2)))))
+            lock = random.choices((lock, Race([[lock], [self._sleep(program)]], [[]])), (5, 1))[0]
+            body.insert(random.randrange(len(body)), lock)
+        # A timeout of asyncio is recorded only with the next step, and a full replay needs it.
+        return [*body, self._step()] if "WaitFor" in repr(body) else body
 
     def _block(self, program, depth, least=1):
         return [self._statement(program, depth) for _ in range(self._random.randint(least, least + 1))]
@@ -120,27 +187,48 @@ class Generator:
     def _statement(self, program, depth):
         if depth and self._random.random() < 0.15 * depth + 0.2:
             return self._random.choice(self._compound)(program, depth - 1)
-        kind = self._random.random()
-        if kind < 0.75:
-            return self._step()
-        if kind < 0.87:
-            return Sleep(self._seconds())
+        if self._random.random() < 0.12 * len(self._simple):
+            return self._random.choice(self._simple)(program)
+        return self._step()
+
+    def _sleep(self, program):
+        return Sleep(self._seconds())
+
+    def _event(self, program):
         program.events.append(name := f"e{next(self._numbers)}")
         timeouts_s = [(None,), (self._seconds(),), (self._seconds(), None), (0.1, self._seconds())]
         return Event(name, self._random.choice(timeouts_s))
+
+    def _receive(self, program):
+        name = self._random.choice("aaab")
+        program.receives[name] += 1
+        return Receive(name, self._random.choice((None, self._seconds())))
+
+    def _progress(self, program):
+        return Progress(f"p{next(self._numbers)}")
+
+    def _patched(self, program):
+        inserted = self._step()
+        inserted.is_named = True  # so that old code cannot take it for the next step
+        return Patched(f"c{next(self._numbers)}", [inserted], [self._step()])
 
     def _seconds(self):
         return self._random.choice((0.02, 0.1, 0.3, 1.0))
 
     def _step(self):
         random = self._random
-        return Step(
+        step = Step(
             f"s{next(self._numbers)}",
             random.choice(("async", "async", "thread", "thread", "transaction", "post")),
             has_undo=random.random() < 0.6,
             refuses=random.random() < self._refusals,
             failures=random.choices((0, 1, 2), (30, 3, 1))[0],
         )
+        if random.random() < self._options:
+            step.attempts, step.failures = random.choice((None, 1, 2, 3)), random.choice((0, 0, 1, 2))
+            # That of a post also applies to its undo, whose backoff soon grows long.
+            step.timeout_s = random.choice((None, 0.3) if step.how == "post" else (None, 0.02, 0.1))
+        return step
 
     def _together(self, program, depth):
         return Together("run.gather", self._blocks(program, depth))
@@ -154,7 +242,8 @@ class Generator:
         return Race(branches, [self._block(program, 0, 0) for _ in range(results)])
 
     def _wait_for(self, program, depth):
-        return WaitFor(self._seconds(), self._block(program, 0))
+        in_vain = [Event("never", (None,))] * (self._random.random() < 0.2)
+        return WaitFor(self._seconds(), self._block(program, 0) + in_vain)
 
     def _either(self, program, depth):
         return Either([self._block(program, depth), self._block(program, depth)])
@@ -166,19 +255,23 @@ class Generator:
     def _child(self, program, depth):
         if len(self.programs) >= 6:
             return self._step()
-        return Child(self._program(program).gid, is_step=self._random.random() < 0.6)
+        return Child(self._program(program).gid, self._random.choice(("function", "step", "step", "inside")))
 
 
 def only(body):
     """Return the programs of a run that starts a single workflow. Each of its children has one step."""
     children = [each.gid for each in body if isinstance(each, Child)]
-    programs = [Program(gid, "free", "w0", [Step(f"s{gid}", "async")], []) for gid in children]
-    return {each.gid: each for each in (Program("w0", "free", "", body, []), *programs)}
+    programs = [Program(gid, "free", "w0", [Step(f"s{gid}", "async")]) for gid in children]
+    return {each.gid: each for each in (Program("w0", "free", "", body), *programs)}
 
 
 def lines(node, indent=""):
     """Yield a program or a statement as indented text."""
-    values = {each.name: getattr(node, each.name) for each in fields(node) if each.name != "events"}
+    values = {
+        each.name: getattr(node, each.name)
+        for each in fields(node)
+        if each.name not in ("events", "receives")
+    }
     plain = (f"{name}={value}" for name, value in values.items() if value and not isinstance(value, list))
     yield f"{indent}{type(node).__name__} {' '.join(plain)}"
     for name, value in values.items():

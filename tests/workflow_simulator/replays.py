@@ -2,15 +2,19 @@
 
 import asyncio
 import json
+from types import SimpleNamespace
 
 from quorumlog import RolledBack
 from quorumlog.workflows import Run
 from quorumlog.workflows.branches import Branch
 from quorumlog.workflows.entries import ASKED_KINDS
 from quorumlog.workflows.execution import STALL_S, Execution
-from quorumlog.workflows.signals import Gone
+from quorumlog.workflows.signals import Continued, Gone
+from quorumlog.workflows.worker import _prefix
+from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
-from tests.workflow_simulator.workers import World
+from tests.workflow_simulator.programs import COMMON, SPECIAL
+from tests.workflow_simulator.workers import Threads, WorkerProcess, World
 
 
 def _forever(*_):
@@ -23,6 +27,7 @@ class _Replay(Execution):
     def __init__(self, gid, entries, world):
         claimed = {"claim": 1, "appended": 0, "expiries": 0, "attention": "", "length": len(entries)}
         super().__init__(gid, claimed | {"entries": entries}, self, world, 1)
+        self.observed = Observed()
         self.labels = {}
         self.result = None
         self.problem = ""
@@ -50,10 +55,15 @@ class _Replay(Execution):
         self.problem = f"halts: {error!r}"
         raise Gone
 
-    async def replay_with(self, interpreter):
+    async def replay_with(self, interpreter, generation, arguments):
         async def function():
-            branch = Branch(self, self.replay.root)
-            self.result = await branch.run(lambda: interpreter.run(Run(branch)))
+            branch = Branch(self, self.replay.root, _prefix(generation))
+            try:
+                self.result = await branch.run(lambda: interpreter.run(Run(branch), *arguments))
+            except Continued as request:
+                self.result = json.loads(request.arguments)[0]
+
+        self.function = interpreter.run
 
         async def cancel_child(gid):
             await _forever()
@@ -65,8 +75,10 @@ class _Replay(Execution):
             return
 
 
-async def check_replays(history, shop):
-    """Return the number of replays."""
+async def check_replays(simulation):
+    """Return the number of replays. They use the newest code."""
+    history, shop = simulation.history, simulation.shop
+    worker = WorkerProcess(simulation, "replays", COMMON + SPECIAL)
 
     async def run_child(gid):
         record = history.records[gid]
@@ -74,30 +86,39 @@ async def check_replays(history, shop):
             raise RolledBack(gid, "")
         return json.loads(record.result) if record.status else await _forever()
 
-    interpreter, world = Interpreter(history, shop, run_child), World(shop)
-    replays = [
-        (record, _Replay(gid, record.journal[:length], world))
-        for gid, record in history.records.items()
-        for length in range(1, len(record.journal) + 1)
-    ]
-    tasks = [asyncio.create_task(replay.replay_with(interpreter)) for _, replay in replays]
+    def workflow(gid, parent):
+        """A step is not executed, but it must have the identity that it has in a worker."""
+        is_step = f"Child(gid='{gid}', how='step')" in repr(history.programs[parent])
+        return worker.workflow(gid, parent) if is_step else SimpleNamespace(run=run_child)
+
+    interpreter, world = Interpreter(history, shop, workflow), World(shop, Threads(shop))
+    replays, tasks = [], []
+    for gid, record in history.records.items():
+        for number, generation in enumerate(record.generations):
+            for length in range(1, len(generation.journal) + 1):
+                replays.append((number, replay := _Replay(gid, generation.journal[:length], world)))
+                tasks.append(
+                    asyncio.create_task(replay.replay_with(interpreter, number, generation.arguments))
+                )
     await asyncio.sleep(STALL_S - 1)
-    for record, replay in replays:
-        length = replay.claimed["length"]
-        for text in _differences(record, replay, length, is_rewound=replay.gid in history.rewound):
-            history.fail("replay", f"a replay of the first {length} entries of {replay.gid} {text}")
+    for number, replay in replays:
+        what = f"the first {replay.claimed['length']} entries of run {number} of {replay.gid}"
+        for text in _differences(history, number, replay):
+            history.fail("replay", f"a replay of {what} {text}")
     return len(tasks)
 
 
-def _differences(record, replay, length, *, is_rewound):
+def _differences(history, number, replay):
+    record, length = history.records[replay.gid], replay.claimed["length"]
+    journal, is_rewound = record.generations[number].journal, replay.gid in history.rewound
     if replay.problem:
         yield replay.problem
     if replay.replay.position < length:
         yield f"stops at entry {replay.replay.position}, and waits for {replay.replay.blocker}"
     first = {}
-    for position, entry in enumerate(record.journal):
-        if entry["kind"] == "closed" and position >= length:
-            break  # what follows may depend on a timeout or an order that this prefix does not determine
+    for position, entry in enumerate(journal):
+        if (entry["kind"] == "closed" or replay.has_patches) and position >= length:
+            break  # what follows may depend on a timeout, an order or a deploy that this prefix lacks
         label = replay.labels.get(entry.get("id"))
         if entry["kind"] in ASKED_KINDS and first.setdefault(entry["id"], entry) is entry:
             if entry.get("seen", 0) <= length and entry["id"] not in replay.replay.operations:
@@ -105,5 +126,9 @@ def _differences(record, replay, length, *, is_rewound):
         if label and entry["kind"] == "done" and entry["type"] != "order" and not is_rewound:
             if entry["data"] != f'"{label}"':
                 yield f"asks for {label} as step {entry['id']}, which was {entry['data']}"
-    if length == len(record.journal) and record.status == "succeed" and str(replay.result) != record.result:
-        yield f"returns {replay.result} instead of {record.result}"
+    if number + 1 < len(record.generations):
+        expected = str(record.generations[number + 1].arguments)
+    else:
+        expected = record.result if record.status == "succeed" else None
+    if length == len(journal) and expected not in (None, str(replay.result)):
+        yield f"ends with {replay.result} instead of {expected}"

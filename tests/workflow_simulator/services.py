@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import count
 
 from quorumlog import Barrier, Refused, create_table
-from quorumlog.http import Reply
+from quorumlog.http import NO_ANSWER_IN_TIME, Reply
 
 _databases = count()
 
@@ -27,6 +27,7 @@ class Shop:
         self.history = history
         self._random = random
         self._attempts = Counter()
+        self._begun = Counter()
         self._calls = []
         self._uri = f"file:shop{next(_databases)}?mode=memory&cache=shared"
         self._database = self.connect()  # it exists for as long as a connection does
@@ -41,6 +42,13 @@ class Shop:
     def duration_s(self):
         """Return how long a step takes before its effect, or after it."""
         return self._random.choice((0.001, 0.01, 0.05, 0.4)) * self._random.random()
+
+    def begin(self, call):
+        """Count an attempt of a step."""
+        step, gid = call.step, call.execution.gid
+        self._begun[step.name] += 1
+        if step.attempts and self._begun[step.name] > step.attempts and gid not in self.history.rewound:
+            self.history.fail("attempts", f"{gid} makes attempt {self._begun[step.name]} of {step.name}")
 
     def apply(self, call, op, result=None):
         """Do or undo a step. An attempt without a barrier may also fail after its effect."""
@@ -64,10 +72,11 @@ class Shop:
     async def post(self, url, params, payload, timeout_s):
         """Call the participant. The request arrives even if its sender is cancelled or dies."""
         loop = asyncio.get_running_loop()
-        reply = loop.create_future()
+        reply, call, op = loop.create_future(), self._calls[int(payload)], url.rpartition("/")[2]
+        if op == "do":
+            self.begin(call)
 
         def serve():
-            call, op = self._calls[int(payload)], url.rpartition("/")[2]
             try:
                 label = Barrier.from_query(params).call(self._database, lambda _: self.apply(call, op))
                 reply.set_result(Reply(200, f'"{label}"'))
@@ -77,12 +86,17 @@ class Shop:
                 reply.set_result(Reply(500, str(error)))
 
         loop.call_later(self.duration_s(), serve, context=self.history.context)
-        await asyncio.shield(reply)
-        await asyncio.sleep(self.duration_s())
+        try:
+            async with asyncio.timeout(timeout_s):
+                await asyncio.shield(reply)
+                await asyncio.sleep(self.duration_s())
+        except TimeoutError:
+            return Reply(0, NO_ANSWER_IN_TIME)
         return reply.result()
 
 
 async def do_async(call):
+    call.shop.begin(call)
     await asyncio.sleep(call.shop.duration_s())
     label = call.shop.apply(call, "do")
     await asyncio.sleep(call.shop.duration_s())
@@ -95,6 +109,7 @@ async def undo_async(call, *, result):
 
 
 def do_in_thread(call):
+    call.shop.begin(call)
     return call.shop.apply(call, "do")
 
 
@@ -103,6 +118,7 @@ def undo_in_thread(call, *, result):
 
 
 def do_in_database(cursor, call):
+    call.shop.begin(call)
     return call.shop.apply(call, "do")
 
 

@@ -1,8 +1,8 @@
 """One run, which its seed determines.
 
-Clients start a few workflows, send their events and cancel some, while faults strike. Once those are
-repaired, every workflow must end, or need attention for a reason that the operator can remove. Then the
-history is judged, and the journals are replayed.
+Clients start a few workflows, send their events and messages, and cancel some, while faults strike. Once
+those are repaired, every workflow must end, or need attention for a reason that the operator can remove. Then
+the history is judged, and the journals are replayed.
 """
 
 import asyncio
@@ -17,22 +17,22 @@ from unittest.mock import patch
 
 from coordinator import attention
 from coordinator.storage import index_cursors, keys
-from coordinator.storage.kv import Change
+from coordinator.testing.disk import Disk
 from coordinator.workflows.machine import EXPIRIES_MAX
-from quorumlog import NeedsAttention, OutcomeUnknown, Rejected, RolledBack, Unavailable
-from quorumlog.workflows import connection
+from quorumlog.workflows import connection, suspension
 from quorumlog.workflows.worker import Worker
 from tests.workflow_simulator import checks, programs
+from tests.workflow_simulator.clients import Clients
 from tests.workflow_simulator.cluster import Cluster
 from tests.workflow_simulator.faults import Faults
 from tests.workflow_simulator.history import History, Violation
 from tests.workflow_simulator.loop import PROCESS, ProcessLoop, end_all, now, report_unretrieved_exceptions
 from tests.workflow_simulator.replays import check_replays
 from tests.workflow_simulator.services import Shop
-from tests.workflow_simulator.workers import CheckedExecution, WorkerProcess
+from tests.workflow_simulator.workers import CheckedExecution, ClientProcess, WorkerProcess
 
-EVENTS_S = 1.5
-"""Events are sent within this time."""
+SWEEP_S = 0.02
+"""Replaces the interval at which workers look for workflows to suspend, since the waits here are short."""
 END_S = 90.0
 """By then, everything must have ended."""
 
@@ -65,7 +65,9 @@ class Simulation(logging.Handler):
         self.seed = seed
         self.random = random.Random(seed)
         self.history = History(programs.only(body) if body else programs.Generator(self.random).generate())
-        self.roots = [gid for gid, program in self.history.programs.items() if not program.parent]
+        self.is_patched = "Patched" not in repr(self.history.programs)
+        """Whether new workers have the code with the patches, if there are any."""
+        self.settings = self.random.choice(({}, {"suspend_after_s": 0.02}, {"suspend_after_s": 0.1}))
         self.at_once = self.random.choice((1, 1, 2))
         self.node_names = ["n1", "n2"]
         self.workers = []
@@ -73,7 +75,7 @@ class Simulation(logging.Handler):
         self.counts = Counter()
         self._processes = []
         self._tasks = []
-        self._restores = 0
+        self._clients = Clients(self)
 
     @contextmanager
     def isolated(self):
@@ -88,6 +90,7 @@ class Simulation(logging.Handler):
                 patch.object(connection, "_new_worker_id", self._new_worker_id),
                 patch.object(attention, "perf_counter", now),  # both sleep after a slice of real time
                 patch.object(index_cursors, "perf_counter", now),
+                patch.object(suspension, "SWEEP_S", SWEEP_S),
                 patch.object(Worker, "execution_class", CheckedExecution),
             ):
                 yield
@@ -104,7 +107,7 @@ class Simulation(logging.Handler):
     def emit(self, record):
         """An error was logged, also by asyncio for an exception that nobody has retrieved."""
         text = record.getMessage()
-        if not (getattr(PROCESS.get(), "changed", ()) and "nondeterminism" in text):
+        if not (getattr(PROCESS.get(), "may_halt", False) and "nondeterminism" in text):
             lines = traceback.format_exception(record.exc_info[1]) if record.exc_info else []
             self.history.fail("error", "\n".join((text, "".join(lines))).strip())
 
@@ -115,8 +118,7 @@ class Simulation(logging.Handler):
         self.shop = Shop(history, self.random)
         try:
             await self._start_cluster(Cluster("first", self.random))
-            for _ in range(self.random.choice((2, 2, 3))):
-                self.start_worker()
+            self._start_processes()
             self._plan()
             await self._wait_for_the_end()
             self.counts["virtual seconds"] += now()
@@ -125,26 +127,24 @@ class Simulation(logging.Handler):
             await self._end_tasks()
             if history.violation is None:
                 history.is_closed = False
-                self.counts["replays"] += await check_replays(history, self.shop)
+                self.counts["replays"] += await check_replays(self)
         finally:
             await self._end_tasks()
             self.shop.close()
         for record in history.records.values():
-            self.counts.update({record.status or "never begun": 1, "entries": len(record.journal)})
+            self.counts["continued"] += len(record.generations) - 1
+            self.counts.update({record.status or "never begun": 1, "entries": len(record.entries)})
 
     async def _end_tasks(self):
         self.history.is_closed = True
         await end_all(self._processes)
 
     def _plan(self):
-        for gid in self.roots:
-            self._later(self.random.random() / 10, self._call, gid)
+        self._clients.plan()
         cancels = self.random.choice((0, 0.3, 0.6))
-        for gid, program in self.history.programs.items():
-            for name in program.events:
-                self._later(self.random.uniform(0, EVENTS_S), self._send, gid, name)
+        for gid in self.history.programs:
             if self.random.random() < cancels:
-                self._amid(self._cancel, gid)
+                self._amid(self._clients.cancel, gid)
         for fault in Faults(self).choose():
             self._amid(fault)
 
@@ -152,13 +152,13 @@ class Simulation(logging.Handler):
         """Call a function just after a random event, so that it strikes while something is going on."""
 
         def trigger():
-            self.counts[function.__name__.strip("_")] += 1
-            self._later(self.random.choice((0, 0.005, 0.1)) * self.random.random(), function, *arguments)
+            self.counts[function.__name__] += 1
+            self.later(self.random.choice((0, 0.005, 0.1)) * self.random.random(), function, *arguments)
 
         size = sum(repr(program).count("(") for program in self.history.programs.values())
         self.history.triggers[8 + self.random.randrange(2 * size)].append(trigger)
 
-    def _later(self, delay_s, function, *arguments):
+    def later(self, delay_s, function, *arguments):
         async def call():
             await asyncio.sleep(delay_s)
             await function(*arguments)
@@ -188,6 +188,9 @@ class Simulation(logging.Handler):
         if "waits for a slot" in attention:
             self.counts["deadlocks"] += 1
             await self.operate(f"/v1/transactions/{self.history.programs[gid].parent}/rollback")
+        elif "deadlock" in attention and any(each.parent for each in self.history.programs.values()):
+            self.counts["deadlocks"] += 1
+            await self.operate(f"/v1/transactions/{gid}/rollback")
         elif "workers in a row" in attention and self.history.records[gid].claims >= EXPIRIES_MAX:
             await self.operate(f"/v1/transactions/{gid}/retry")
         elif not ("failures in a row" in attention or "nondeterminism" in attention):
@@ -206,13 +209,27 @@ class Simulation(logging.Handler):
             return
         for gid, before in self.history.receive(changes).items():
             checks.check_write(self, gid, before)
+            run = self.history.records[gid].run
+            self.counts["suspended"] += bool(run and run.is_suspended and before.process)
 
     async def start_node(self, cluster, name):
         self.history.note(f"{name} starts")
+        if len(cluster.nodes) == len(self.node_names):
+            self.history.restarts.append(now())
         self._processes.append((await cluster.start_node(name)).process)
 
-    def start_worker(self, changed=()):
-        worker = WorkerProcess(self, f"p{len(self.workers) + 1}", changed)
+    def _start_processes(self):
+        self.web = ClientProcess(self, "web")
+        self._processes.append(self.web)
+        both = programs.COMMON + programs.SPECIAL
+        sets = [both] * 3
+        if any(each.function in programs.SPECIAL for each in self.history.programs.values()):
+            sets = [programs.COMMON, self.random.choice((programs.SPECIAL, both)), both]
+        for functions in sets[: self.random.choice((2, 2, 3))]:
+            self.start_worker(functions)
+
+    def start_worker(self, functions, changed=()):
+        worker = WorkerProcess(self, f"p{len(self.workers) + 1}", functions, changed)
         self.history.note(f"{worker.name} starts" + f", with other code for {changed}" * bool(changed))
         self.workers.append(worker)
         self._processes.append(worker)
@@ -225,24 +242,21 @@ class Simulation(logging.Handler):
         known = [gid for gid, record in history.records.items() if record.status]
         history.note("the backup is restored")
         history.records.clear()
+        history.tokens.clear()
         history.is_closed = True  # the trace has these entries already
-        history.receive([Change(*item) for item in cluster.disk.items.values()])
+        disk = Disk()
+        disk.followers.append((keys.PREFIX, history.receive, ()))
+        for write in backup:
+            disk.write(write)
         history.is_closed = False
         history.rewound = {gid for gid in known if not history.records[gid].has_ended}
         history.accepted = {key: at for key, at in history.accepted.items() if at < taken_s}
         history.cancelled = {gid: at for gid, at in history.cancelled.items() if at < taken_s}
         history.outcomes = {gid: each for gid, each in history.outcomes.items() if gid not in history.rewound}
-        self._restores += 1
         for worker in self.workers:
             worker.may_lose_claims = True
         await self._start_cluster(cluster)
-        for gid in self.roots:
-            self._later(0, self._call, gid)
-        for gid, program in history.programs.items():
-            for name in program.events:
-                self._later(0, self._send, gid, name)
-
-    # --- the clients ----------------------------------------------------------------------------------------
+        self._clients.plan()
 
     async def operate(self, path):
         """Send an operator's request, and return its status; 0 if the node has died."""
@@ -251,61 +265,3 @@ class Simulation(logging.Handler):
         task = node.process.spawn(node.serve(path, ""))
         await asyncio.wait([task, node.process.died], return_when=asyncio.FIRST_COMPLETED)
         return task.result().status if task.done() else 0
-
-    async def _request(self, send):
-        """Call `send(worker)` in a worker until the current cluster answers. Return its result or error."""
-
-        async def call(worker):
-            try:
-                return await send(worker)
-            except (RolledBack, Rejected, NeedsAttention, Unavailable, OutcomeUnknown) as error:
-                return error
-            except RuntimeError:
-                if worker.is_open:
-                    raise
-                return Unavailable("", "the worker has shut down")
-
-        while True:
-            if workers := [each for each in self.workers if each.is_open]:
-                worker, restores = self.random.choice(workers), self._restores
-                task = worker.spawn(call(worker))
-                await asyncio.wait([task, worker.died], return_when=asyncio.FIRST_COMPLETED)
-                if task.done() and restores == self._restores:
-                    if not isinstance(task.result(), NeedsAttention | Unavailable | OutcomeUnknown):
-                        return task.result()
-            await asyncio.sleep(0.2)
-
-    async def _call(self, gid):
-        outcome = await self._request(lambda worker: worker.workflow(gid).run(gid))
-        self.history.note(f"the caller of {gid} gets {outcome!r}")
-        self.history.outcomes[gid] = None if isinstance(outcome, RolledBack) else outcome
-
-    async def _exists(self, gid):
-        """Wait until a workflow has begun. Return False if it never will."""
-        records, parent = self.history.records, self.history.programs[gid].parent
-        while not records[gid].status:
-            if parent and (not await self._exists(parent) or records[parent].has_ended):
-                await asyncio.sleep(0.1)
-                if not records[gid].status:
-                    return False
-            await asyncio.sleep(0.1)
-        return True
-
-    async def _send(self, gid, name):
-        if await self._exists(gid):
-            self.history.sent.setdefault((gid, name), now())
-            self.history.note(f"{name} is sent to {gid}")
-            error = await self._request(lambda worker: worker.workflow(gid).send(gid, name, name))
-            self._acknowledge(self.history.accepted, (gid, name), gid, error)
-
-    async def _cancel(self, gid):
-        if await self._exists(gid):
-            self.history.note(f"{gid} is cancelled")
-            error = await self._request(lambda worker: worker.workflow(gid).cancel(gid))
-            self._acknowledge(self.history.cancelled, gid, gid, error)
-
-    def _acknowledge(self, times, key, gid, error):
-        if not isinstance(error, Exception):
-            times.setdefault(key, now())
-        elif self.history.records[gid].status == "submitted" and gid not in self.history.rewound:
-            self.history.fail("rejected", f"{gid} is running, and a request for it gets: {error}")

@@ -97,5 +97,5 @@ def test_every_prefix_is_replayed_if(name):
 
 @pytest.mark.slow
 def test_a_function_that_awaits_children_sees_neither_outages_nor_its_own_cancel_as_errors():
-    body = [Child(f"w{number}", is_step=False) for number in range(1, 6)]
+    body = [Child(f"w{number}", "function") for number in range(1, 6)]
     assert not any(simulate(seed, body).violation for seed in range(150))

@@ -1,65 +1,109 @@
 """The workers: the real engine, with simulated threads and a network that loses, delays and duplicates."""
 
 import asyncio
+from collections import Counter
 from concurrent.futures import Future
 from contextvars import copy_context
 
 from coordinator.testing.cluster import UNIX_MS
-from quorumlog import OutcomeUnknown, Unavailable
+from quorumlog import OutcomeUnknown, Unavailable, WorkflowClient
 from quorumlog.http import Reply
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
+from quorumlog.workflows.children import CALLER
 from quorumlog.workflows.connection import HttpTransport
 from quorumlog.workflows.execution import Execution
 from quorumlog.workflows.steps import StepThreads
 from quorumlog.workflows.world import RealWorld
+from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
 from tests.workflow_simulator.loop import PROCESS, Process, now
-from tests.workflow_simulator.programs import LIMITED
+from tests.workflow_simulator.programs import LIMITED, SPECIAL
 
 SERVICE = "shop"
+CLUSTER = "http://cluster"
 PATIENCE_S = 2.0
 
 
-class WorkerProcess(Process):
-    def __init__(self, simulation, name, changed=()):
-        """`changed` names the steps in which its code differs."""
+class ClientProcess(Process):
+    """A process that has only a client, and no lease."""
+
+    def __init__(self, simulation, name):
         super().__init__(name)
         self.simulation = simulation
-        self.changed = changed
+        self.is_open = True
+        self.lossy_until = self.cut_off_until = 0.0
+        self.client = WorkflowClient(SERVICE, CLUSTER)
+        self.client._transport = self._transport()
+
+    def _transport(self):
+        urls = [f"http://{name}" for name in self.simulation.node_names]
+        transport = HttpTransport(self.simulation.random.sample(urls, len(urls)), "", PATIENCE_S, TlsFiles())
+        for nodes in (transport._requests, transport._heartbeats):
+            nodes._http = nodes._io = Network(self)
+        return transport
+
+    def workflow(self, gid):
+        return ByName(self.client, self.simulation.history.programs[gid].function)
+
+
+class ByName:
+    """A function that is called through a client, with the methods of a `Workflow`."""
+
+    def __init__(self, client, name):
+        self._client = client
+        self._name = name
+
+    async def run(self, gid):
+        return await self._client.run(self._name, gid)
+
+    async def start(self, gid):
+        return await self._client.start(self._name, gid)
+
+    def __getattr__(self, method):
+        return getattr(self.__dict__.get("_client"), method)
+
+
+class WorkerProcess(ClientProcess):
+    def __init__(self, simulation, name, functions, changed=()):
+        """`changed` names the steps in which its code differs."""
+        super().__init__(simulation, name)
+        self.functions = functions
+        self.is_patched = simulation.is_patched
+        self.may_halt = bool(changed) or not self.is_patched
+        """Whether it may meet journals that its code cannot replay."""
         self.is_open = False
         self.may_lose_claims = False
         """Whether it has stood still, died or been cut off. Nothing else may take a workflow from it."""
-        self.lossy_until = self.cut_off_until = 0.0
-        self.flows = Workflows(SERVICE, "http://cluster", patience_s=PATIENCE_S, attempts_max=2)
-        interpreter = Interpreter(simulation.history, simulation.shop, self.run_child, changed)
+        self.threads = Threads(simulation.shop)
+        self.flows = Workflows(SERVICE, CLUSTER, patience_s=PATIENCE_S, attempts_max=2, **simulation.settings)
+        interpreter = Interpreter(
+            simulation.history, simulation.shop, self.workflow, changed, is_patched=self.is_patched
+        )
+        self._workflows = {name: self._define(name, interpreter) for name in functions}
 
-        async def free(run):
-            return await interpreter.run(run)
+    def _define(self, name, interpreter):
+        async def function(run, start=0, seen=0):
+            return await interpreter.run(run, start, seen)
 
-        async def limited(run):
-            return await interpreter.run(run)
+        function.__name__ = name
+        return self.flows.workflow(at_once=self.simulation.at_once * (name == LIMITED))(function)
 
-        self._workflows = {
-            "free": self.flows.workflow(free),
-            LIMITED: self.flows.workflow(at_once=simulation.at_once)(limited),
-        }
-
-    def workflow(self, gid):
-        return self._workflows[self.simulation.history.programs[gid].function]
-
-    async def run_child(self, gid):
-        return await self.workflow(gid).run(gid)
+    def workflow(self, gid, parent=None):
+        """A parent uses the client for a function that some of its workers lack, so that all do the same."""
+        programs = self.simulation.history.programs
+        function = programs[gid].function
+        is_foreign = parent and (function in SPECIAL) != (programs[parent].function in SPECIAL)
+        return (
+            super().workflow(gid)
+            if is_foreign or function not in self.functions
+            else self._workflows[function]
+        )
 
     async def open(self):
-        simulation = self.simulation
         while not self.is_open:
-            urls = [f"http://{name}" for name in simulation.node_names]
-            transport = HttpTransport(simulation.random.sample(urls, len(urls)), "", PATIENCE_S, TlsFiles())
-            for nodes in (transport._requests, transport._heartbeats):
-                nodes._http = nodes._io = Network(self)
             try:
-                await self.flows.open(transport, World(simulation.shop))
+                await self.flows.open(self._transport(), World(self.simulation.shop, self.threads))
                 self.is_open = True
             except (Unavailable, OutcomeUnknown):
                 await asyncio.sleep(0.5)
@@ -75,7 +119,7 @@ class WorkerProcess(Process):
 
 
 class Network:
-    """The HTTP client and the clock of one worker."""
+    """The HTTP client and the clock of one process."""
 
     now = staticmethod(now)
     sleep = staticmethod(asyncio.sleep)
@@ -130,8 +174,8 @@ class Network:
 
 
 class World(RealWorld):
-    def __init__(self, shop):
-        self.threads = Threads(shop)
+    def __init__(self, shop, threads):
+        self.threads = threads
         self.post = shop.post
 
     def unix_ms(self):
@@ -147,10 +191,15 @@ class Threads(StepThreads):
     def __init__(self, shop):
         super().__init__()
         self._shop = shop
+        self.running = Counter()
+        """How many there are for each workflow and step id."""
 
     def _begin(self, step, function):
         loop, ended = asyncio.get_running_loop(), Future()
         ended.set_running_or_notify_cancel()
+        key = CALLER.get().execution.gid, CALLER.get().operation.id
+        self.running[key] += 1
+        ended.add_done_callback(lambda _: self.running.subtract([key]))
 
         def call():
             try:
@@ -168,6 +217,8 @@ class CheckedExecution(Execution):
     def __init__(self, *arguments):
         super().__init__(*arguments)
         self.process = PROCESS.get()
+        self.observed = Observed()
+        self.process.simulation.history.observed[self.gid, self.claimed["claim"]] = self.observed
 
     def attempt(self, attempts, action):
         history, operation = self.process.simulation.history, attempts.operation
@@ -178,7 +229,9 @@ class CheckedExecution(Execution):
             history.fail("lost", f"{what} begins, although its worker knows that it has lost the workflow")
         if self.replay.rollback is not None and not attempts.is_undo:
             history.fail("cancel", f"{what} begins, although its worker knows of the rollback")
-        first = history.labels.setdefault((self.gid, operation.id), label)
+        if attempts.is_undo and self.process.threads.running[self.gid, operation.id]:
+            history.fail("overdue", f"{what} begins, although a thread of its worker still runs the step")
+        first = history.labels.setdefault((self.gid, operation.id, self.process.is_patched), label)
         if first != label and self.gid not in history.rewound:
             history.fail("replay", f"{what} was {first} before")
         return action()
