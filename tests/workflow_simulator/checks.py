@@ -58,7 +58,7 @@ def _check_lock(history, gid):
             if rival.token:
                 history.fail("lock", f"{gid} and {other_gid} hold the same key")
             elif rival.arrival < lock.arrival and other.status == "submitted":
-                history.fail("lock order", f"{gid} has overtaken {other_gid}")
+                history.fail("order", f"{gid} has overtaken {other_gid}")
     for key in sorted(lock.keys):
         last = history.tokens.get(key)
         if last is not None and last is not lock and last.token >= lock.token:

@@ -3,12 +3,18 @@
 import asyncio
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import count
 from unittest.mock import patch
 
-from coordinator.workflows import leases, machine, store
+from coordinator.storage import journals
+from coordinator.workflows import leases, machine, store, watchdog
+from coordinator.workflows.index import Index, Service
+from coordinator.workflows.locks import Locks
 from coordinator.workflows.requests import Workflows
-from quorumlog.workflows import execution, signals
+from quorumlog.workflows import attempts, execution, signals, suspension
 from quorumlog.workflows.attempts import Attempts
+from quorumlog.workflows.inbox import Inbox
+from quorumlog.workflows.journal import Journal
 from quorumlog.workflows.replay import Replay
 from quorumlog.workflows.steps import StepThreads
 
@@ -155,3 +161,142 @@ def late_event_in_time():
 def outage_expires_leases():
     """Time without a majority counts against the leases of workers."""
     return patch.object(leases, "OUTAGE_S", float("inf"))
+
+
+@plant
+def client_gets_claim():
+    """A process without a lease owns the workflows that it starts."""
+    return patch.object(Workflows, "_has_lease", lambda flows, worker: True)
+
+
+@plant
+def functions_ignored():
+    """A worker gets workflows whose function it has not announced."""
+    return patch.object(Service, "functions_of", lambda service, worker: None)
+
+
+@plant
+def attempts_start_over():
+    """A worker that takes a workflow over counts the attempts of its steps from zero."""
+
+    def ask(original, replay, operation):
+        original(replay, operation)
+        operation.attempts = 0
+
+    return _wrapped(Replay, "ask", ask)
+
+
+@plant
+def failed_step_not_undone():
+    """A step whose last attempt has failed is assumed to have had no effect."""
+    return _wrapped(attempts, "failure_fields", lambda original, error: original(error) | {"unsure": 0})
+
+
+@plant
+def undo_overtakes_thread():
+    """A rollback does not wait for the thread of an attempt that has timed out."""
+    return patch.object(execution.Execution, "_wait_for_overdue", lambda _: asyncio.sleep(0))
+
+
+@plant
+def message_ids_forgotten():
+    """A message that is sent again is stored again."""
+    numbers = count()
+    return _wrapped(journals, "message_key", lambda original, gid, _: original(gid, str(next(numbers))))
+
+
+@plant
+def continuing_drops_messages():
+    """`continue_as_new` keeps the events, but not the messages that were not received."""
+
+    def remaining(original, inbox):
+        return (entry for entry in original(inbox) if entry.kind == "event")
+
+    return _wrapped(Inbox, "remaining", remaining)
+
+
+@plant
+def progress_dropped():
+    """Progress is not stored if another write is waiting or in flight."""
+
+    def set_progress(original, journal, data):
+        if journal.is_idle:
+            original(journal, data)
+
+    return _wrapped(Journal, "set_progress", set_progress)
+
+
+@plant
+def always_patched():
+    """`patched` is true even for a workflow that had passed its place before the deploy."""
+    return patch.object(Replay, "was_patched", lambda *_: True)
+
+
+@plant
+def suspended_despite_news():
+    """A workflow is suspended although its journal has grown since its worker asked for that."""
+
+    def append(original, run, request, *arguments):
+        decision = original(run, request, *arguments)
+        if request.suspend is None or request.number != run.appended + 1 or run.is_aborting:
+            return decision
+        suspended = machine._released(decision.run)._replace(is_suspended=True, children=(*request.suspend,))
+        return decision._replace(run=suspended)
+
+    return _wrapped(machine, "append", append)
+
+
+@plant
+def parents_not_woken():
+    """The end of a child does not wake its suspended parent."""
+    return patch.object(Index, "_wake_parents", lambda index, children: None)
+
+
+@plant
+def suspension_frees_slot():
+    """A suspended workflow does not count against `at_once`."""
+    return _wrapped(machine, "_released", lambda original, run: original(run)._replace(keeps_slot=False))
+
+
+@plant
+def foreign_timers_ignored():
+    """A workflow is suspended inside `asyncio.wait_for`, whose timer then never fires."""
+    return patch.object(suspension, "with_foreign_waits", lambda executions: set())
+
+
+@plant
+def unlocked_before_undo():
+    """A workflow releases its lock when its rollback begins."""
+    return _wrapped(machine, "_aborting", lambda original, run: original(run)._replace(locks=()))
+
+
+@plant
+def newest_waiter_first():
+    """A workflow that asks for a key is queued directly behind its holder."""
+
+    def receive(original, locks, key, gid, revision):
+        first = original(locks, key, gid, revision)
+        if revision is not None:
+            queue = locks._queues[key]
+            locks._queues[key] = {first: queue[first], gid: queue[gid]} | queue
+        return first
+
+    return _wrapped(Locks, "receive", receive)
+
+
+@plant
+def constant_token():
+    """Every holder of a lock gets the same fencing token."""
+    return _wrapped(Locks, "token", lambda original, *arguments: min(original(*arguments), 1))
+
+
+@plant
+def lock_waiters_not_woken():
+    """Nobody tells a workflow that the lock for which it waits is free."""
+    return patch.object(Service, "_wake_if_locked", lambda service, gid: None)
+
+
+@plant
+def deadlocks_unreported():
+    """A child that waits for its parent's lock or slot does not need attention."""
+    return patch.object(watchdog, "find_deadlocked", lambda index: {})

@@ -1,8 +1,9 @@
 """Generates the programs of workflows, as trees of statements. A block is a list of statements."""
 
+import re
 from collections import Counter
 from dataclasses import dataclass, field, fields
-from itertools import count
+from itertools import count, starmap
 
 LIMITED = "limited"
 """The function that has a concurrency limit."""
@@ -262,7 +263,9 @@ def only(body):
     """Return the programs of a run that starts a single workflow. Each of its children has one step."""
     children = [each.gid for each in body if isinstance(each, Child)]
     programs = [Program(gid, "free", "w0", [Step(f"s{gid}", "async")]) for gid in children]
-    return {each.gid: each for each in (Program("w0", "free", "", body), *programs)}
+    receives = Counter(re.findall(r"Receive\(name='(\w+)'", repr(body)))
+    root = Program("w0", "free", "", [*body, *starmap(Drain, receives.items())], [], receives)
+    return {each.gid: each for each in (root, *programs)}
 
 
 def lines(node, indent=""):

@@ -1,6 +1,7 @@
 """The simulator is deterministic and finds each planted bug. Programs with which it found bugs now pass."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,36 +11,72 @@ import pytest
 from tests.workflow_simulator.__main__ import main
 from tests.workflow_simulator.plants import PLANTS
 from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try, WaitFor
-from tests.workflow_simulator.simulation import simulate
+from tests.workflow_simulator.simulation import Simulation, simulate
 
-SEEDS_MAX = 1_000
-"""A test stops at the first finding. That takes up to about 100 seeds."""
+SEEDS_MAX = 5_000
+"""A test stops at the first finding, and skips the seeds that lack what its bug needs."""
+PAGE = Path(__file__).parents[2] / "docs" / "internals" / "planted-bugs.md"
 
+SUSPENDS = "suspend_after_s"
 SYMPTOMS = {
-    "unordered-replay": {"replay"},
-    "unrecorded-closures": {"replay", "effects"},
-    "no-begun-entry": {"effects"},
-    "cancel-takes-over": {"lease"},
-    "cancel-abandons-threads": {"effects"},
-    "cancel-spares-children": {"children"},
-    "unconditional-writes": {"replay", "effects", "event", "outcome", "journal"},
-    "slots-from-index": {"limit"},
-    "catchable-stop": {"stop"},
-    "steps-after-loss": {"lost"},
-    "event-lost-after-timeout": {"event", "hangs"},
-    "late-event-in-time": {"event"},
-    "outage-expires-leases": {"lease"},
+    "unordered-replay": ("replay", "Race"),
+    "unrecorded-closures": ("replay effects", "Race"),
+    "no-begun-entry": ("effects",),
+    "cancel-takes-over": ("lease",),
+    "cancel-abandons-threads": ("effects overdue",),
+    "cancel-spares-children": ("children", "Child"),
+    "unconditional-writes": ("replay effects event outcome journal message",),
+    "slots-from-index": ("limit", "(limited.*){2}"),
+    "catchable-stop": ("stop", "Try"),
+    "steps-after-loss": ("lost", "failures=2"),
+    "event-lost-after-timeout": ("event hangs", r"timeouts_s=\([\d.]+, None"),
+    "late-event-in-time": ("event", r"timeouts_s=\(\d"),
+    "outage-expires-leases": ("lease",),
+    "client-gets-claim": ("functions",),
+    "functions-ignored": ("functions", "special"),
+    "attempts-start-over": ("attempts", r"(attempts=1.*){2}"),
+    "failed-step-not-undone": ("effects journal", r"attempts=\d"),
+    "undo-overtakes-thread": ("overdue effects", "'thread', has_undo=True[^)]*timeout_s=0.02"),
+    "message-ids-forgotten": ("message", "Receive"),
+    "continuing-drops-messages": ("message hangs", "Continue.*Drain"),
+    "progress-dropped": ("progress", "Progress"),
+    "always-patched": ("replay error", "Patched"),
+    "suspended-despite-news": ("hangs", SUSPENDS, "Receive"),
+    "parents-not-woken": ("hangs", SUSPENDS, "how='step'"),
+    "suspension-frees-slot": ("limit", SUSPENDS, "(limited.*){2}"),
+    "foreign-timers-ignored": ("hangs", SUSPENDS, "never"),
+    "unlocked-before-undo": ("lock", "(Lock.*){2}"),
+    "newest-waiter-first": ("order", "(Lock.*){3}"),
+    "constant-token": ("token", "(Lock.*){2}"),
+    "lock-waiters-not-woken": ("hangs", "(Lock.*){2}"),
+    "deadlocks-unreported": ("hangs", "Lock.*Child.*Lock"),
 }
+"""For each bug: the kinds of violations that show it, and patterns for the programs and settings it needs."""
+
+
+def _seeds_with(patterns):
+    for seed in range(SEEDS_MAX):
+        simulation = Simulation(seed, None)
+        text = repr((simulation.history.programs, simulation.settings))
+        if all(re.search(pattern, text) for pattern in patterns):
+            yield seed
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):
+    kinds, *patterns = SYMPTOMS[name]
     with PLANTS[name]():
-        violations = ((seed, simulate(seed).violation) for seed in range(SEEDS_MAX))
-        seed = next((seed for seed, found in violations if found and found.kind in SYMPTOMS[name]), None)
+        violations = ((seed, simulate(seed).violation) for seed in _seeds_with(patterns))
+        seed = next((seed for seed, found in violations if found and found.kind in kinds.split()), None)
     assert seed is not None
     assert simulate(seed).violation is None
+
+
+def test_the_page_lists_each_planted_bug_with_its_symptoms():
+    page = PAGE.read_text(encoding="utf-8")
+    for name in PLANTS:
+        assert f"| `{name}` | {', '.join(SYMPTOMS[name][0].split())} |" in page
 
 
 @pytest.mark.slow

@@ -31,6 +31,7 @@ class ClientProcess(Process):
     def __init__(self, simulation, name):
         super().__init__(name)
         self.simulation = simulation
+        self.functions = ()
         self.is_open = True
         self.lossy_until = self.cut_off_until = 0.0
         self.client = WorkflowClient(SERVICE, CLUSTER)
