@@ -273,3 +273,24 @@ async def test_a_model_that_a_child_got_may_gain_a_field_with_a_default(world: W
         await order.start("1")
         await asyncio.sleep(0.5)
     assert await outcome_of(world, lambda: parent_with({"pack": new(weight=1)}, new)) == ["packed"]
+
+
+@virtually
+async def test_an_inserted_step_never_gets_the_barrier_of_a_step_that_was_running(world: World) -> None:
+    """The participant would skip the inserted step as a duplicate, and apply the old one twice."""
+
+    def version(*, is_new: bool) -> Callable:
+        async def order(run: Run) -> None:
+            if is_new and await run.patched("check"):
+                await run.post("http://bank/check")
+            await run.post("http://bank/charge")
+
+        return order
+
+    async with running(world, version(is_new=False)) as flow:
+        world.fault_at = "call is done"
+        await flow.process.or_ends(flow.run("1"))
+    await outcome(world, version(is_new=True))
+    assert [(url, params["branch_id"]) for url, params, _ in world.posts] == [
+        ("http://bank/charge", "01")
+    ] * 2

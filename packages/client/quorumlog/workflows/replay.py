@@ -331,7 +331,7 @@ class Replay:
             return
         if self._to_record:
             self.record_closures()
-        needs_entry = operation.work is None or operation.work.needs_record or self._closures_in_flight > 0
+        needs_entry = operation.needs_record or self._closures_in_flight > 0
         if needs_entry and not operation.is_begun:
             self._effects.append(operation.entry)
         elif not operation.is_running:

@@ -28,11 +28,6 @@ class Work(NamedTuple):
     timeout_s: float | None = None
     """The timeout of each attempt."""
 
-    @property
-    def needs_record(self) -> bool:
-        """Whether it may run only once the journal says so, to be compensated or to count its attempts."""
-        return self.undo is not None or self.retry.attempts is not None
-
 
 class _Result(asyncio.Future[Entry | None]):
     """A future whose cancellation can be deferred. The task that awaits it then goes on waiting."""
@@ -65,6 +60,13 @@ class Operation:
         """Whether an attempt may have had an effect, even if no outcome says so."""
         self.attempts = 0
         """How many attempts the journal has. Only a step with a limit records more than its first."""
+
+    @property
+    def needs_record(self) -> bool:
+        """Whether it may run only once the journal says so: to be compensated, to count its attempts, or to
+        keep its id. That is the key of its barrier, which a patch could otherwise give to another step."""
+        work, has_barrier = self.work, self.entry.type in ("transaction", "post")
+        return work is None or work.undo is not None or work.retry.attempts is not None or has_barrier
 
 
 class Scope:
