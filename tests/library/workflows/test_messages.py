@@ -392,3 +392,21 @@ async def test_progress_that_is_refused(world: World) -> None:
     async with running(world, order) as flow:
         await flow.run("1")
         assert await flow.progress("1") == "€" * 10_000
+
+
+@virtually
+async def test_progress_survives_a_crash_although_another_branch_has_a_later_entry(world: World) -> None:
+    async def report(run: Run) -> None:
+        await run.step(str)
+        await run.set_progress("packed")
+
+    async def order(run: Run) -> None:
+        await run.gather(report, lambda run: run.step(str))
+
+    async with running(world, order) as flow:
+        world.fault_at = "done is stored"
+        await flow.process.or_ends(flow.run("1"))
+    assert len(world.journal("1", "done")) == 2
+    async with running(world, order) as flow:
+        await flow.run("1")
+        assert await flow.progress("1") == "packed"

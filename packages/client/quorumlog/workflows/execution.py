@@ -416,7 +416,7 @@ class Execution:
 
     def set_progress(self, data: str) -> None:
         """Publish the progress, unless an earlier execution has done so, and perhaps a later one."""
-        if not (self.is_over or self.replay.is_replaying):
+        if not (self.is_over or self.replay.has_later_step):
             self.journal.set_progress(data)
 
     async def record_child(self, entry: Entry) -> None:

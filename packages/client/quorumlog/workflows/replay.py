@@ -100,7 +100,7 @@ class Replay:
         self._closures: dict[str, Entry] = {}
         self._asked_at: defaultdict[int, list[Entry]] = defaultdict(list)
         """For each position: what the function must have asked for before that entry is handed over."""
-        self._replayed_at = 0
+        self._replayed_at, self._last_asked_at = 0, -1
         for position, entry in enumerate(entries):
             is_legacy = position < self._offset
             gate = entry.seen + (0 if is_legacy else self._offset)
@@ -108,6 +108,7 @@ class Replay:
                 self._replayed_at = position + 1
                 if self.recorded.setdefault(entry.id, entry) is entry:
                     self._asked_at[gate].append(entry)
+                    self._last_asked_at = max(self._last_asked_at, gate)
                     for branch in _branches_of(entry.id):
                         self._recorded_branches.setdefault(branch, entry)
             elif entry.kind == "closed":
@@ -124,6 +125,14 @@ class Replay:
     def is_replaying(self) -> bool:
         """Whether an earlier execution has been where the function is now."""
         return self.position < self._replayed_at
+
+    @property
+    def has_later_step(self) -> bool:
+        """Whether an earlier execution has recorded a step that it asked for here or later.
+
+        The outcome of a concurrent step proves less: it may have been stored before the function came here.
+        """
+        return self.position <= self._last_asked_at
 
     @property
     def has_rollback(self) -> bool:
