@@ -209,7 +209,9 @@ class _Batch:
         """Roll back a child of the workflow `parent`. The answer is `busy` until the child has ended."""
         parent = fields.text("parent")
         if not parent or not await self._flows.is_child(gid, parent, self._worker.service):
-            return {"is": "over"}
+            child = await self._coordinator.get(gid)
+            is_stopped = child is not None and child.is_stopped and self._request.scope.reaches(child.service)
+            return {"is": "over", "stopped": is_stopped}
         with suppress(Conflict):  # it has just ended
             await self._coordinator.roll_back(
                 gid, self._request.caller, f"its parent {parent} is rolled back", cause="cancelled"
@@ -248,6 +250,7 @@ class _Batch:
             text=text,
             suspend=_read_ids(fields, "suspend") if "suspend" in fields.names else None,
             restart=restart,
+            is_stopped=fields.flag("stopped"),
         )
         found = await self._flows.append(self._worker.service, gid, request, progress)
         if isinstance(found, Ended):

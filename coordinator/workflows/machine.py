@@ -70,6 +70,8 @@ class Decision(NamedTuple):
     arguments."""
     attention: str | None = None
     """Why it needs an operator from now on; "" if it no longer does."""
+    is_stopped: bool = False
+    """With the status `failed`: not everything was compensated."""
 
 
 class Restart(NamedTuple):
@@ -106,6 +108,8 @@ class Append(NamedTuple):
     """Gives the workflow up until it has a new entry, or one of these children has ended."""
     restart: Restart | None = None
     """Gives the workflow up, so that any worker begins it again with `text` as its arguments."""
+    is_stopped: bool = False
+    """With the status `failed`: an operator has stopped one of its children, whose steps therefore remain."""
 
 
 # --- ownership ----------------------------------------------------------------------------------------------
@@ -210,7 +214,10 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool],
     if request.status is Status.ABORTING and not run.is_aborting:
         decision = decision._replace(run=_aborting(run), status=request.status, text=request.text)
     elif request.status is Status.FAILED or (request.status is Status.SUCCEED and not run.is_aborting):
-        return decision._replace(status=request.status, text=request.text, attention="")
+        is_stopped = request.is_stopped and request.status is Status.FAILED
+        return decision._replace(
+            status=request.status, text=request.text, attention="", is_stopped=is_stopped
+        )
     elif request.restart is not None and not run.is_aborting:
         return decision._replace(run=_restarted(run, request.restart), text=request.text, attention="")
     decision = end_waits(decision, now, token)

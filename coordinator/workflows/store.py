@@ -95,6 +95,7 @@ def update_transaction(transaction: Transaction, decision: Decision) -> None:
         transaction.last_error = decision.attention
     if decision.status is not None:
         transaction.status = decision.status
+        transaction.is_stopped |= decision.is_stopped
         if decision.status is Status.SUCCEED:
             transaction.results[encoding.WORKFLOW] = decision.text
         else:

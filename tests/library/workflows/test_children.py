@@ -12,6 +12,7 @@ from quorumlog import (
     Refused,
     RolledBack,
     Run,
+    Stopped,
     Workflows,
 )
 from tests.library.workflows.diary import Diary
@@ -366,3 +367,17 @@ async def test_a_task_that_outlives_its_step_may_run_workflows() -> None:
     async with Process(World(), flows):
         await order.run("1")
         assert await tasks[0] == "sent"
+
+
+@virtually
+async def test_a_parent_is_not_reported_as_rolled_back_if_its_child_was_stopped(
+    world: World, diary: Diary
+) -> None:
+    flows, order = shop(diary, packing_s=3600)
+    async with Process(world, flows):
+        await order.start("1")
+        await asyncio.sleep(60)
+        await world.coordinator.stop("parcel", "ada")
+        with pytest.raises(Stopped):
+            await order.run("1")
+    assert diary.lines[-1] == "not a (a!)"

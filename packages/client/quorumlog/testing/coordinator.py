@@ -49,7 +49,7 @@ class Coordinator:
         record, do = self.records.get(command["gid"]), command["do"]
         if do == "cancel_child":
             if record is None or record.ended or record.parent != command["parent"]:
-                return {"is": "over"}
+                return {"is": "over", "stopped": False}
             self.cancel(record.gid, f"its parent {record.parent} is rolled back")
             return _BUSY
         if do == "start":

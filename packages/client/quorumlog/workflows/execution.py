@@ -161,7 +161,7 @@ class Execution:
         self,
         function: Callable[[], Awaitable[Any]],
         returns: Any,
-        cancel_child: Callable[[str], Coroutine[Any, Any, None]],
+        cancel_child: Callable[[str], Coroutine[Any, Any, bool]],
     ) -> Ended:
         """Run a function whose result is annotated as `returns`, and store how it ended.
 
@@ -184,7 +184,7 @@ class Execution:
         self,
         function: Callable[[], Awaitable[Any]],
         returns: Any,
-        cancel_child: Callable[[str], Coroutine[Any, Any, None]],
+        cancel_child: Callable[[str], Coroutine[Any, Any, bool]],
     ) -> Ended:
         replay = self.replay
         await self._until(lambda: True)
@@ -211,9 +211,11 @@ class Execution:
             await self._until(lambda: replay.rollback is not None)  # raises Gone once it has ended
             reason = ""
         await self._end_steps(task, reason)
-        await self._unless_over(asyncio.gather(*map(cancel_child, self._children)))
+        were_stopped = await self._unless_over(asyncio.gather(*map(cancel_child, self._children)))
         for operation, data, is_done in self._compensations():
             await self._compensate(operation, data, is_done=is_done)
+        if any(were_stopped):
+            self.journal.mark_stopped()
         self.journal.set_status("failed", reason)
         await self._until(lambda: False)
         raise AssertionError
@@ -575,11 +577,11 @@ class Execution:
             finally:
                 del self._waiters[waiter]
 
-    async def _unless_over(self, work: asyncio.Future[Any]) -> None:
+    async def _unless_over(self, work: asyncio.Future[Result]) -> Result:
         work.add_done_callback(lambda _: self.progressed())
         try:
             await self._until(work.done)
-            work.result()
+            return work.result()
         finally:
             work.cancel()
             work.add_done_callback(lambda _: work.cancelled() or work.exception())  # or asyncio would log it

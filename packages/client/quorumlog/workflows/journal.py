@@ -142,6 +142,10 @@ class Journal:
         """The coordinator ignores a success after a cancel. Then `ended` stays None."""
         self._send(status=status, data=text)
 
+    def mark_stopped(self) -> None:
+        """Say that the rollback is incomplete, because an operator has stopped a child."""
+        self._send(stopped=True)
+
     def set_progress(self, data: str) -> None:
         self._send(progress=data)
 

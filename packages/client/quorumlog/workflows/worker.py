@@ -305,18 +305,18 @@ class Worker(ServiceClient):
 
     # --- children -------------------------------------------------------------------------------------------
 
-    async def _cancel_child(self, parent: str, gid: str) -> None:
-        """Roll back a child workflow, and wait until it has ended."""
+    async def _cancel_child(self, parent: str, gid: str) -> bool:
+        """Roll back a child workflow, and wait until it has ended. Return whether it was stopped instead."""
         retries, last_problem = 0, ""
         while True:
             try:
                 answer = await self.connection.command(gid, {"do": "cancel_child", "parent": parent})
                 if answer["is"] == "over" or answer.get("status") == 400:  # no workflow can have this id
-                    return
+                    return bool(answer.get("stopped"))
                 self.refresh(gid)
                 with self._places.lent(gid):
-                    if await self._wait(gid):
-                        return
+                    if ended := await self._wait(gid):
+                        return ended.is_stopped
             except Exception as error:  # the coordinator is down, or the child has halted and needs attention
                 if last_problem != (last_problem := str(error)):
                     logger.warning(
