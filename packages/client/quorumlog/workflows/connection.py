@@ -95,6 +95,11 @@ class Connection:
         self._senders: set[asyncio.Task[None]] = set()
         self._is_gathering = False
 
+    @property
+    def backlog(self) -> int:
+        """How many commands wait for their answers."""
+        return len(self._queue) + len(self._in_flight)
+
     async def request(self, route: str, body: Mapping[str, Any]) -> Answer:
         """Send a request of its own."""
         text = json.dumps({"service": self._service, "process": self._worker, **body})
