@@ -20,11 +20,7 @@ def find_deadlocked(index: Index) -> dict[str, str]:
     """Return the workflows that can never get their slot or their lock, each with a text for the operator."""
     waits: defaultdict[_Node, set[_Node]] = defaultdict(set)
     queued: dict[str, str] = {}
-    locking: list[str] = []
     for name, service in index.services.items():
-        for later, earlier in service.locks.waits():
-            waits[later].add(earlier)
-            locking.append(later)
         for gid, run in service.queued_children():
             queue = name, run.queue
             if queue not in waits:
@@ -36,9 +32,14 @@ def find_deadlocked(index: Index) -> dict[str, str]:
                     f" wait for queued children, as {run.parent} does for this one. Give the children a"
                     " function of their own, or raise at_once; then cancel the parents and start them again"
                 )
-    for gid in [*queued, *locking]:
+    for gid in [*queued, *(gid for service in index.services.values() for gid in service.locking_children)]:
         for parent, child in _ancestors(index, gid):
             waits[parent].add(child)
+    locking: list[str] = []
+    for service in index.services.values() if waits else ():  # without a child that waits, there is no circle
+        for later, earlier in service.locks.waits():
+            waits[later].add(earlier)
+            locking.append(later)
     stuck = _stuck(waits)
     found = {gid: text for gid, text in queued.items() if gid in stuck}
     in_circles = _in_circles(stuck)

@@ -146,9 +146,7 @@ class Heartbeats:
                 workflows.event_key(service, gid, name) for name in islice(known.mailboxes[gid], CLEANED_MAX)
             ]
             await self._write(Write({workflows.run_key(service, gid): 0}, deletes=events))
-        for key, gid in [
-            *islice(((key, gid) for key, gid in known.locks.firsts() if gid not in known.runs), 1)
-        ]:
+        for key, gid in [*islice(known.stray_tickets(), 1)]:
             ticket = workflows.ticket_key(service, key, gid)  # only a repair by hand leaves one
             await self._write(Write({workflows.run_key(service, gid): 0}, deletes=[ticket]))
         for worker, heartbeat in known.heartbeats.items():

@@ -60,6 +60,10 @@ class Service:
         self.flagged: set[str] = set()
         """Those with `Run.is_flagged`."""
         self.locks = Locks()
+        self._tickets = 0
+        """How many of its tickets belong to unfinished workflows."""
+        self.locking_children: set[str] = set()
+        """The workflows with a parent that wait for a lock."""
         self.mailboxes: dict[str, dict[str, bool]] = {}
         """For workflows without a journal: the names of their events, and whether each was received."""
         self.queues: dict[str, Queue] = {}
@@ -188,6 +192,11 @@ class Service:
                 if run.parent and (limited := self.with_limits(run)).at_once:
                     yield gid, limited
 
+    def stray_tickets(self) -> Iterator[tuple[str, str]]:
+        """Yield each key that is held by a workflow that has ended, with its id."""
+        firsts = self.locks.firsts() if len(self.locks) != self._tickets else ()
+        return ((key, gid) for key, gid in firsts if gid not in self.runs)
+
     def with_limits(self, run: Run) -> Run:
         """Return a workflow with the limits that a worker will apply to it."""
         workers = self.workers_for(run.function) if not (run.starts or run.queue) else ()
@@ -232,6 +241,9 @@ class Service:
             self.limited[run.queue] += 1
         if run.is_flagged:
             self.flagged.add(gid)
+        self._tickets += len(run.locks)
+        if run.lock_wait and run.parent:
+            self.locking_children.add(gid)
         if run.process:
             self.by_worker.setdefault(run.process, {})[gid] = run
         if run.process and run.is_unread and (before is None or before.process != run.process):
@@ -248,6 +260,8 @@ class Service:
             if not self.limited[before.queue]:
                 del self.limited[before.queue]
         self.flagged.discard(gid)
+        self._tickets -= len(before.locks)
+        self.locking_children.discard(gid)
         self._unread.pop(gid, None)
         if before.process and (run is None or run.process != before.process):
             _remove(self.by_worker, before.process, gid)

@@ -19,13 +19,15 @@ class Locks:
     def __init__(self) -> None:
         self._queues: dict[str, dict[str, int]] = {}
         """By key: the workflows in their order, each with the revision of its ticket."""
+        self._tickets = 0
 
-    def __bool__(self) -> bool:
-        return bool(self._queues)
+    def __len__(self) -> int:
+        return self._tickets
 
     def receive(self, key: str, gid: str, revision: int | None) -> str | None:
         """Add a ticket, or with None delete it. Return the workflow that is now first for the key."""
         queue = self._queues.setdefault(key, {})
+        self._tickets += (revision is not None) - (gid in queue)
         if revision is None:
             queue.pop(gid, None)
         elif queue.get(gid) != revision:

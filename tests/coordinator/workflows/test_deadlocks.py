@@ -1,4 +1,4 @@
-"""Which queued children can never get a slot."""
+"""Which workflows can never get their slot or their lock."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ from coordinator.workflows.index import Index
 def index_of(text: str) -> Index:
     """Read workflows such as `b:f2<a?`: b is queued for the function f, which has 2 slots, and a awaits it.
 
-    Each function has a service of its own.
+    Each function has a service of its own. `b=xy` has asked for the keys x and y, after those to its left.
     """
     items, holders = [], {}
-    for word in text.split():
+    for revision, word in enumerate(text.split(), 1):
         head, _, parent = word.rstrip("?").partition("<")
+        head, _, keys = head.partition("=")
         gid, _, queue = head.partition(":")
         owner = "" if word.endswith("?") else "worker"
         run = Run(owner, queue=queue, at_once=int(queue[1:] or 0), parent=parent, has_journal=True)
+        run = run._replace(locks=tuple(keys), lock_wait="01" if keys else "")
+        items += [Item(workflows.ticket_key(queue or "shop", key, gid), b"", revision) for key in keys]
         items.append(Item(workflows.run_key(queue or "shop", gid), run.encode(), 1))
         if owner and queue:
             holders.setdefault(queue, []).append(gid)
@@ -46,10 +49,19 @@ CASES = {
     "not awaited": ("a:f1 b:f1?", ""),
     "its parent has ended": ("a:f1 b:f1<gone?", ""),
     "parents in a cycle": ("a<b b<a x:f1 c:f1<a?", ""),
+    "locks alone": ("a=xy b=yz c=zx", ""),
+    "its parent's key": ("a=x b=x<a", "b"),
+    "its grandparent's key": ("a=x b<a c=x<b", "c"),
+    "behind a circle of locks": ("a=x b=x<a c=x", "b"),
+    "the key of a workflow that will end": ("a=x o=y b=y<a", ""),
+    "its parent comes later": ("b=x<a a=x", ""),
+    "the keys of two parents": ("a=x b=y c=y<a d=x<b", "cd"),
+    "a waiter in between": ("a=x w=xy c=y<a", "wc"),
+    "a slot whose holder waits for its parent's key": ("a:f2=x h:f2=x c:f2<a?", "hc"),
 }
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_deadlocked_children(case: str) -> None:
     text, expected = CASES[case]
-    assert find_deadlocked(index_of(text)) == set(expected)
+    assert {*find_deadlocked(index_of(text))} == {*expected}

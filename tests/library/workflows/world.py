@@ -5,7 +5,7 @@ effect but the worker does not know this yet. A test can inject a fault at any e
 
     call begins, call is done    a step or a compensation
     NAME, NAME is stored         a batch. NAME is a command (start, claim), an entry's kind (begun, done),
-                                 a status (succeed, failed), or halt. One batch may have several names
+                                 a status (succeed, failed), halt, suspend or restart. It may have several
 """
 
 from __future__ import annotations
@@ -98,10 +98,20 @@ class World:
     async def start(self) -> None:
         if not self.cluster.nodes:
             await self.cluster.__aenter__()
-            self.node = self.cluster.living
-            self.coordinator = self.node.coordinator
-            routes = api_routes(self.coordinator, Settings(check_url=lambda url: None))
-            self._handlers = {route.path: route.handler for route in routes}
+            self._connect()
+
+    def _connect(self) -> None:
+        self.node = self.cluster.living
+        self.coordinator = self.node.coordinator
+        routes = api_routes(self.coordinator, Settings(check_url=lambda url: None))
+        self._handlers = {route.path: route.handler for route in routes}
+
+    async def restart(self) -> None:
+        """Replace the node with one that knows only what is stored."""
+        self.node.is_cut_off = True
+        await self.node.stop()
+        await self.cluster.__aenter__()
+        self._connect()
 
     async def request(self, route: str, body: str) -> Reply:
         path = f"/v1/workflows/{route}"
@@ -268,6 +278,7 @@ class Process:
 def _names(command: dict) -> list[str]:
     names = [entry["kind"] for entry in command.get("entries", ())]
     names += filter(None, (command.get("status"), command.get("halt") and "halt"))
+    names += (name for name in ("suspend", "restart") if name in command)
     return names or [command["do"]]
 
 
