@@ -131,6 +131,11 @@ class Execution:
         return self._has_begun and self._only_waits()
 
     @property
+    def is_between_steps(self) -> bool:
+        """Whether a function that does not wait for the engine computes, or awaits something else."""
+        return self._has_begun and not self.running and self.journal.is_idle
+
+    @property
     def can_suspend(self) -> bool:
         """Whether a replay would bring a waiting workflow to where it is, as far as the engine can tell."""
         if not self.may_suspend or self._is_leaving or self.replay.is_paused or self.replay.rollback:
@@ -227,7 +232,7 @@ class Execution:
         await self._until(
             lambda: (
                 replay.rollback is not None
-                or (not self.running and self.journal.is_idle and replay.is_caught_up)
+                or (not self.running and self.journal.is_written and replay.is_caught_up)
             )
         )
         if replay.rollback is None:
@@ -397,6 +402,7 @@ class Execution:
                     return entry
             except asyncio.CancelledError:
                 if not self.is_over:
+                    self.may_suspend = False  # a replay would have to wait for the same timeout again
                     self.replay.abandon(operation)
                 raise
         await asyncio.sleep(0)  # a function that catches everything in a loop must not block the event loop

@@ -52,10 +52,15 @@ def _timers(loop: asyncio.AbstractEventLoop) -> Iterable[Any]:
 
 def _owner(task_or_timer: object) -> Execution | None:
     """Return the workflow in whose function something was created. Its steps do not count."""
-    for each in gc.get_referents(task_or_timer):
-        if type(each) is Context and isinstance(caller := each.get(CALLER), Branch):
-            return caller.execution
-    return None
+    caller = _context_of(task_or_timer).get(CALLER)
+    return caller.execution if isinstance(caller, Branch) else None
+
+
+def _context_of(task_or_timer: Any) -> Context:
+    """Without the API of Python 3.12, it is the first that it refers to. A task's callbacks have others."""
+    has_api = hasattr(task_or_timer, "get_context")
+    found = [task_or_timer.get_context()] if has_api else gc.get_referents(task_or_timer)
+    return next((each for each in found if type(each) is Context), Context())
 
 
 def _waits_in_engine(task: asyncio.Task[Any]) -> bool:

@@ -71,6 +71,8 @@ class Journal:
         self._reader = reader
         self._number: int = claimed["appended"]
         self._seen = 0
+        self._written: float = 0
+        """The length of the journal after this worker's last write; infinite until that is answered."""
         self._entries: deque[Entry] = deque()
         self._fields: dict[str, Any] = {}
         """What else to send, once all entries are sent."""
@@ -79,11 +81,17 @@ class Journal:
         self._is_open = self._is_sending = False
         self._sender: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._due_s = inf
 
     @property
     def is_idle(self) -> bool:
         """Whether everything has been stored, and has come back."""
         return not (self._is_sending or self._entries or self._fields)
+
+    @property
+    def is_written(self) -> bool:
+        """Like `is_idle`, but it may be fetching the entries of others, of which there may be no end."""
+        return not (self._entries or self._fields) and self._seen >= self._written
 
     @property
     def seen(self) -> int:
@@ -92,8 +100,8 @@ class Journal:
 
     @property
     def timer_s(self) -> float:
-        """The time until the next timer is due, or must be checked."""
-        return self._timer.when() - asyncio.get_running_loop().time() if self._timer else inf
+        """The time until the next timer is due."""
+        return self._due_s - asyncio.get_running_loop().time()
 
     async def open(self) -> tuple[Legacy, list[Entry]]:
         """Return all that the journal has. From then on, the reader gets the new entries. Raises Gone."""
@@ -193,7 +201,11 @@ class Journal:
 
     async def _send_next(self) -> None:
         command = self._next_command()
+        if is_write := "number" in command:
+            self._written = inf
         answer = await self._ask(command)
+        if is_write:
+            self._written = answer.get("length", 0)
         self._is_sending = False
         if answer["is"] == "appended" and "halt" not in command:
             self._seen += len(answer["entries"])
@@ -250,8 +262,9 @@ class Journal:
     def _set_timer(self, answer: Answer) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None
+            self._timer, self._due_s = None, inf
         if "timer_ms" in answer:
+            self._due_s = asyncio.get_running_loop().time() + answer["timer_ms"] / 1000
             delay_s = min((answer["timer_ms"] + 1) / 1000, TIMER_S_MAX)
             self._timer = asyncio.get_running_loop().call_later(delay_s, self.refresh, context=Context())
 

@@ -37,6 +37,7 @@ from .journal import Ended
 from .options import Limits
 from .places import Places
 from .results import Results
+from .signals import Gone
 
 Value = TypeVar("Value")
 
@@ -118,7 +119,7 @@ class ServiceClient:
 
     async def start(self, call: Call) -> Ack:
         """Start a workflow unless it exists, even if the caller is cancelled."""
-        _note_unrecorded(current_caller())
+        _begin_unrecorded()
         return _ack((await self._ask_to_start(call, "")).get("ack"), call.gid)
 
     async def run(self, call: Call, returns: Any) -> Any:
@@ -263,7 +264,7 @@ class ServiceClient:
 
     async def _tell(self, gid: str, route: str, body: Mapping[str, str]) -> Ack:
         self._check_open()
-        _note_unrecorded(current_caller())
+        _begin_unrecorded()
         answer = await self.connection.request(route, {"gid": gid, **body})
         self.refresh(gid)
         return _ack(answer.get("ack"), gid)
@@ -310,6 +311,14 @@ def _settle(future: asyncio.Future[Any], result: object) -> None:
 
 def _awaiting(caller: Caller | None, child: str) -> AbstractContextManager[None]:
     return nullcontext() if caller is None else caller.execution.awaiting(child)
+
+
+def _begin_unrecorded() -> None:
+    """Raise Gone if a function makes a request while it is unwound, as in `finally` at a suspension."""
+    caller = current_caller()
+    if isinstance(caller, Branch) and caller.execution.is_over and caller.execution.journal.ended is None:
+        raise Gone
+    _note_unrecorded(caller)
 
 
 def _note_unrecorded(caller: Caller | None) -> None:

@@ -21,8 +21,8 @@ WAITING_MAX: Final = 200
 """If a worker has more waiting workflows, it suspends the oldest early."""
 DOUBLING_ENTRIES: Final = 1_000
 """A replay takes longer with each entry. So with this many, the next timer must be twice as far away."""
-CHECKS_MAX: Final = 3
-"""How often to check a workflow that waits for something unknown to the journal, before it just stays."""
+OUTSIDE_S_MAX: Final = 5.0
+"""A function that has spent this long between two steps stays in memory. Each replay would take as long."""
 
 
 class Suspender:
@@ -33,9 +33,10 @@ class Suspender:
         self._loop = asyncio.get_running_loop()
         self._changed: dict[Execution, None] = {}
         """Those that have made progress since the last sweep."""
-        self._working: set[Execution] = set()
-        self._waiting: OrderedDict[Execution, tuple[float, int]] = OrderedDict()
-        """The candidates, oldest first: since when each waits, and how often it was checked."""
+        self._working: dict[Execution, float] = {}
+        """Those that do more than wait: since when each is between two steps, or infinity."""
+        self._waiting: OrderedDict[Execution, float] = OrderedDict()
+        """The candidates, oldest first: since when each waits."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
 
@@ -46,13 +47,16 @@ class Suspender:
 
     def note_progress(self, execution: Execution) -> None:
         if execution not in self._changed:
+            now_s = self._loop.time()
+            if now_s > self._working.get(execution, inf) + OUTSIDE_S_MAX:
+                execution.may_suspend = False
             self.forget(execution)
             self._changed[execution] = None
-            self._sweep_at(self._loop.time() + SWEEP_S)
+            self._sweep_at(now_s + SWEEP_S)
 
     def forget(self, execution: Execution) -> None:
         self._changed.pop(execution, None)
-        self._working.discard(execution)
+        self._working.pop(execution, None)
         self._waiting.pop(execution, None)
 
     def close(self) -> None:
@@ -70,30 +74,30 @@ class Suspender:
         changed, self._changed = self._changed, {}
         for execution in changed:
             if not execution.is_waiting:
-                self._working.add(execution)
+                self._working[execution] = now_s if execution.is_between_steps else inf
             elif execution.may_suspend and self._after_s < inf:
-                self._waiting[execution] = now_s, 0
+                self._waiting[execution] = now_s
         if len(self._waiting) > WAITING_MAX:
             self._sweep_at(now_s + SWEEP_S)
         elif self._waiting:
-            since_s, _ = next(iter(self._waiting.values()))
+            since_s = next(iter(self._waiting.values()))
             self._sweep_at(max(since_s + self._after_s, now_s + SWEEP_S))
 
     def _suspend_due(self, now_s: float) -> None:
-        due: dict[Execution, int] = {}
+        due: dict[Execution, None] = {}
         while self._waiting:
-            execution, (since_s, checks) = next(iter(self._waiting.items()))
+            execution, since_s = next(iter(self._waiting.items()))
             if now_s < since_s + self._after_s and len(self._waiting) <= WAITING_MAX:
                 break
             del self._waiting[execution]
             if execution.is_waiting and execution.can_suspend and not self._wakes_soon(execution):
-                due[execution] = checks + 1
+                due[execution] = None
         foreign = with_foreign_waits(due.keys()) if due else set()
-        for execution, checks in due.items():
-            if execution not in foreign:
+        for execution in due:
+            if execution in foreign:
+                execution.may_suspend = False  # also afterwards: a replay would wait for that again
+            else:
                 execution.suspend()
-            elif checks < CHECKS_MAX:
-                self._waiting[execution] = now_s, checks
 
     def _wakes_soon(self, execution: Execution) -> bool:
         return execution.journal.timer_s < self._after_s * (1 + execution.journal.seen / DOUBLING_ENTRIES)
