@@ -102,6 +102,26 @@ class Executor:
         self._start(runner, epoch)
         return await runner.created
 
+    def can_resume(self, transaction: Transaction) -> bool:
+        """Return whether this node owns a transaction that has calls to make, and can begin them now."""
+        epoch = self._membership.held
+        if epoch is None or transaction.owner != epoch.owner or not self._has_capacity(epoch):
+            return False
+        is_waiting = transaction.gid in self._timers and transaction.gid not in self._runners
+        return is_waiting and bool(transaction.branches) and not transaction.calls
+
+    async def resume(self, changed: Stored) -> bool:
+        """Store the change of a transaction together with the intents of its first calls, and make those.
+
+        `can_resume` must be true. Returns False if the change may not be stored. Raises KVUnavailable.
+        """
+        epoch, gid = self._membership.held, changed.transaction.gid
+        assert epoch is not None
+        self._timers.take_early(gid)
+        runner = Runner(gid, self._tools, epoch, self._loop, changed)
+        self._start(runner, epoch)
+        return bool(await runner.created)
+
     async def outcome(self, gid: str) -> TransactionOutcome | None:
         """Wait for the outcome of a transaction that is executed here now. Return None if it is not, or if
         the work ends first."""

@@ -187,6 +187,10 @@ class TimerQueue:
         self._taken[gid] = self._stored[gid].revision
         return gid
 
+    def take_early(self, gid: str) -> None:
+        """Take a transaction that is not taken, whether or not it is due. The caller must `release` it."""
+        self._taken[gid] = self._stored[gid].revision
+
     def reserve(self, gid: str) -> bool:
         """Take the id of a new transaction, which the caller must `release`. Return False if it is in use."""
         if gid in self._stored or gid in self._taken:

@@ -6,6 +6,7 @@ Most are short forms of the attributes in `coordinator.transaction`. These diffe
     trouble    `Transaction.last_error`
     moved      `Transaction.redirects`
     ahead      `Call.is_write_ahead`
+    branches   in a state: the ids of all branches, by which a reader finds their keys without a range
     listed     in a request: its transaction was created with an entry in the model index
 
 Each state has a format version, `v`: the lowest that can express it. A node leaves a transaction alone if its
@@ -28,6 +29,7 @@ from coordinator.storage.kv import Item
 from coordinator.transaction import (
     DEFAULT_OPTIONS,
     STOPPED_REASON,
+    TWO_PHASE,
     Attempt,
     Branch,
     Call,
@@ -58,6 +60,9 @@ hand it to a worker without its steps."""
 
 WORKFLOW: Final = "workflow"
 """The name under which the result of a whole workflow is stored, beside those of branches."""
+
+BRANCH_IDS_MAX: Final = 8
+"""The state of an unfinished TCC or XA transaction names its branches if it has no more than these."""
 
 _OWNER: Final = re.compile(rb'\{"owner":([0-9]{1,14}),')
 _OWNER_BYTES_MAX: Final = 24
@@ -103,6 +108,8 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
         del state["owner"]
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
+    elif transaction.model in TWO_PHASE and len(transaction.branches) <= BRANCH_IDS_MAX:
+        state["branches"] = [branch.branch_id for branch in transaction.branches]
     if transaction.created_steady_ms:
         state["created_steady"] = transaction.created_steady_ms
     if transaction.finished_steady_ms:

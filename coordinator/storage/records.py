@@ -172,11 +172,11 @@ async def read(kv: KV, gid: str) -> Stored | None:
     if found is None:
         return None
     state = decode_state(gid, found)
-    is_whole = state["v"] in (V_PLAIN, V_WORKFLOW, V_JOURNAL) and state["model"] not in TWO_PHASE
-    if is_whole and "passes_results" not in state.get("options", ()):
-        request = await kv.get(request_key(gid))  # never changes
-        if request is not None:
-            return _assembled(kv, gid, found.revision, state, request, ())
+    if _names_its_keys(state):  # a range is slower, and makes the store write its delayed changes first
+        request = await kv.get(request_key(gid))  # never changes, like the branches
+        branches = [await kv.get(branch_key(gid, branch_id)) for branch_id in state.get("branches", ())]
+        if request is not None and all(branches):
+            return _assembled(kv, gid, found.revision, state, request, [*filter(None, branches)])
     items = await kv.range(group(gid) + "branch/", found.key + "\0")
     if not items or items[-1].key != found.key:
         return None
@@ -184,6 +184,18 @@ async def read(kv: KV, gid: str) -> Stored | None:
     state = decode_state(gid, found)
     request = next((part for part in parts if part.key == request_key(gid)), None)
     return _assembled(kv, gid, found.revision, state, request, parts)
+
+
+def _names_its_keys(state: Mapping[str, Any]) -> bool:
+    """Return whether a transaction consists of its state, its request, and the branches that the state names.
+
+    A node of an earlier release drops these names when it writes the state, as it does to add a branch.
+    """
+    if "passes_results" in state.get("options", ()):
+        return False
+    if state["model"] in TWO_PHASE:
+        return "branches" in state and not has_log(state)
+    return state["v"] in (V_PLAIN, V_WORKFLOW, V_JOURNAL)
 
 
 async def timeline(kv: KV, gid: str) -> list[Attempt]:

@@ -118,7 +118,7 @@ _STATE: Final = _object(
     **_all(bool, "stopped decided"),
     owner=int,
     **_all(_MS, "finished created_steady finished_steady"),
-    tags=_TEXTS,
+    **_all(_TEXTS, "tags branches"),
     moved=_map(str),
 )
 _TOMBSTONE: Final = _object(

@@ -161,3 +161,24 @@ async def test_a_long_saga_survives_its_executor_and_an_operator() -> None:
 
 def test_all_defaults_of_options_are_false_since_only_true_values_are_stored() -> None:
     assert not any(asdict(Options()).values())
+
+
+@virtually
+async def test_branches_are_read_by_key_unless_an_older_node_has_dropped_their_ids(monkeypatch) -> None:
+    async with World() as world:
+        ranges, key = [], keys.state_key("g")
+        real_range = world.disk.range
+        await world.client.prepare(xa())
+        await world.client.register("g", "xa", xa_branch(2))
+        state = encoding.decode(world.disk.items[key].value)
+        del state["branches"]
+        world.disk.write(
+            Write(puts=dict([(key, encoding.encode(state)), records.branch_put("g", xa_branch(3))]))
+        )
+        await world.client.register("g", "xa", xa_branch(1))
+        monkeypatch.setattr(
+            world.disk, "range", lambda *args, **kw: ranges.append(args) or real_range(*args, **kw)
+        )
+        stored = await records.read(world.living, "g")
+        assert [branch.branch_id for branch in stored.transaction.branches] == ["02", "03", "01"]
+        assert not ranges
