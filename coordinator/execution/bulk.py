@@ -28,7 +28,7 @@ async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch) -> list[Write
     Returns the writes that the store has rejected although it is available, as it does those that are too
     large. They hold up no others.
     """
-    rejected = await asyncio.gather(*(_write(group, kv, epoch) for group in _groups(writes)))
+    rejected = await asyncio.gather(*(_write(group, kv, epoch) for group in groups(writes)))
     return [write for some in rejected for write in some]
 
 
@@ -47,7 +47,8 @@ async def _write(group: Sequence[Write], kv: KV, epoch: Epoch) -> Sequence[Write
     return [each for write in group for each in await _write([write], kv, epoch)]
 
 
-def _groups(writes: Iterable[Write]) -> Iterator[Sequence[Write]]:
+def groups(writes: Iterable[Write]) -> Iterator[Sequence[Write]]:
+    """Split writes, in order, into groups that are small enough to be combined."""
     group: list[Write] = []
     operations = size = 0
     for write in (each for each in writes if each.operations):

@@ -8,6 +8,7 @@
     index        workers, workflows and queues in memory, for hints
     quotas       limits the number of services, workers and queues, and removes unused ones
     runs         the states in that index, with the timers of suspended workflows
+    slots        gives out the slots of functions with limits, many with one write
     locks        the queues of the keys that workflows lock
     watchdog     flags workflows that would wait forever; deadlocks finds those that wait in a circle
     responses    what workers are answered

@@ -57,6 +57,8 @@ class Service:
         """Those of them that have news for their owner, and from when on to say so."""
         self._ready: dict[tuple[str, bool], OrderedDict[str, Run]] = {}
         """Those that wait for a worker, in the order of arrival, by `_line_of`."""
+        self._queued_children: dict[str, Run] = {}
+        """Those of them that have a parent and may need a slot."""
         self.flagged: set[str] = set()
         """Those with `Run.is_flagged`."""
         self.locks = Locks()
@@ -187,10 +189,9 @@ class Service:
 
     def queued_children(self) -> Iterator[tuple[str, Run]]:
         """Yield the children that wait for a slot of a concurrency limit."""
-        for (_, is_queued), line in self._ready.items():
-            for gid, run in line.items() if is_queued else ():
-                if run.parent and (limited := self.with_limits(run)).at_once:
-                    yield gid, limited
+        for gid, run in self._queued_children.items():
+            if (limited := self.with_limits(run)).at_once:
+                yield gid, limited
 
     def stray_tickets(self) -> Iterator[tuple[str, str]]:
         """Yield each key that is held by a workflow that has ended, with its id."""
@@ -227,7 +228,10 @@ class Service:
         if run.process:
             self._unread[gid] = 0.0
         elif not run.is_stopped:
-            self._ready.setdefault(_line_of(run), OrderedDict())[gid] = run
+            _, may_need_slot = line = _line_of(run)
+            self._ready.setdefault(line, OrderedDict())[gid] = run
+            if run.parent and may_need_slot:
+                self._queued_children[gid] = run
         self.changed.set()
 
     def receive_run(self, gid: str, before: Run | None, run: Run | None, stored: bytes) -> None:
@@ -263,6 +267,7 @@ class Service:
         self._tickets -= len(before.locks)
         self.locking_children.discard(gid)
         self._unread.pop(gid, None)
+        self._queued_children.pop(gid, None)
         if before.process and (run is None or run.process != before.process):
             _remove(self.by_worker, before.process, gid)
         elif not before.process:

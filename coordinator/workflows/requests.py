@@ -7,23 +7,24 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced, TooNew, Unreadable
+from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced, TooNew
 from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, journals, keys, records, workflows
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.records import Stored
-from coordinator.storage.workflows import Queue, Run
+from coordinator.storage.workflows import Run
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Attempt, Status, Transaction
 from coordinator.workflows import machine
 from coordinator.workflows.dtm import DtmRequests
 from coordinator.workflows.heartbeats import Heartbeats
-from coordinator.workflows.index import MINUTE_MS, Index, free_slots
+from coordinator.workflows.index import Index, free_slots
 from coordinator.workflows.machine import Append, Decision, Lease
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
+from coordinator.workflows.slots import NoSlot, Slots
 from coordinator.workflows.store import NOTHING, NotRunning, Workflow, WorkflowStore, update_transaction
 
 MAILBOX_EVENTS_MAX: Final = 100
@@ -79,7 +80,7 @@ class Workflows:
         self._is_loaded = is_loaded
         self.index = Index(tools.clock.monotonic_s, unreadable)
         quotas = Quotas(tools, self.index, scheduled=lambda: self.schedules.services(), write=write)
-        self.store = WorkflowStore(tools, write, why_full, quotas)
+        self.store = WorkflowStore(tools, write, why_full, quotas, Slots(tools, self.index, write))
         self.schedules: Schedules = Schedules(
             tools, write=write, create=self.store.create, check_service=quotas.check_service
         )
@@ -121,13 +122,15 @@ class Workflows:
             revision = await self.store.create(new, worker.service, run, condition)
             if revision is not None and run.process:
                 return Claimed(run, new, revision)
-            if revision is not None and not self._has_lease(worker):
-                return Busy()
+            if revision is not None:
+                may_claim = self._has_lease(worker) and not self._must_queue(worker.service, run)
+                return await self.claim(worker, gid) if may_claim else Busy()
             await self.store.catch_up()
         stored = await self._existing(gid)
         known = stored.transaction
         is_same = known.digest in (transaction.digest, request.digest or None)
-        if known.model == "workflow" and is_same and stored.was_removed:
+        is_own = stored.was_removed or (known.service == worker.service and workflows.call_of(known))
+        if known.model == "workflow" and is_same and is_own and known.status.is_final:
             # A tombstone of release 7a785aa has no service, but the digest covers it.
             return Ended(known, await workflows.result(self.tools.kv, stored))
         if known.model == "workflow" and (is_same or known.custom_data == transaction.custom_data):
@@ -163,7 +166,14 @@ class Workflows:
         self, worker: Worker, gid: str, *, takes_suspect: bool = False, parent: str = ""
     ) -> Claimed | Ended | Busy:
         """Give a workflow to a worker if it is free. This is idempotent. `parent` waits for it."""
+        try:
+            return await self._claim(worker, gid, parent, takes_suspect=takes_suspect, gets_slot=True)
+        except NoSlot:
+            return await self._claim(worker, gid, parent, takes_suspect=takes_suspect, gets_slot=False)
 
+    async def _claim(
+        self, worker: Worker, gid: str, parent: str, *, takes_suspect: bool, gets_slot: bool
+    ) -> Claimed | Ended | Busy:
         async def decide(workflow: Workflow) -> Decision:
             run, transaction = workflow.run, (await workflow.stored()).transaction
             if parent and not run.parent and (run.has_journal or not run.process):
@@ -177,7 +187,9 @@ class Workflows:
                 return Decision(run)
             if run.process == worker.id and not run.has_journal:
                 return Decision(run._replace(is_unread=False))
-            decision = await self._decide_claim(worker, workflow, run, takes_suspect=takes_suspect)
+            decision = await self._decide_claim(
+                worker, workflow, run, takes_suspect=takes_suspect, gets_slot=gets_slot
+            )
             if decision.run.starts == run.starts:
                 return decision
             if converts:
@@ -194,7 +206,7 @@ class Workflows:
         return self._busy(worker, decision.run, transaction)
 
     async def _decide_claim(
-        self, worker: Worker, workflow: Workflow, run: Run, *, takes_suspect: bool
+        self, worker: Worker, workflow: Workflow, run: Run, *, takes_suspect: bool, gets_slot: bool
     ) -> Decision:
         """Decide for a worker that has a lease, and can read the workflow. `run` may have a new parent."""
         service = self.index.service(worker.service)
@@ -212,17 +224,20 @@ class Workflows:
         ):
             return Decision(run)
         limited = machine.with_limits(run, functions)
-        queue = await self._queue_with(workflow, limited) if machine.needs_slot(limited) else None
-        decision = machine.claim(
-            limited, worker.id, owner, gets_slot=queue is not None, takes_suspect=takes_suspect
-        )
+        decision = machine.claim(limited, worker.id, owner, gets_slot=gets_slot, takes_suspect=takes_suspect)
         if decision.run == limited:
             return Decision(run)
-        if queue is not None and decision.run.process:
-            workflow.puts[workflows.queue_key(worker.service, limited.queue)] = queue.encode()
+        if machine.needs_slot(limited) and decision.run.process:
+            workflow.limits = limited
         if run.has_journal and decision.run.process:
             return machine.end_waits(decision, self.now(), self._token(workflow))
         return decision
+
+    def _must_queue(self, service: str, run: Run) -> bool:
+        """Return whether a workflow needs a slot, and none seems to be free."""
+        if not machine.needs_slot(run):
+            return False
+        return free_slots(run, self.index.service(service).queue(run.queue), self.tools.clock.now()) <= 0
 
     def _busy(self, caller: Worker, run: Run, transaction: Transaction) -> Busy:
         is_halted = self.index.service(caller.service).is_halted_for(run, caller.id)
@@ -247,30 +262,6 @@ class Workflows:
         service = self.index.service(workflow.service)
         known = service.heartbeats.get(owner)
         return service.lease(owner) if known and known.revision == item.revision else Lease.HELD
-
-    async def _queue_with(self, workflow: Workflow, run: Run) -> Queue | None:
-        """Return the queue of a workflow's function with a slot taken for it; None if none is free."""
-        now, service = self.tools.clock.now(), self.index.service(workflow.service)
-        item = await workflow.get(workflows.queue_key(workflow.service, run.queue))
-        queue = Queue() if item is None else workflows.queue(item.value)
-        # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
-        running = [
-            gid
-            for gid in queue.running
-            if service.has_slot(gid) or await self._has_slot(workflow.service, gid)
-        ]
-        if free_slots(run, Queue(tuple(running), queue.begun), now) <= 0:
-            return None
-        begun = [at for at in queue.begun if now - at < MINUTE_MS] + [now] * (run.starts == 0)
-        return Queue((*running, workflow.gid) if run.at_once else (), tuple(begun) if run.per_minute else ())
-
-    async def _has_slot(self, service: str, gid: str) -> bool:
-        """Return whether a workflow has its slot according to the store. One that cannot be read has none."""
-        try:
-            found = await self.tools.kv.get(workflows.run_key(service, gid))
-        except Unreadable:
-            return False
-        return found is not None and machine.has_slot(workflows.run(found.value))
 
     async def append(self, service: str, gid: str, request: Append, progress: str = "") -> Appended | Ended:
         """Apply a request of a workflow's owner, which may publish its `progress`. Raises Replaced."""
@@ -482,8 +473,7 @@ class Workflows:
             return where._replace(waits_for="lock")
         if run.is_suspended and not service.is_ready(gid):
             return where._replace(waits_for="wait")
-        now = self.tools.clock.now()
-        if machine.needs_slot(limited) and free_slots(limited, service.queue(limited.queue), now) <= 0:
+        if self._must_queue(name, limited):
             return where._replace(waits_for="turn")
         return where
 

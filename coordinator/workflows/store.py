@@ -16,6 +16,7 @@ from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Status, Transaction
 from coordinator.workflows.machine import Decision
 from coordinator.workflows.quotas import Quotas
+from coordinator.workflows.slots import Slots
 
 NOTHING: Final = Write()
 
@@ -37,6 +38,8 @@ class Workflow:
         self.puts: dict[str, bytes] = {}
         """Further keys to write with the decision."""
         self.deletes: list[str] = []
+        self.limits: Run | None = None
+        """If the decision takes a slot: the state before it, with the limits that apply."""
         self._item = item
         self._conditions = {item.key: item.revision}
         self._stored: Stored | None = None
@@ -111,12 +114,14 @@ class WorkflowStore:
         write: Callable[[Write], Awaitable[int | None]],
         why_full: Callable[[], str],
         quotas: Quotas,
+        slots: Slots,
     ) -> None:
         """`write` carries out a write. `why_full` says why there may be no new transactions."""
         self._tools = tools
         self._write = write
         self._why_full = why_full
         self._quotas = quotas
+        self._slots = slots
 
     async def create(
         self, transaction: Transaction, service: str, run: Run, also: Write = NOTHING
@@ -159,7 +164,7 @@ class WorkflowStore:
         """Decide on the state of a workflow and write the decision, until no other write comes between.
 
         A write proves that the state was current. An error, or a decision that changes nothing, counts only
-        after this node has caught up.
+        after this node has caught up. A decision that takes a slot may also raise NoSlot.
         """
         is_current = False
         with TRANSLATING_ERRORS:
@@ -175,12 +180,17 @@ class WorkflowStore:
                     if not write.operations:
                         if is_current:
                             return Applied(workflow, decision, 0)
-                    elif revision := await self._write(write):
+                    elif revision := await self._store(workflow, write):
                         if changed is not None and changed.status.is_final:
                             self._tools.counts.end(changed)
                         return Applied(workflow, decision, revision)
                 await self._tools.kv.catch_up()
                 is_current = True
+
+    def _store(self, workflow: Workflow, write: Write) -> Awaitable[int | None]:
+        if workflow.limits is None:
+            return self._write(write)
+        return self._slots.take(workflow.service, workflow.gid, workflow.limits, write)
 
     async def _write_for(self, workflow: Workflow, decision: Decision) -> tuple[Write, Transaction | None]:
         """Return the whole write of a decision, and the transaction if that changes."""

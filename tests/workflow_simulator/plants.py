@@ -7,7 +7,7 @@ from itertools import count
 from unittest.mock import patch
 
 from coordinator.storage import journals
-from coordinator.workflows import leases, machine, store, watchdog
+from coordinator.workflows import leases, machine, slots, store, watchdog
 from coordinator.workflows.index import Index, Service
 from coordinator.workflows.locks import Locks
 from coordinator.workflows.requests import Workflows
@@ -108,13 +108,12 @@ def unconditional_writes():
 def slots_from_index():
     """A node gives a slot away if its index in memory shows a free one."""
 
-    async def queue_with(original, flows, workflow):
-        conditions = dict(workflow._conditions)
-        queue = await original(flows, workflow)
-        workflow._conditions = conditions
-        return queue
+    def together(original, writes):
+        queue, *claims = writes
+        queue.conditions = {}
+        return original([queue, *claims])
 
-    return _wrapped(Workflows, "_queue_with", queue_with)
+    return _wrapped(slots, "together", together)
 
 
 @plant

@@ -7,7 +7,7 @@ the next, workflows are polled with a short timeout at first, and with a long on
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
@@ -87,21 +87,28 @@ class Results:
         while watched:
             gids = take_turns(watched)
             has_more = len(watched) > len(gids)
-            await self._poll(gids, 0 if has_more else poll_s)
+            ended = await self._poll(gids, 0 if has_more else poll_s)
+            # Workflows from a queue may all have run here in the end. Then the next poll can wait as well.
+            is_useless = bool(ended) and all(gid not in watched or self._runs_here(gid) for gid in ended)
+            self._wake_all(ended)
             for gid in gids if poll_s == RECENT_POLL_S else ():
                 if gid in watched and loop.time() > watched[gid] + RECENT_S:
                     self._watch(POLL_S, gid, watched.pop(gid))
-            await asyncio.sleep(RECENT_POLL_S if has_more else PAUSE_S)
+            await asyncio.sleep(RECENT_POLL_S if has_more or is_useless else PAUSE_S)
 
-    async def _poll(self, gids: list[str], wait_s: float) -> None:
+    async def _poll(self, gids: list[str], wait_s: float) -> Sequence[str]:
+        """Return the workflows to ask about."""
         try:
             answer = await self._connection.request(
                 "await", {"awaited": gids, "wait_ms": round(wait_s * 1000)}
             )
-            ended = answer["ended"]
         except TransactionError as error:  # callers wait through an outage, but learn of a refusal
             await asyncio.sleep(POLL_S)
-            ended = gids if isinstance(error, Rejected) else ()
+            return gids if isinstance(error, Rejected) else ()
+        ended: list[str] = answer["ended"]
+        return ended
+
+    def _wake_all(self, ended: Sequence[str]) -> None:
         for gid in ended:
             if not self._runs_here(gid):
                 self.wake(gid, None)

@@ -1,0 +1,117 @@
+"""Gives workflows the slots of functions that have `at_once` or `per_minute`.
+
+The write that claims such a workflow also updates its function's queue, on condition that this is unchanged.
+Of concurrent writes, only one would succeed. So a node combines its claims of one queue into one write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
+
+from coordinator.errors import CoordinatorError, Unreadable
+from coordinator.execution import bulk
+from coordinator.execution.calls import Tools
+from coordinator.storage import workflows
+from coordinator.storage.kv import Write, together
+from coordinator.storage.workflows import Queue, Run
+from coordinator.workflows import machine
+from coordinator.workflows.index import MINUTE_MS, Index, free_slots
+
+
+class NoSlot(Exception):
+    """The queue has no free slot, according to this node's copy of the store."""
+
+
+@dataclass(slots=True, eq=False)
+class _Claim:
+    gid: str
+    run: Run
+    """Its state before the claim, with its limits."""
+    write: Write
+    outcome: int | Exception | None = None
+    is_done: bool = False
+
+
+@dataclass
+class _Line:
+    """The claims that wait for a write of one queue. Their requests take turns at writing for all."""
+
+    claims: list[_Claim] = field(default_factory=list)
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class Slots:
+    def __init__(self, tools: Tools, index: Index, write: Callable[[Write], Awaitable[int | None]]) -> None:
+        self._tools = tools
+        self._index = index
+        self._write = write
+        self._lines: WeakValueDictionary[str, _Line] = WeakValueDictionary()
+
+    async def take(self, service: str, gid: str, run: Run, write: Write) -> int | None:
+        """Carry out the write that claims a workflow, and take a slot with it. `run` has its limits.
+
+        Returns the revision, or None if the claim must be decided again. Raises NoSlot, CoordinatorError.
+        """
+        line = self._lines.setdefault(workflows.queue_key(service, run.queue), _Line())
+        claim = _Claim(gid, run, write)
+        line.claims.append(claim)
+        try:
+            async with line.turn:
+                while not claim.is_done:
+                    await asyncio.sleep(0)  # the other claims of the same batch join
+                    await self._write_next(service, line.claims)
+        finally:
+            line.claims.remove(claim)
+        if isinstance(claim.outcome, Exception):
+            raise claim.outcome
+        return claim.outcome
+
+    async def _write_next(self, service: str, claims: Sequence[_Claim]) -> None:
+        """Settle as many claims as fit into a write."""
+        waiting = [claim for claim in claims if not claim.is_done]
+        group = waiting[: len(next(bulk.groups(claim.write for claim in waiting)))]
+        key, now = workflows.queue_key(service, group[0].run.queue), self._tools.clock.now()
+        item = await self._tools.kv.get(key)
+        queue = await self._in_use(service, Queue() if item is None else workflows.queue(item.value), now)
+        admitted: dict[str, _Claim] = {}
+        for claim in group:
+            if claim.gid in admitted:  # another worker asks for the same workflow
+                claim.is_done = True
+            elif free_slots(claim.run, queue, now) <= 0:
+                claim.outcome, claim.is_done = NoSlot(), True
+            else:
+                admitted[claim.gid], queue = claim, _with_slot(queue, claim, now)
+        if not admitted:
+            return
+        update = Write({key: item.revision if item else 0}, {key: queue.encode()})
+        outcome: int | Exception | None
+        try:
+            outcome = await self._write(together([update, *(claim.write for claim in admitted.values())]))
+        except CoordinatorError as error:
+            outcome = error
+        for claim in admitted.values():
+            claim.outcome, claim.is_done = outcome, True
+
+    async def _in_use(self, service: str, queue: Queue, now: int) -> Queue:
+        """Return a queue without what no longer counts against its limits."""
+        known = self._index.service(service)
+        # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
+        running = [gid for gid in queue.running if known.has_slot(gid) or await self._has_slot(service, gid)]
+        return Queue(tuple(running), tuple(at for at in queue.begun if now - at < MINUTE_MS))
+
+    async def _has_slot(self, service: str, gid: str) -> bool:
+        """Return whether a workflow has its slot according to the store. One that cannot be read has none."""
+        try:
+            found = await self._tools.kv.get(workflows.run_key(service, gid))
+        except Unreadable:
+            return False
+        return found is not None and machine.has_slot(workflows.run(found.value))
+
+
+def _with_slot(queue: Queue, claim: _Claim, now: int) -> Queue:
+    run = claim.run
+    begun = queue.begun if run.starts else (*queue.begun, now)
+    return Queue((*queue.running, claim.gid) if run.at_once else (), begun if run.per_minute else ())
