@@ -5,10 +5,12 @@
     python bench/coordinator.py --base ../old --rounds 3    # also the nodes of another checkout
     python bench/coordinator.py --dbos ../dbos/bin/python   # also DBOS on PostgreSQL
     python bench/coordinator.py --model workflow --dbos ../dbos/bin/python    # durable functions of both
+    python bench/coordinator.py --model workflow --steps 200 --in-flight 1 --nodes 1
     python bench/coordinator.py --model tcc msg --in-flight 32 --json result.json
 
-Each transaction has two steps, whose participant does no work and responds immediately. It counts when its
-outcome is known. A measurement ends after --count transactions or --duration seconds, whichever comes first.
+Each transaction has two steps (or --steps), whose participant does no work and responds immediately. It
+counts when its outcome is known.
+A measurement ends after --count transactions or --duration seconds, whichever comes first.
 
 The systems take turns, and their order alternates between rounds. Ratios compare figures of the same round.
 SIGSTOP pauses those that are not being measured.
@@ -16,8 +18,9 @@ SIGSTOP pauses those that are not being measured.
 The report shows the CPU time per transaction: of the whole system, of its busiest node or process,
 and of the load, which runs on the same machine: the generator and the participant.
 
-DBOS and the nodes of --base must run on the same Python binary as this program, because builds differ in
-speed. For DBOS: .venv/bin/python -m venv ../dbos && ../dbos/bin/pip install dbos
+DBOS, Restate's SDK and the nodes of --base must run on the same Python binary as this program, because builds
+differ in speed. For DBOS: .venv/bin/python -m venv ../dbos && ../dbos/bin/pip install dbos
+Restate also needs a network namespace: see bench/README.md.
 
 Exit status: 0 for success; 1 if a transaction failed or a system did not start; 2 for a bad argument.
 """
@@ -30,6 +33,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -41,7 +45,9 @@ from bench import ROOT
 from bench.application import ApplicationDied, Load
 from bench.interpreter import mismatch
 from bench.reports import columns, ratios, write_json
+from bench.restate_system import Installation, Restate, is_isolated
 from bench.transaction_systems import (
+    STEPS,
     WORKFLOW,
     Coordinators,
     Dbos,
@@ -124,11 +130,17 @@ def _from_1(text: str) -> int:
     return int(text)
 
 
-def _dbos_python(text: str) -> Path:
+def _program(text: str) -> Path:
     if not Path(text).is_file():
         raise argparse.ArgumentTypeError(f"there is no program {text}")
-    _require_our_interpreter(Path(text), f"{sys.executable} -m venv ../dbos && ../dbos/bin/pip install dbos")
     return Path(text).absolute()
+
+
+def _python_with(name: str, package: str, text: str) -> Path:
+    python = _program(text)
+    remedy = f"{sys.executable} -m venv ../{name} && ../{name}/bin/pip install {package}"
+    _require_our_interpreter(Path(text), remedy)
+    return python
 
 
 def _checkout(text: str) -> Path:
@@ -163,10 +175,21 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--dbos",
-        type=_dbos_python,
+        type=partial(_python_with, "dbos", "dbos"),
         metavar="PYTHON",
         help="also measure DBOS, from the environment of this interpreter",
     )
+    parser.add_argument(
+        "--restate",
+        type=partial(_python_with, "restate", "'restate-sdk[serve]'"),
+        metavar="PYTHON",
+        help="also measure Restate, with the SDK of this interpreter",
+    )
+    parser.add_argument("--restate-server", type=_program, metavar="PROGRAM", help="needed with --restate")
+    parser.add_argument(
+        "--steps", type=_from_1, metavar="N", default=STEPS, help=f"of a durable function (default {STEPS})"
+    )
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="of quorumlog (default 3)")
     parser.add_argument(
         "--target",
         choices=("all", "leader"),
@@ -177,20 +200,37 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _options(argv: Sequence[str] | None) -> argparse.Namespace:
+    parser = _parser()
+    options = parser.parse_args(argv)
+    if options.steps != STEPS and options.model != [WORKFLOW]:
+        parser.error(f"--steps needs --model {WORKFLOW} alone")
+    if bool(options.restate) != bool(options.restate_server):
+        parser.error("--restate and --restate-server need each other")
+    if options.restate and not is_isolated():
+        parser.error("--restate needs a network namespace with only loopback: see bench/README.md")
+    return options
+
+
 def _systems(
     model: str, options: argparse.Namespace, directory: Path, participant: Participant
 ) -> list[System]:
     """Return the systems to measure with this model, ours first."""
-    ours = ("quorumlog", ROOT, directory / f"{model}-quorumlog", participant)
+    ours = ("quorumlog", ROOT, directory / f"{model}-quorumlog", participant, options.nodes)
     systems: list[System]
     if model == WORKFLOW:
-        systems = [DurableFunctions(*ours)]
+        systems = [DurableFunctions(*ours, steps=options.steps)]
     else:
         systems = [Coordinators(*ours, target=options.target)]
         if options.base:
-            base = ("base", options.base, directory / f"{model}-base", participant)
+            base = ("base", options.base, directory / f"{model}-base", participant, options.nodes)
             systems.append(Coordinators(*base, target=options.target))
-    return [*systems, *([Dbos(options.dbos, participant)] if options.dbos else [])]
+    if options.dbos:
+        systems.append(Dbos(options.dbos, participant, options.steps))
+    if options.restate:
+        programs = Installation(options.restate, options.restate_server)
+        systems.append(Restate(programs, directory / f"{model}-restate", participant, options.steps))
+    return systems
 
 
 def run(options: argparse.Namespace, directory: Path) -> list[dict[str, Any]]:
@@ -223,7 +263,7 @@ def text(points: Sequence[dict[str, Any]]) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    options = _parser().parse_args(argv)
+    options = _options(argv)
     with tempfile.TemporaryDirectory() as directory:
         conditions = Conditions(Path(directory))
         try:
@@ -235,7 +275,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.json != "-":
         print(text(points), sentence(report), sep="\n\n")
     if options.json:
-        write_json({"schema": SCHEMA, "conditions": report, "points": points}, options.json)
+        settings = {"nodes": options.nodes, "steps": options.steps}
+        write_json(
+            {"schema": SCHEMA, "conditions": report, "settings": settings, "points": points}, options.json
+        )
     problems = errors(points)
     for problem in problems:
         print(problem, file=sys.stderr)

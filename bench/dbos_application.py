@@ -1,6 +1,6 @@
 """The transaction of coordinator.py as a workflow of DBOS.
 
-    python -m bench.dbos_application URL_OF_THE_DATABASE PORT_OF_THE_PARTICIPANT
+    python -m bench.dbos_application URL_OF_THE_DATABASE STEPS PORT_OF_THE_PARTICIPANT
 
 Python must have DBOS. The rest of the project need not be installed there.
 """
@@ -16,7 +16,7 @@ from dbos import DBOS, SetWorkflowID
 from bench.application import ParticipantClient, run_loads
 
 
-async def main(database: str, port: int) -> None:
+async def main(database: str, steps: int, port: int) -> None:
     DBOS(config={"name": "bench", "system_database_url": database, "log_level": "WARNING"})
     participant = ParticipantClient(port)
 
@@ -26,8 +26,10 @@ async def main(database: str, port: int) -> None:
 
     @DBOS.workflow()
     async def order(number: int) -> str:
-        await call("/take")
-        return await call("/pay")
+        answer = ""
+        for _ in range(steps):
+            answer = await call("/do")
+        return answer
 
     prefix = uuid.uuid4()
 
@@ -41,4 +43,4 @@ async def main(database: str, port: int) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1], int(sys.argv[2])))
+    asyncio.run(main(sys.argv[1], *map(int, sys.argv[2:])))

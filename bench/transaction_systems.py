@@ -1,4 +1,4 @@
-"""The systems that coordinator.py compares. Each runs transactions of two steps with the same participant."""
+"""The systems that coordinator.py compares. Each runs the same steps with the same participant."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ from tests.cluster import coordinators
 from tests.cluster.cluster import ClusterError
 from tests.coordinator.databases.servers import Postgres
 
+STEPS = 2
+"""Those of a transaction. A durable function may have another number."""
 WARMUP_S = 1.0
 READY_S_MAX = 60.0
 
@@ -117,10 +119,10 @@ def costs(before: Times, after: Times, transactions: int) -> dict[str, int]:
 
 
 class Cluster(coordinators.Coordinators):
-    """Three nodes that coordinate transactions, with the program of a checkout."""
+    """Nodes that coordinate transactions, with the program of a checkout."""
 
-    def __init__(self, checkout: Path, directory: Path) -> None:
-        super().__init__(directory)
+    def __init__(self, checkout: Path, directory: Path, nodes: int) -> None:
+        super().__init__(directory, size=nodes)
         programs = Path(sys.executable).parent if checkout == ROOT else checkout / ".venv/bin"
         self._program = str(programs / "quorumlog")
 
@@ -131,11 +133,13 @@ class Cluster(coordinators.Coordinators):
 class Nodes(System):
     """What sagas and durable functions share: the cluster."""
 
-    def __init__(self, name: str, checkout: Path, directory: Path, participant: Participant) -> None:
+    def __init__(
+        self, name: str, checkout: Path, directory: Path, participant: Participant, nodes: int
+    ) -> None:
         super().__init__(participant)
         self.name = name
-        self.version = f"commit {commit(checkout)}"
-        self._cluster = Cluster(checkout, directory)
+        self.version = f"commit {commit(checkout)}, {nodes} {'node' if nodes == 1 else 'nodes'}"
+        self._cluster = Cluster(checkout, directory, nodes)
 
     def open(self) -> None:
         self._opened.enter_context(self._cluster)
@@ -159,7 +163,7 @@ class Coordinators(Nodes):
     """Nodes to which a client sends transactions."""
 
     remarks = (
-        "three nodes; a majority has synced a transaction when it is accepted, and when it has ended. After "
+        "a majority has synced a transaction when it is accepted, and when it has ended. After "
         "a crash, both steps may run again. Each transaction is submitted over HTTP"
     )
 
@@ -191,16 +195,20 @@ class DurableFunctions(Nodes):
     """A worker with `quorumlog.Workflows`, and the nodes that store the results of its steps."""
 
     remarks = (
-        "one worker process, and three nodes; a majority has synced the result of each step before the "
+        "one worker process; a majority has synced the result of each step before the "
         "next begins. After a crash, one step may run again"
     )
+
+    def __init__(self, *args: Any, steps: int) -> None:
+        super().__init__(*args)
+        self._steps = steps
 
     def open(self) -> None:
         super().open()
         urls = ",".join(f"http://127.0.0.1:{port}" for port in self._cluster.ports)
         environment = {**os.environ, "QUORUMLOG_COORDINATOR": urls}
-        module, port = "bench.workflows_application", str(self._participant.port)
-        self._application = Application(Path(sys.executable), module, port, environment=environment)
+        words = "bench.workflows_application", str(self._steps), str(self._participant.port)
+        self._application = Application(Path(sys.executable), *words, environment=environment)
         self._opened.callback(self._application.close)
         self._application.wait_ready()
 
@@ -233,12 +241,12 @@ class DurablePostgres(Postgres):
         return cpu_s(pid, with_ended_children=True) + sum(cpu_s(int(child)) for child in children)
 
 
-def installed(python: Path) -> str:
-    """Return the version of DBOS that an interpreter has. Raises ClusterError."""
-    program = "from importlib.metadata import version; print('DBOS', version('dbos'))"
+def installed(python: Path, package: str) -> str:
+    """Return the name and version of a package that an interpreter has. Raises ClusterError."""
+    program = f"from importlib.metadata import version; print({package!r}, version({package!r}))"
     done = subprocess.run([str(python), "-c", program], capture_output=True, text=True)
     if done.returncode:
-        raise ClusterError(f"{python} has no DBOS: {done.stderr[-300:]}")
+        raise ClusterError(f"{python} has no {package}: {done.stderr[-300:]}")
     return done.stdout.strip()
 
 
@@ -252,10 +260,11 @@ class Dbos(System):
         "More workers could use more cores; the CPU time shows how much that could gain"
     )
 
-    def __init__(self, python: Path, participant: Participant) -> None:
+    def __init__(self, python: Path, participant: Participant, steps: int) -> None:
         """`python` is an interpreter that has DBOS."""
         super().__init__(participant)
         self._python = python
+        self._steps = steps
 
     def open(self) -> None:
         if DurablePostgres.program is None:
@@ -264,9 +273,9 @@ class Dbos(System):
         self._opened.callback(self._database.stop)
         self._opened.callback(self._database.shut_down)
         version = self._database.execute("SHOW server_version")[0][0]
-        self.version = f"{installed(self._python)}, PostgreSQL {version}"
+        self.version = f"{installed(self._python, 'DBOS')}, PostgreSQL {version}"
         url = self._database.url.replace("postgresql:", "postgresql+psycopg:")
-        words = "bench.dbos_application", url, str(self._participant.port)
+        words = "bench.dbos_application", url, str(self._steps), str(self._participant.port)
         self._application = Application(self._python, *words, environment=os.environ)
         self._opened.callback(self._application.close)
         self._application.wait_ready()

@@ -1,27 +1,28 @@
 """The transaction of coordinator.py as a durable function.
 
-QUORUMLOG_COORDINATOR=URL,... python -m bench.workflows_application PORT_OF_THE_PARTICIPANT
+QUORUMLOG_COORDINATOR=URL,... python -m bench.workflows_application STEPS PORT_OF_THE_PARTICIPANT
 """
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import uuid
-
-import uvloop
 
 from bench.application import ParticipantClient, run_loads
 from quorumlog import Run, Workflows
 
 
-async def main(port: int) -> None:
+async def main(steps: int, port: int) -> None:
     flows = Workflows("bench")
     participant = ParticipantClient(port)
 
     @flows.workflow
     async def order(run: Run, number: int) -> str:
-        await run.step(participant.call, "/take")
-        return await run.step(participant.call, "/pay")
+        answer = ""
+        for _ in range(steps):
+            answer = await run.step(participant.call, "/do")
+        return answer
 
     prefix = uuid.uuid4()
 
@@ -33,4 +34,4 @@ async def main(port: int) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(main(int(sys.argv[1])))
+    asyncio.run(main(*map(int, sys.argv[1:])))

@@ -222,6 +222,8 @@ def test_the_table_has_medians_and_ratios() -> None:
         (["--rounds", "-1"], "'-1' is not a number from 1 up"),
         (["--base", "/none"], "/none has no .venv/bin/quorumlog"),
         (["--dbos", "/none"], "there is no program /none"),
+        (["--steps", "3"], "--steps needs --model workflow alone"),
+        (["--restate-server", sys.executable], "--restate and --restate-server need each other"),
     ],
 )
 def test_wrong_options_are_told_at_once(
@@ -230,6 +232,13 @@ def test_wrong_options_are_told_at_once(
     with pytest.raises(SystemExit):
         coordinator.main(words)
     assert problem in capsys.readouterr().err
+
+
+def test_restate_is_not_started_where_it_could_reach_a_network(monkeypatch, capsys) -> None:
+    monkeypatch.setattr("socket.if_nameindex", lambda: [(1, "lo"), (2, "eth0")])
+    with pytest.raises(SystemExit):
+        coordinator.main(["--restate", sys.executable, "--restate-server", sys.executable])
+    assert "needs a network namespace" in capsys.readouterr().err
 
 
 async def test_an_application_runs_the_loads_that_it_is_sent(
