@@ -307,6 +307,14 @@ def test_a_name_that_is_missing_at_run_time_spoils_no_other_annotation():
     assert result_type(partial(take, None)) == list[Line]
 
 
+def test_a_name_that_its_module_defines_later_is_found_then(monkeypatch):
+    def take() -> Later: ...  # noqa: F821
+
+    assert result_type(take) is Any
+    monkeypatch.setitem(globals(), "Later", Line)
+    assert result_type(take) is Line
+
+
 def test_payloads_and_answers_of_a_participant(tmp_path):
     connect = partial(sqlite3.connect, tmp_path / "db")
     create_table(connect)

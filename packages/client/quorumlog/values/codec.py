@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
 from itertools import product
@@ -19,6 +19,9 @@ UNKNOWN: Final[Any] = object()
 
 _INTEGER_DIGITS_MAX: Final = 100
 _FAULTS_MAX: Final = 5
+_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
+"""JSON does not change values of exactly these classes."""
+_STRICT_JSON: Final = json.JSONEncoder(allow_nan=False)
 
 
 class NotStorable(TypeError, ValueError):
@@ -39,11 +42,12 @@ def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
     or other object in the value must survive with its own class as the annotation.
     """
     try:
-        plain = _Encoder(annotation).encode(value, "")
-        text = json.dumps(plain, allow_nan=False)
+        is_scalar = type(value) in _SCALARS
+        plain = value if is_scalar else _Encoder(annotation).encode(value, "")
+        text = _STRICT_JSON.encode(plain)
         if "\\ud" in text:  # perhaps a lone surrogate, which databases and the coordinator cannot store
             json.dumps(plain, ensure_ascii=False).encode()
-        if annotation is not UNKNOWN:
+        if annotation is not UNKNOWN and (not is_scalar or is_converted(annotation)):
             _check_round_trip(value, text, annotation)
         return text
     except NotStorable as error:
@@ -190,13 +194,12 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
             but shows no values unless your own validators do.
         TypeError: pydantic cannot use the annotation.
     """
-    numbers = _Numbers()
-    parse_float: Callable[[str], Any] | None = numbers.parse if is_converted(annotation) else None
+    numbers = _Numbers() if is_converted(annotation) else None
     try:
-        plain = json.loads(text, parse_float=parse_float)
+        plain = json.loads(text, parse_float=numbers.parse if numbers else None)
     except (ValueError, ArithmeticError, RecursionError) as error:
         raise InvalidValue(f"not JSON: {error}") from None
-    return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats)
+    return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats) if numbers else plain
 
 
 def _convert(plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: bool = True) -> Any:

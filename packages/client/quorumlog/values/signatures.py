@@ -24,6 +24,8 @@ _SIGNATURES: Final[WeakKeyDictionary[FunctionType, dict[tuple[bool, bool], inspe
     WeakKeyDictionary()
 )
 """Each step needs its function's signature, which is slow to read."""
+_RESOLVED: Final[WeakKeyDictionary[FunctionType, dict[str, Any]]] = WeakKeyDictionary()
+"""What the annotations of a function mean that are strings, and would otherwise be compiled each time."""
 
 _KEEP_UNDEFINED_NAMES: dict[str, Any] = {}
 if sys.version_info >= (3, 14):
@@ -36,7 +38,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     """Return a function's signature. One that has none, as some written in C, accepts any arguments."""
     is_method = isinstance(function, MethodType)
     plain = getattr(function, "__func__", None) if is_method else function
-    cache = _SIGNATURES.setdefault(plain, {}) if isinstance(plain, FunctionType) else {}
+    cache: dict[tuple[bool, bool], inspect.Signature] = _cache_of(plain, _SIGNATURES)
     key = is_method, follow_wrapped
     if key not in cache:
         try:
@@ -44,6 +46,11 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
         except ValueError:
             cache[key] = inspect.signature(lambda *args, **kwargs: None)
     return cache[key]
+
+
+def _cache_of(function: object, caches: WeakKeyDictionary[FunctionType, dict[Any, Any]]) -> dict[Any, Any]:
+    """Return the cache of a plain function. Any other callable gets an empty one each time."""
+    return caches.setdefault(function, {}) if isinstance(function, FunctionType) else {}
 
 
 def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
@@ -68,10 +75,16 @@ def _resolve(function: Callable[..., Any], annotation: Any) -> Any:
         return annotation
     while isinstance(function := inspect.unwrap(function), partial):
         function = function.func
+    cache = _cache_of(getattr(function, "__func__", function), _RESOLVED)
+    if type(annotation) is str and annotation in cache:
+        return cache[annotation]
     names = getattr(function, "__globals__", None) or getattr(type(function).__call__, "__globals__", {})
     fallback = {name: kind for name, kind in _STANDARD_NAMES.items() if name not in names}
     annotated = SimpleNamespace(__annotations__={"value": annotation})
     try:
-        return get_type_hints(annotated, names, fallback, include_extras=True)["value"]
+        resolved = get_type_hints(annotated, names, fallback, include_extras=True)["value"]
     except (AttributeError, NameError, SyntaxError, TypeError):
-        return Any
+        return Any  # not cached: its module may define the name later
+    if type(annotation) is str:
+        cache[annotation] = resolved
+    return resolved
