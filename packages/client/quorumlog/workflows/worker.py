@@ -172,7 +172,9 @@ class Worker(ServiceClient):
             "functions": {name: each.limits for name, each in settings.functions.items()},
             "capacity": capacity,
         }
-        return await self.connection.heartbeat(body)
+        news = await self.connection.heartbeat(body)
+        gone = {gid for gid in own if gid not in self.executions}  # most have ended here meanwhile
+        return {**news, "changed": [gid for gid in news["changed"] if gid not in gone]}
 
     def _capacity(self) -> int:
         room = self._settings.running_max - self._suspender.working - len(self._claiming)
