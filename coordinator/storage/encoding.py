@@ -61,6 +61,10 @@ hand it to a worker without its steps."""
 WORKFLOW: Final = "workflow"
 """The name under which the result of a whole workflow is stored, beside those of branches."""
 
+CACHED_VALUES_MAX: Final = 1_024
+CACHED_BYTES_MAX: Final = 512
+"""A node reads a value when it changes and again for the next request, and many workflows have equal states.
+So it caches what it has made of this many values of up to this size."""
 BRANCH_IDS_MAX: Final = 8
 """The state of an unfinished TCC or XA transaction names its branches if it has no more than these."""
 

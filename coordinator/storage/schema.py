@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from coordinator.cron import MISSED
@@ -267,13 +268,21 @@ def problem(key: str, value: bytes) -> str:
     kind = kind_of(key)
     if kind is None:
         return UNKNOWN_KEY
+    check = _cached_value_problem if len(value) <= encoding.CACHED_BYTES_MAX else _value_problem
+    return check(kind.shape, value)
+
+
+def _value_problem(shape: Shape | None, value: bytes) -> str:
     try:
-        if kind.shape is None:
+        if shape is None:
             value.decode()
             return ""
-        return "" if _fits(encoding.decode(value), kind.shape) else WRONG_SHAPE
+        return "" if _fits(encoding.decode(value), shape) else WRONG_SHAPE
     except (ValueError, RecursionError):
         return NOT_JSON
+
+
+_cached_value_problem: Final = lru_cache(encoding.CACHED_VALUES_MAX)(_value_problem)
 
 
 def has_newer_version(state: bytes) -> bool:

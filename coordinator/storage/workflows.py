@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -238,10 +239,17 @@ _RUN_TUPLES: Final = frozenset(("tried", "children", "locks"))
 
 
 def run(value: bytes) -> Run:
+    return _cached_run(value) if len(value) <= encoding.CACHED_BYTES_MAX else _decode_run(value)
+
+
+def _decode_run(value: bytes) -> Run:
     fields = {name: value for name, value in encoding.decode(value).items() if name in _RUN_FIELDS}
     for name in _RUN_TUPLES.intersection(fields):
         fields[name] = tuple(fields[name])
     return Run(**fields)
+
+
+_cached_run: Final = lru_cache(encoding.CACHED_VALUES_MAX)(_decode_run)
 
 
 @dataclass(frozen=True, slots=True)
