@@ -89,7 +89,8 @@ def test_every_field() -> None:
     update = records.Stored(FULL, 1, {}).update([attempt])
     state = encoding.decode(update.puts["quorumlog/tx/g/g/state"])
     fields = rows("field of `state`")
-    assert set(fields) == set(state)
+    prepared = encoding.state_fields(Transaction("g", "tcc", Status.PREPARED, 0, 0), ())
+    assert set(fields) == {*state, *prepared}
     assert fields["calls"] == set(state["calls"]["01/action"])
     names = rows("key")
     assert names["g/GID/request"] == set(encoding.decode(puts["quorumlog/tx/g/g/request"]))
