@@ -32,10 +32,5 @@ async def meter(run: Run, total: int) -> None:
     await run.continue_as_new(total)
 
 
-async def main() -> None:
-    async with flows:
-        await asyncio.Event().wait()
-
-
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(flows.serve())
