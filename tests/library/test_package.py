@@ -117,7 +117,8 @@ def test_a_misspelled_name_is_an_import_error():
 
 def test_exceptions_pass_through_a_process_pool():
     kinds = [kind for kind in vars(errors).values() if inspect.isclass(kind) and issubclass(kind, Exception)]
-    sent = [kind("sold out") if kind is errors.Refused else kind("order-1", "sold out") for kind in kinds]
+    arguments = {errors.Refused: ("sold out",), errors.StepFailed: ("charge", 2, "no answer")}
+    sent = [kind(*arguments.get(kind, ("order-1", "sold out"))) for kind in kinds]
     assert len(sent) >= 9
     sent[-1].add_note("a note")
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:

@@ -17,8 +17,8 @@ class Cancelled(BaseException):
 class Continued(BaseException):
     """The function has ended with `Run.continue_as_new`. It bypasses `except Exception`."""
 
-    def __init__(self, arguments: str) -> None:
-        super().__init__()
+    def __init__(self, arguments: str = "") -> None:
+        super().__init__()  # without the arguments, so that no traceback shows them
         self.arguments = arguments
         """Those of the next run, as JSON."""
 
