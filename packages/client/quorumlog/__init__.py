@@ -8,7 +8,7 @@
 * `Workflows` runs durable functions, which resume after a crash. `WorkflowClient` starts them from elsewhere.
 * `quorumlog.outbox` is a transactional outbox, and `quorumlog.reservations` has ready-made TCC participants.
 * `quorumlog.tables` has the DDL of the library's tables, for your migrations.
-* `quorumlog.testing` crashes your workflows and sagas at every point, and checks what is left.
+* `quorumlog.testing` crashes your workflows and sagas at every point, and tests deploys of workflows.
 
 `quorumlog.errors` explains the exceptions.
 """

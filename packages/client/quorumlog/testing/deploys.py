@@ -30,7 +30,7 @@ _HINTS: Final = {
     r"no such subclass of Refused": "Keep the exception class until all workflows that got it have ended.",
     r"nondeterminism|its replay waits": (
         'Put the change under `if await run.patched("a-name"):`, and keep the old steps for the other case.'
-        ' If a function was only renamed, pass its old name to the step, as in `name="pay"`.'
+        "\n      If a function was only renamed, give the step its old name with `name=`."
     ),
     r"waits for (the event|a message)": "If the new code is meant to wait for that, give it to the test.",
     r"": (
@@ -80,7 +80,7 @@ def across_deploy(
         TypeError, ValueError, RuntimeError: As for `everywhere`, or the workflows do not belong to two
             workers of one service.
     """
-    if not (isinstance(old, Workflow | SyncWorkflow) and isinstance(new, Workflow | SyncWorkflow)):
+    if not all(isinstance(each, Workflow | SyncWorkflow) for each in (old, new)):
         raise TypeError("pass the old and the new workflow, each a function with @flows.workflow")
     before, after = asynchronous(old)._flows, asynchronous(new)._flows
     if before is after or before._settings.service != after._settings.service:

@@ -22,7 +22,7 @@ from ..workflows.service_client import ServiceClient
 from ..workflows.signals import Gone
 from ..workflows.worker import Worker
 from .faults import Action, Event, Kind, writes_of
-from .world import HANG_S
+from .world import TIMED, TimedAttempt
 
 if TYPE_CHECKING:
     from .simulation import Simulation
@@ -48,7 +48,7 @@ class Process:
         """The steps with a limit of attempts, as GID/ID/action. They may fail any number of times."""
         self._clients: dict[WorkflowClient, ServiceClient] = {}
         self._coordinator = simulation.coordinator
-        self._killed = simulation.loop.create_future()
+        self.killed: asyncio.Future[None] = simulation.loop.create_future()
         self._worker_ids: set[str] = set()
 
     def worker_of(self, flows: Workflows) -> Worker:
@@ -75,16 +75,16 @@ class Process:
         """Run a coroutine, and return whether it has ended before this process was killed."""
         running = asyncio.create_task(main)
         running.add_done_callback(lambda _: running.cancelled() or running.exception())
-        await asyncio.wait([running, self._killed], return_when=asyncio.FIRST_COMPLETED)
-        if self._killed.done():
+        await asyncio.wait([running, self.killed], return_when=asyncio.FIRST_COMPLETED)
+        if self.killed.done():
             return False
         running.result()
         return True
 
     def kill(self) -> None:
         """Store nothing more and begin no further step. Running steps are cancelled, so they roll back."""
-        if not self._killed.done():
-            self._killed.set_result(None)
+        if not self.killed.done():
+            self.killed.set_result(None)
             for worker in self.workers.values():
                 for execution in [*worker.executions.values()]:
                     execution.abandon()
@@ -101,8 +101,8 @@ class Process:
     def reach(self, event: Event) -> Kind | None:
         """Record an event, and return the fault that is due there. Raises Gone if the process is dead."""
         self.simulation.loop.note_progress()
-        kind = None if self._killed.done() else self.simulation.injector.reach(event)
-        if self._killed.done():
+        kind = None if self.killed.done() else self.simulation.injector.reach(event)
+        if self.killed.done():
             raise Gone
         return kind
 
@@ -110,7 +110,7 @@ class Process:
 
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
         with suppress(Gone):
-            if not self._killed.done():
+            if not self.killed.done():
                 try:
                     return Reply(200, json.dumps(await self._answer(route, json.loads(body))))
                 except Rejected as error:
@@ -202,8 +202,9 @@ class _Observed(Execution):
         )
         kind = process.reach(begins)
         injector.before_step(step, kind, action)
-        if kind == "timeout" and work.timeout_s:
-            HANG_S.set(work.timeout_s + OVERDUE_S)
+        if work.timeout_s is not None:
+            hang_s = work.timeout_s + OVERDUE_S if kind == "timeout" else 0.0
+            TIMED.set(TimedAttempt(work.timeout_s, hang_s, process.killed))
         process.steps.add(task)
         try:
             with self._simulation.in_step(name):

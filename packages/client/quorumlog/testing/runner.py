@@ -72,8 +72,8 @@ def set_up(
         raise TypeError('`messages` has a list of values for each name, as in {"approval": [True]}')
     if not all(isinstance(each, Workflows | SyncWorkflows) for each in workers):
         raise TypeError("`workers` is a list of `Workflows` and `SyncWorkflows`")
-    if rounds is not None and not (isinstance(rounds, int) and rounds >= 1):
-        raise ValueError("`rounds` must be a positive integer")
+    if rounds is not None and rounds < 1:
+        raise ValueError("`rounds` must be at least 1")
     workflow = asynchronous(what)
     return Setup(
         workflow,

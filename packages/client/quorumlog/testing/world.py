@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from threading import RLock, get_ident
@@ -17,7 +18,6 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
 from ..http import NO_ANSWER_IN_TIME, Reply
 from ..responses import Response
 from ..signing import VerifiedQuery
-from ..workflows.attempts import Attempts
 from ..workflows.branches import Branch
 from ..workflows.children import CALLER
 from .io_loop import IoLoop
@@ -30,11 +30,22 @@ counts as verified, since the call never leaves this process."""
 
 BEGAN_UNIX_S: Final = 1_700_000_000.0
 
-HANG_S: Final[ContextVar[float]] = ContextVar("hang", default=0.0)
-"""How long the current attempt hangs before its function is called."""
-
 _AWAITED: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("awaited")
 """What the current blocking step has waited for. Cancelling the step cancels these."""
+
+
+@dataclass
+class TimedAttempt:
+    """An attempt of a step that has a timeout."""
+
+    timeout_s: float
+    hang_s: float
+    """How long it hangs before its function is called."""
+    killed: asyncio.Future[None]
+    """The end of its process."""
+
+
+TIMED: Final[ContextVar[TimedAttempt | None]] = ContextVar("timed", default=None)
 
 
 class _Request(NamedTuple):
@@ -66,8 +77,9 @@ class SimulatedWorld:
         return round(self.unix_s() * 1000)
 
     async def call(self, function: Callable[[], Any]) -> Any:
-        if hang_s := HANG_S.get():
-            HANG_S.set(0.0)
+        hang_s = 0.0
+        if attempt := TIMED.get():
+            hang_s, attempt.hang_s = attempt.hang_s, 0.0
         if inspect.iscoroutinefunction(function):
             if hang_s:
                 await asyncio.sleep(hang_s)
@@ -96,21 +108,17 @@ class SimulatedWorld:
     def sleep(self, seconds: float) -> None:
         """Replaces `time.sleep`. If a blocking step sleeps beyond its timeout, the event loop goes on.
 
-        Like a thread, the step cannot be cancelled. Only the end of its process ends it early.
+        Like a thread, the step cannot be cancelled, and ends with its process.
         """
-        caller = CALLER.get()
-        timeout_s = caller._work.timeout_s if isinstance(caller, Attempts) else None
-        if (
-            timeout_s is None
-            or seconds <= timeout_s
-            or get_ident() != self._thread
-            or self._loop.is_running()
-        ):
-            return self._really_sleep(seconds)
-        task = self._loop.create_task(asyncio.sleep(seconds), context=Context())
+        attempt, is_blocking = TIMED.get(), get_ident() == self._thread and not self._loop.is_running()
+        if attempt is None or seconds <= attempt.timeout_s or not is_blocking:
+            self._really_sleep(seconds)
+            return
         with suppress(asyncio.CancelledError):
-            return self._loop.run(task)
-        raise CancelledError
+            waiting = asyncio.wait([attempt.killed], timeout=seconds)
+            self._loop.run(self._loop.create_task(waiting, context=Context()))
+        if attempt.killed.done():
+            raise CancelledError
 
     async def listen(self, thread: Future[Result]) -> Result:
         """Block the event loop until the thread comes to a step, or waits for a child workflow."""
