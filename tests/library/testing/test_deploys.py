@@ -134,7 +134,7 @@ def slow(*values: object):
         ),
         slow(WITH_CHILD, {}),
         (CATCHES, {}),
-        (FAILS, {}),
+        slow(FAILS, {}),
     ],
     ids=["same", "patched", "appended", "named", "defaults", "child", "refusal", "failure"],
 )
@@ -203,6 +203,7 @@ def test_check_gets_cancelled_runs_only_on_request(deploy) -> None:
     across_deploy(old, new, 3, messages={"approval": [True]}, check=lambda outcome: not outcome.rolled_back)
 
 
+@pytest.mark.slow
 def test_the_new_code_may_fix_a_workflow_that_gets_stuck_in_the_old(deploy) -> None:
     deploy(CATCHES.replace("pass", "raise KeyError"), {"raise KeyError": "pass"})
 
@@ -225,7 +226,8 @@ def test_the_example() -> None:
     names["test_with_a_patch_all_orders_finish"]()
 
 
-def test_check_finds_an_effect_that_the_new_code_repeats(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_patch_before_a_transaction_does_not_repeat_it(tmp_path: Path) -> None:
     def connect() -> sqlite3.Connection:
         return sqlite3.connect(tmp_path / "shop.db")
 
@@ -240,7 +242,7 @@ def test_check_finds_an_effect_that_the_new_code_repeats(tmp_path: Path) -> None
 
     def version(is_new: bool):
         async def order(run: Run) -> None:
-            if is_new:  # this changes the id by which the barrier knows the next step
+            if is_new and await run.patched("p"):  # this changes the id by which the barrier knows `charge`
                 await run.step(int)
             await run.transaction(connect, charge)
 
@@ -250,5 +252,4 @@ def test_check_finds_an_effect_that_the_new_code_repeats(tmp_path: Path) -> None
         with closing(connect()) as database:
             assert len(database.execute("SELECT * FROM charges").fetchall()) <= 1
 
-    with pytest.raises(AssertionError, match=r"`check` would fail for a workflow\.\n\nPlace: charge is done"):
-        across_deploy(version(False), version(True), fresh=fresh, check=check)
+    across_deploy(version(False), version(True), fresh=fresh, check=check)
