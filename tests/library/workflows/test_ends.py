@@ -232,3 +232,23 @@ async def test_a_stop_ends_a_workflow_whose_step_hangs(world: World) -> None:
         await world.coordinator.stop("1", "an operator")
         with pytest.raises(Stopped):
             await asyncio.wait_for(ordered, 5)
+
+
+@virtually
+async def test_the_status_says_how_a_workflow_has_ended(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.event("paid")
+
+    async with running(world, order) as flow:
+        for gid in "1234":
+            await flow.start(gid)
+        await flow.send("2", "paid")
+        await flow.cancel("3")
+        await world.coordinator.stop("4", "ada")
+        await asyncio.sleep(5)
+        assert [await flow.status(gid) for gid in "1234"] == [
+            "running",
+            "succeeded",
+            "rolled back",
+            "stopped",
+        ]

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
     from ..databases import Source
     from .options import Schedule
+    from .service_client import Status
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -266,6 +267,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
 
         start(gid, *args, **kwargs)            start a workflow without waiting for its result
         result(gid)                            wait for a workflow that has been started
+        status(gid)                            return whether it is running, or how it has ended
         progress(gid)                          return what it has published with `set_progress`
         send_message(gid, name, value=None)    send it a message; `message_id=` makes that idempotent
         send(gid, event, value=None)           send an event to a workflow
@@ -328,6 +330,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
         def unschedule(self, name: str) -> None: ...
         def send(self, gid: str, event: str, value: Any = None) -> Ack: ...
         def result(self, gid: str) -> Result: ...
+        def status(self, gid: str) -> Status: ...
         def progress(self, gid: str, *, returns: Any = Any) -> Any: ...
         def send_message(
             self, gid: str, name: str, value: Any = None, *, message_id: str | None = None

@@ -11,6 +11,7 @@ from ..acks import Ack
 from ..tls import File
 from . import background
 from .client import Typed, WorkflowClient
+from .service_client import Status
 from .steps import may_wait_for
 from .transactional import Transactional
 
@@ -99,6 +100,10 @@ class SyncWorkflowClient(Transactional):
         return background.result(
             may_wait_for(_begin(lambda: self._client.result(gid, returns=returns))), timeout_s
         )
+
+    def status(self, gid: str) -> Status:
+        """Return "running", "succeeded", "rolled back" or "stopped". This does not wait."""
+        return _call(lambda: self._client.status(gid))
 
     def progress(self, gid: str, *, returns: Any = Any) -> Any:
         """Return the latest value of `set_progress`, converted to `returns`; None if there is none."""

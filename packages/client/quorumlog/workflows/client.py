@@ -15,7 +15,7 @@ from .blocking import SyncRun, SyncWorkflow
 from .connection import HttpTransport, Transport
 from .run import Run
 from .service import Workflow
-from .service_client import Call, ServiceClient
+from .service_client import Call, ServiceClient, Status
 from .transactional import Transactional
 
 Parameters = ParamSpec("Parameters")
@@ -147,6 +147,10 @@ class WorkflowClient(Transactional):
                 intervenes.
         """
         return await self.client.result(gid, returns)
+
+    async def status(self, gid: str) -> Status:
+        """Return "running", "succeeded", "rolled back" or "stopped". This does not wait."""
+        return await self.client.status(gid)
 
     async def progress(self, gid: str, *, returns: Any = Any) -> Any:
         """Return the latest value of `Run.set_progress`, converted to `returns`; None if there is none."""

@@ -18,7 +18,7 @@ from .arguments import HasFunction, encode_arguments
 from .connection import HttpTransport, Transport
 from .options import Definition, Limits, Schedule
 from .run import Run
-from .service_client import Call, not_running
+from .service_client import Call, Status, not_running
 from .shutdown import on_stop_signal
 from .worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
 from .world import RealWorld, World
@@ -104,6 +104,10 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         """Wait for a workflow that has been started, and return its result. Raises what `run` does."""
         result: Result = await self._flows.worker.result(gid, result_type(self.function))
         return result
+
+    async def status(self, gid: str) -> Status:
+        """Return "running", "succeeded", "rolled back" or "stopped". This does not wait."""
+        return await self._flows.worker.status(gid)
 
     async def progress(self, gid: str, *, returns: Any = Any) -> Any:
         """Return the latest value of `Run.set_progress`, converted to `returns`; None if there is none."""

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from ..acks import Ack, read_ack
 from ..backoff import backoff_s
@@ -40,6 +40,9 @@ from .results import Results
 from .signals import Gone
 
 Value = TypeVar("Value")
+
+Status: TypeAlias = Literal["running", "succeeded", "rolled back", "stopped"]
+"""A workflow counts as running until it has ended, also while it is queued, waits or is being compensated."""
 
 _GID: Final = re.compile(r"(?!\.\.?$)\S{1,128}")
 
@@ -258,6 +261,13 @@ class ServiceClient:
 
     async def cancel(self, gid: str, reason: str) -> Ack:
         return await self._tell(gid, "cancel", {"data": reason})
+
+    async def status(self, gid: str) -> Status:
+        answer = await self._ask(gid, {"do": "result"})
+        if answer["is"] != "ended":
+            return "running"
+        ended = Ended.of(answer)
+        return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
 
     async def progress(self, gid: str, returns: Any) -> Any:
         return decode_result((await self._ask(gid, {"do": "progress"}))["data"], returns)
