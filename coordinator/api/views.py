@@ -113,7 +113,7 @@ def dtm_steps(workflow: Transaction, steps: Iterable[Step]) -> list[Json]:
     """Return the finished steps of a workflow, which DTM lists as branches."""
     rows = (
         _Row(key, "", outcome.data, Call(outcome.status, ended_unix_ms=outcome.ended_unix_ms))
-        for key, outcome, _ in steps
+        for key, outcome, *_ in steps
     )
     return _dtm_branches(workflow, rows)
 

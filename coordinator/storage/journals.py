@@ -22,7 +22,7 @@ from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.kv import KV, prefix_end
 from coordinator.storage.workflows import Outcome, Step
-from coordinator.transaction import CallKey, CallStatus
+from coordinator.transaction import CallKey, CallStatus, Result
 
 Entry: TypeAlias = dict[str, Any]
 """A JSON object with a `kind`. Fields that are empty are left out."""
@@ -73,7 +73,7 @@ async def digest_of_sent_event(kv: KV, service: str, gid: str, name: str) -> byt
     if item.value != workflows.RECEIVED:
         return event_digest(encoding.decode(item.value)["data"])
     # Release 7a785aa also marks an event as received when the wait for it has timed out.
-    for _, outcome, _ in await workflows.steps(kv, gid):
+    for _, outcome, *_ in await workflows.steps(kv, gid):
         if (outcome.kind, outcome.name) == ("event", name) and outcome.data != "[]":
             return event_digest(json.dumps(json.loads(outcome.data)[0]))
     return None
@@ -163,6 +163,8 @@ def _step(entry: Entry, claim: Entry, revision: int) -> Step:
         start=claim.get("start", 1),
         undo=entry.get("undo", ""),
     )
-    return Step(
-        CallKey(entry["id"], "compensate" if entry["kind"] == "undone" else "action"), outcome, revision
-    )
+    key = CallKey(entry["id"], "compensate" if entry["kind"] == "undone" else "action")
+    if entry["kind"] != "failed":
+        return Step(key, outcome, revision)
+    is_timeout = entry.get("error") == "builtins:TimeoutError"
+    return Step(key, outcome, revision, Result.TIMEOUT if is_timeout else Result.BAD_ANSWER)

@@ -285,6 +285,8 @@ class Step(NamedTuple):
     outcome: Outcome
     revision: int
     """Steps have ended in this order."""
+    failure: Result = Result.REFUSED
+    """Why it has not succeeded, if so. Only a refusal means that its last attempt had no effect."""
 
 
 def _known(kind: type, fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -346,12 +348,12 @@ def show(transaction: Transaction, steps: Iterable[Step]) -> list[Attempt]:
     """Add the steps to a workflow as if the coordinator had called them, and return them for its timeline."""
     urls: dict[str, dict[str, str]] = {}
     attempts = []
-    for number, (stored, outcome, _) in enumerate(steps, 1):
+    for number, (stored, outcome, _, failure) in enumerate(steps, 1):
         key = CallKey(stored.branch_id or "00", stored.op)  # DTM's client in Go leaves out the first one
         ops = urls.setdefault(key.branch_id, {"compensate": outcome.undo} if outcome.undo else {})
         ops[key.op] = outcome.name
         is_done = outcome.status is CallStatus.SUCCEED
-        result = Result.DONE if is_done else Result.REFUSED
+        result = Result.DONE if is_done else failure
         transaction.calls[key] = Call(
             outcome.status,
             outcome.attempts,

@@ -102,21 +102,22 @@ def test_a_client_that_is_no_longer_used_is_freed(url: str) -> None:
     assert reference() is None
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_an_asynchronous_client_serves_one_event_loop_after_the_other(url: str) -> None:
-    """As under `async_to_sync`, or in tests that have a loop each."""
-    shop = WorkflowClient("f", url)
+def test_an_asynchronous_client_serves_several_event_loops(url: str) -> None:
+    """As in Flask's async views: each has a loop of its own, in some thread."""
+    shop, all_wait = WorkflowClient("f", url), threading.Barrier(3, timeout=60)
 
     async def use(gid: str) -> None:
-        async with shop:
+        async with asyncio.timeout(60), shop:
             await shop.start("order", gid)
+            result = asyncio.create_task(shop.result(gid))
+            await shop.progress(gid)
+            await asyncio.to_thread(all_wait.wait)
             await shop.cancel(gid)
             with pytest.raises(RolledBack):
-                await shop.result(gid)
+                await result
 
-    for gid in ("f1", "f2"):
-        asyncio.run(use(gid))
+    with ThreadPoolExecutor(3) as threads:
+        assert [*threads.map(lambda gid: asyncio.run(use(gid)), ["f1", "f2", "f3"])] == [None] * 3
 
 
 FORKING = """

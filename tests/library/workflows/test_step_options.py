@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 import sqlite3
+from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -224,6 +226,18 @@ async def test_the_cause(world: World, diary: Diary, error: Exception, cause: st
         assert (raised.value.cause, type(raised.value.__cause__)) == (cause, kind)
 
     assert await outcome(world, order) is None
+
+
+@virtually
+async def test_operators_see_a_failure_as_no_refusal(world: World, diary: Diary) -> None:
+    async def order(run: Run) -> None:
+        for function in (partial(hang, diary), partial(failing(diary).write, "pay"), refuse):
+            with suppress(StepFailed):
+                await run.step(function, timeout_s=1, retry=ONCE)
+
+    await outcome(world, order)
+    timeline = await world.coordinator.workflows.with_steps(await world.coordinator.get("1"), [])
+    assert [each.result for each in timeline] == ["timeout", "bad answer", "refused"]
 
 
 @virtually

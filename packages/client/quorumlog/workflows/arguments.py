@@ -34,6 +34,8 @@ def function_of(workflow: str | HasFunction | Callable[..., Any]) -> str | Calla
         return workflow.function
     if not (isinstance(workflow, str) or hasattr(workflow, "__name__")):
         raise TypeError(f"give a workflow by its name or its function, and not as {type(workflow).__name__}")
+    if not isinstance(workflow, str) and workflow_of(workflow):
+        raise TypeError(f"give the workflow itself, and not its method {workflow.__name__}")
     return workflow
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar, overload
@@ -65,14 +66,17 @@ class WorkflowClient(Transactional):
         self.name = name
         self._home = urls
         self._transport: Transport = HttpTransport(urls, token, TIMEOUT_S, TlsFiles(cacert, cert, key))
-        self._opened: ServiceClient | None = None
+        self._opened: dict[asyncio.AbstractEventLoop, ServiceClient] = {}
 
     @property
     def client(self) -> ServiceClient:
-        """Internal: what sends the requests."""
-        if self._opened is None:
-            self._opened = ServiceClient(self.name, self._transport, self._home, Context())
-        return self._opened
+        """Internal: what sends the requests of this event loop. Flask, for one, has a loop for each view."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._opened:
+            for ended in filter(lambda each: each.is_closed(), [*self._opened]):
+                self._opened.pop(ended, None)
+            self._opened[loop] = ServiceClient(self.name, self._transport, self._home, Context())
+        return self._opened[loop]
 
     async def __aenter__(self) -> Self:
         return self
@@ -82,8 +86,7 @@ class WorkflowClient(Transactional):
 
     async def close(self) -> None:
         """Close the connections. Calls that still wait raise RuntimeError, and their workflows go on."""
-        opened, self._opened = self._opened, None
-        if opened is not None:
+        if opened := self._opened.pop(asyncio.get_running_loop(), None):
             await opened.close()
         await self._transport.close()
 
