@@ -1,6 +1,7 @@
 """The callers of workflows. They start them, send them events and messages, and cancel some."""
 
 import asyncio
+from contextlib import suppress
 
 from quorumlog import NeedsAttention, OutcomeUnknown, Rejected, RolledBack, Unavailable
 from tests.workflow_simulator.loop import now
@@ -24,7 +25,7 @@ class Clients:
             if not program.parent:
                 later(random.random() / 10, self._call, gid)
             for name in program.events:
-                later(random.uniform(0, SENDING_S), self._send, gid, name)
+                later(0, self._send, gid, name)
             for name, receives in program.receives.items():
                 later(0, self._send_messages, gid, name, 2 * receives + 1)
 
@@ -79,7 +80,16 @@ class Clients:
             await asyncio.sleep(0.1)
         return True
 
+    async def _pause(self, gid, seconds):
+        """Sleep for up to this long, but often only until a request would race with a suspension."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds * self._random.random()):
+                await (
+                    self._history.suspending[gid] if self._random.random() < 0.5 else asyncio.Event()
+                ).wait()
+
     async def _send(self, gid, name):
+        await self._pause(gid, SENDING_S)
         if await self._exists(gid):
             self._history.sent.setdefault((gid, name), now())
             self._history.note(f"{name} is sent to {gid}")
@@ -90,7 +100,7 @@ class Clients:
         """Send the numbers from 0 in order, and some of them again."""
         random = self._random
         for newest in range(count) if await self._exists(gid) else ():
-            await asyncio.sleep(random.choice((0, 0.1, 3 * SENDING_S / count)) * random.random())
+            await self._pause(gid, random.choice((0, 0.1, 3 * SENDING_S / count)))
             for number in (newest, random.randint(0, newest))[: random.choice((1, 1, 2))]:
                 self._history.note(f"{name}{number} is sent to {gid}")
                 answer = await self._request(gid, "send_message", name, number, message_id=f"{name}{number}")
@@ -99,6 +109,7 @@ class Clients:
                 self._history.accepted.setdefault((gid, name, number), now())
 
     async def cancel(self, gid):
+        await self._pause(gid, self._random.choice((0, 0, 0.3)))
         if await self._exists(gid):
             self._history.note(f"{gid} is cancelled")
             if self._is_accepted(gid, await self._request(gid, "cancel")):

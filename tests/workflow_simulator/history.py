@@ -1,5 +1,6 @@
 """What has happened in a run: in the store, at the services and for the clients."""
 
+import asyncio
 import json
 from collections import defaultdict
 from contextvars import Context
@@ -91,6 +92,8 @@ class History:
         self.trace = []
         self.triggers = defaultdict(list)
         """Functions to call when the trace has a certain length."""
+        self.suspending = defaultdict(asyncio.Event)
+        """For each workflow: set when a worker next asks to suspend it."""
         self.records = defaultdict(Record)
         self.effects = defaultdict(list)
         self.labels = {}

@@ -43,6 +43,10 @@ class Shop:
         """Return how long a step takes before its effect, or after it."""
         return self._random.choice((0.001, 0.01, 0.05, 0.4)) * self._random.random()
 
+    def hang_s(self):
+        """Return how long a thread hangs before its effect. It may outlast the lease of its worker."""
+        return self._random.uniform(0, 6) * (self._random.random() < 0.2)
+
     def begin(self, call):
         """Count an attempt of a step."""
         step, gid = call.step, call.execution.gid

@@ -75,6 +75,8 @@ class Simulation(logging.Handler):
         self.counts = Counter()
         self._processes = []
         self._tasks = []
+        self._lacks_a_function = False
+        """Whether a function gets its first worker only when a workflow needs attention for that."""
         self._clients = Clients(self)
 
     @contextmanager
@@ -191,6 +193,10 @@ class Simulation(logging.Handler):
         elif "deadlock" in attention and any(each.parent for each in self.history.programs.values()):
             self.counts["deadlocks"] += 1
             await self.operate(f"/v1/transactions/{gid}/rollback")
+        elif "no running worker" in attention and self._lacks_a_function:
+            if all(worker.functions == programs.COMMON for worker in self.workers):
+                self.counts["unserved"] += 1
+                self.start_worker(programs.SPECIAL)
         elif "workers in a row" in attention and self.history.records[gid].claims >= EXPIRIES_MAX:
             await self.operate(f"/v1/transactions/{gid}/retry")
         elif not ("failures in a row" in attention or "nondeterminism" in attention):
@@ -224,7 +230,9 @@ class Simulation(logging.Handler):
         both = programs.COMMON + programs.SPECIAL
         sets = [both] * 3
         if any(each.function in programs.SPECIAL for each in self.history.programs.values()):
-            sets = [programs.COMMON, self.random.choice((programs.SPECIAL, both)), both]
+            self._lacks_a_function = self.random.random() < 0.1
+            second = self.random.choice((programs.SPECIAL, both))
+            sets = [programs.COMMON] * 3 if self._lacks_a_function else [programs.COMMON, second, both]
         for functions in sets[: self.random.choice((2, 2, 3))]:
             self.start_worker(functions)
 

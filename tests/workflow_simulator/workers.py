@@ -198,7 +198,8 @@ class Threads(StepThreads):
     def _begin(self, step, function):
         loop, ended = asyncio.get_running_loop(), Future()
         ended.set_running_or_notify_cancel()
-        key = CALLER.get().execution.gid, CALLER.get().operation.id
+        caller = CALLER.get()
+        key = caller.execution.gid, caller.operation.id
         self.running[key] += 1
         ended.add_done_callback(lambda _: self.running.subtract([key]))
 
@@ -208,7 +209,8 @@ class Threads(StepThreads):
             except Exception as error:
                 loop.call_later(self._shop.duration_s(), ended.set_exception, error)
 
-        loop.call_later(self._shop.duration_s(), call, context=copy_context())
+        hang_s = self._shop.hang_s() if caller.timeout else 0
+        loop.call_later(self._shop.duration_s() + hang_s, call, context=copy_context())
         return ended
 
 
@@ -220,6 +222,12 @@ class CheckedExecution(Execution):
         self.process = PROCESS.get()
         self.observed = Observed()
         self.process.simulation.history.observed[self.gid, self.claimed["claim"]] = self.observed
+
+    def suspend(self):
+        history = self.process.simulation.history
+        history.note(f"{self.process.name} asks to suspend {self.gid}")
+        history.suspending.pop(self.gid, asyncio.Event()).set()
+        super().suspend()
 
     def attempt(self, attempts, action):
         history, operation = self.process.simulation.history, attempts.operation
