@@ -332,6 +332,30 @@ async def test_a_cancelled_attempt_that_goes_on_is_reported_after_its_timeout(
 
 
 @virtually
+async def test_a_worker_that_regains_a_workflow_still_waits_for_its_overdue_attempt(
+    world: World, diary: Diary
+) -> None:
+    async def pay(line: str) -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            await asyncio.sleep(30)
+            diary.write(line)
+
+    async def order(run: Run) -> None:
+        await run.step(pay, "late", undo=diary.strike, timeout_s=1, retry=ONCE)
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await asyncio.sleep(2)
+        await world.restore(world.backup())
+        await until(lambda: world.journal("1", "claim"))
+        with pytest.raises(RolledBack):
+            await flow.result("1")
+    assert diary.lines == ["late", "not late (None)"]
+
+
+@virtually
 async def test_a_child_that_takes_too_long_is_rolled_back_with_its_parent(world: World, diary: Diary) -> None:
     def start():
         flows = Workflows("shop", patience_s=PATIENCE_S)

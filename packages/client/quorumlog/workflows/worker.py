@@ -14,6 +14,7 @@ from contextvars import Context
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from ..backoff import backoff_s
 from ..errors import TransactionError
@@ -81,6 +82,8 @@ class Worker(ServiceClient):
         self._settings = settings
         self._suspender = Suspender(settings.suspend_after_s)
         self._executing: dict[str, asyncio.Task[None]] = {}
+        self._overdue: WeakValueDictionary[str, Execution] = WeakValueDictionary()
+        """Executions that are over, while their attempts that have timed out keep them in memory."""
         self._claiming: set[str] = set()
         self._suspects: list[str] = []
         self._on_probation = ""
@@ -268,6 +271,7 @@ class Worker(ServiceClient):
             await execution.open()
             if earlier is not None:  # its steps in threads end first
                 await asyncio.wait([earlier])
+            self._inherit_overdue(execution)
             async with self._places.one(gid):
                 outcome = await self._run(execution)
         except Gone:
@@ -280,12 +284,21 @@ class Worker(ServiceClient):
             self._suspender.forget(execution)
             for task in execution.steps:  # one in a thread outlives its execution
                 self._track(task)
+            if execution.overdue:
+                self._overdue[gid] = execution
             if self.executions.get(gid) is execution:
                 del self.executions[gid], self._executing[gid]
                 self._results.wake(gid, outcome)
                 self._end_probation(gid)
         if outcome is None and not (execution.is_suspending or gid in self.executions):
             self._claim(gid)  # it continues as new, or it still counts as this worker's after a restore
+
+    def _inherit_overdue(self, execution: Execution) -> None:
+        """A rollback must also wait for the attempts that have timed out here under an earlier claim."""
+        earlier = self._overdue.get(execution.gid)
+        if earlier is not None and earlier.claimed.get("generation") == execution.claimed.get("generation"):
+            for attempt, name in earlier.overdue.items():
+                execution.note_overdue(attempt, name)
 
     def _run(self, execution: Execution) -> Awaitable[Ended]:
         claimed = execution.claimed
