@@ -181,6 +181,7 @@ def test_show_lists_the_rollback_of_a_workflow_although_it_has_no_url(
 
 
 PAUSED = {"is_paused": True}
+NOWHERE = {"service": "shop", "process": "", "locks": [], "blocked_by": [], "blocks": []}
 LEADERLESS = {"executor": None}
 TCC_CALLS = [call("01", "cancel", "http://127.0.0.1:1/c"), call("01", "confirm", "http://127.0.0.1:1/d")]
 COMPENSATING = [
@@ -244,6 +245,19 @@ COMPENSATING = [
             {"type": "workflow", "runs_in": {"service": "shop", "process": "", "waits_for": "turn"}},
             {},
             ["queued behind the concurrency or rate limit", "nobody: the service continues by itself"],
+        ),
+        (
+            {"type": "workflow", "runs_in": NOWHERE | {"waits_for": "wait", "locks": ["x"], "blocks": ["b"]}},
+            {},
+            ["suspended until its timer", "holds lock  x\n", "blocks      b\n", "nobody: the service"],
+        ),
+        (
+            {
+                "type": "workflow",
+                "runs_in": NOWHERE | {"waits_for": "lock", "locks": ["x", "y"], "blocked_by": ["a", "b"]},
+            },
+            {},
+            ["wants lock  x, y\n", "waits for a lock, behind a, b"],
         ),
         (
             {"type": "workflow", "status": "prepared", "next_attempt": at(13)},

@@ -179,6 +179,7 @@ function holdUp({ waits_for: participant }) {
 /** Say what an operator can do about a transaction that needs attention. */
 function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
   if (runsIn?.waits_for === "operator") return "“Retry now” retries the step, and “Roll back” compensates the others.";
+  if (runsIn?.waits_for === "lock") return "Roll back one of the workflows that wait for each other.";
   if (runsIn) return `Repair the service ${runsIn.service}. “Retry now” then retries at once.`;
   const failing = calls.filter((call) => call.failures).sort((a, b) => b.failures - a.failures);
   if (failing.some((call) => call.last_result === "forbidden")) {
@@ -192,9 +193,11 @@ function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
 function nextEvent(transaction) {
   if (isOver(transaction)) return `ended ${ago(transaction.finished)}`;
   if (transaction.runs_in) {
-    const { service, process, waits_for: need } = transaction.runs_in;
+    const { service, process, waits_for: need, blocked_by: ahead } = transaction.runs_in;
     if (need === "operator") return "waits for an operator";
     if (need === "turn") return "queued behind the concurrency or rate limit of its function";
+    if (need === "lock") return `waits for a lock, behind ${ahead.join(", ")}`;
+    if (need === "wait") return "suspended until its timer, event, message or child wakes it";
     return process ? `runs in worker ${process} of ${service}` : `resumes when a worker of ${service} can run it`;
   }
   const open = (transaction.calls ?? []).filter((call) => call.status === "prepared");
@@ -390,10 +393,13 @@ function showTransaction(transaction) {
 function showSummary(transaction) {
   const { status, stopped, attention, rollback_reason: reason, type, created, finished, tags } = transaction;
   const meaning = stopped ? "stopped by an operator, nothing was compensated" : STATUSES[status]?.[1];
+  const { locks = [], blocked_by: ahead = [], blocks = [] } = transaction.runs_in ?? {};
   const facts = [
     ["Status", make("span", {}, statusBadge(transaction), `: ${meaning}`)],
     ["Attention", attention && make("span", { class: "urgent" }, attention)],
     ["Waits for", !attention.includes(transaction.waits_for?.address) && holdUp(transaction).replace("waits for ", "")],
+    [ahead.length ? "Wants lock" : "Holds lock", locks.join(", ")],
+    ["Blocks", blocks.join(", ")],
     ["What to do", attention && whatToDo(transaction)],
     ["Next", isOver(transaction) ? "" : nextEvent(transaction)],
     ["Reason", reason],

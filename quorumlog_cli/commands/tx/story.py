@@ -89,6 +89,7 @@ def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator
         if participant["failing_since"]:
             since = parse_time(participant["failing_since"])
             yield "failing", f"since {clock(since, now)}, {ago(since, now)}"
+    yield from _locks(transaction.get("runs_in") or {})
     yield "next", obstacle(cluster) or next_event(transaction, now)
     yield "who acts", who_acts(transaction, cluster)
     created = parse_time(transaction["created"])
@@ -101,6 +102,18 @@ def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator
         yield "reason", short(transaction["rollback_reason"])
     if transaction["tags"]:
         yield "tags", "  ".join(map(printable, transaction["tags"]))
+
+
+def _locks(runs_in: Json) -> Iterator[tuple[str, str]]:
+    """Say which keys a workflow holds or waits for, and who waits for it. Older nodes have no such fields."""
+    if runs_in.get("locks"):
+        yield "wants lock" if runs_in["blocked_by"] else "holds lock", _listed(runs_in["locks"])
+    if runs_in.get("blocks"):
+        yield "blocks", _listed(runs_in["blocks"])
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(map(printable, names))
 
 
 def describe_state(transaction: Json) -> str:
@@ -135,6 +148,10 @@ def next_event(transaction: Json, now: datetime) -> str:
             return "waits for `quorumlog tx retry` or `tx rollback`"
         if runs_in.get("waits_for") == "turn":
             return "queued behind the concurrency or rate limit of its function"
+        if runs_in.get("waits_for") == "lock":
+            return f"waits for a lock, behind {short(', '.join(runs_in['blocked_by']))}"
+        if runs_in.get("waits_for") == "wait":
+            return "suspended until its timer, event, message or child wakes it"
         if not runs_in["process"]:
             return f"resumes when a worker of {short(runs_in['service'])} can run it"
         return f"runs in worker {short(runs_in['process'])} of {short(runs_in['service'])}"

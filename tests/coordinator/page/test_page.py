@@ -172,6 +172,12 @@ async def test_who_must_be_repaired(browser: Browser) -> None:
         summary = await browser.run("document.getElementById('summary').innerText")
         assert "Repair the service shop." in summary
         assert "runs in worker 7-ab of shop" in summary
+        lock = {"waits_for": "lock", "locks": ["x", "y"], "blocked_by": ["w"], "blocks": ["later"]}
+        fake.add(transaction("l", runs_in={"service": "shop", "process": "", **lock}))
+        await browser.run("location.hash = 'tx=l'")
+        await browser.wait("document.getElementById('gid').textContent === 'l'")
+        summary = await browser.run("document.getElementById('summary').innerText")
+        assert all(part in summary for part in ("x, y", "later", "waits for a lock, behind w"))
         fake.add(transaction("d", type="workflow", status="prepared", next_attempt=at(13)))
         await browser.run("location.hash = 'tx=d'")
         await browser.wait("document.getElementById('gid').textContent === 'd'")
