@@ -2,8 +2,9 @@ from __future__ import annotations
 
 import pytest
 
+from quorumlog import Workflows
 from tests.library.workflows.diary import Diary
-from tests.library.workflows.world import World
+from tests.library.workflows.world import SUSPEND_AFTER_S, World
 
 
 @pytest.fixture
@@ -14,3 +15,9 @@ def world() -> World:
 @pytest.fixture
 def diary() -> Diary:
     return Diary()
+
+
+@pytest.fixture
+def early_suspension(monkeypatch) -> None:
+    """Even virtual time takes CPU time, for heartbeats."""
+    monkeypatch.setitem(Workflows.__init__.__kwdefaults__, "suspend_after_s", SUSPEND_AFTER_S)

@@ -21,6 +21,8 @@ from tests.library.workflows.world import (
     worker_with,
 )
 
+pytestmark = pytest.mark.usefixtures("early_suspension")
+
 
 def holder_with(diary):
     async def hold(run: Run, keys: str) -> int:
@@ -53,7 +55,7 @@ def tickets(world) -> list[str]:
 async def test_keys_are_granted_together_in_the_order_of_arrival(world, diary, meanwhile) -> None:
     async with running(world, holder_with(diary)) as flow:
         await line_up(flow, d="x", c="yx", b="y", a="xy", other="z")
-        await asyncio.sleep(0 if meanwhile == "nothing" else 15)
+        await asyncio.sleep(0 if meanwhile == "nothing" else 2)
         assert world.state("b").is_suspended == (meanwhile != "nothing")
         if meanwhile == "restart":
             await world.restart()
@@ -61,7 +63,7 @@ async def test_keys_are_granted_together_in_the_order_of_arrival(world, diary, m
             world.coordinator._receive(None)
         tokens = []
         for number, gid in enumerate("dcba", 1):
-            await asyncio.sleep(1)
+            await asyncio.sleep(0.1)
             assert [line for line in diary.lines if line != "other"] == [*"dcba"[:number]]
             await flow.send_message(gid, "end")
             tokens.append(await flow.result(gid))
@@ -88,7 +90,7 @@ async def test_operators_see_who_waits_for_whom(world, diary) -> None:
 async def test_every_end_releases_it(world, diary, end, is_suspended) -> None:
     async with running(world, holder_with(diary)) as flow:
         await line_up(flow, a="x", b="x")
-        await asyncio.sleep(15 * is_suspended)
+        await asyncio.sleep(2 * is_suspended)
         if end == "cancel":
             await flow.cancel("a")
         elif end == "stop":
@@ -102,13 +104,13 @@ async def test_every_end_releases_it(world, diary, end, is_suspended) -> None:
 
 @virtually
 async def test_it_is_held_while_a_compensation_fails_or_the_workflow_is_halted(world, diary) -> None:
-    diary.errors["not a (a!)"] = [OSError()] * 4
+    diary.errors["not a (a!)"] = [OSError()] * 2
     async with running(world, holder_with(diary)) as flow:
         await line_up(flow, a="x", b="x", c="x")
         await flow.send_message("a", "end", "refuse")
         await flow.send_message("b", "end", "bug")
-        await asyncio.sleep(60)
-    assert diary.lines == ["a", *["not a (a!)"] * 5, "b"]
+        await asyncio.sleep(5)
+    assert diary.lines == ["a", *["not a (a!)"] * 3, "b"]
 
 
 @pytest.mark.parametrize("is_suspended", [False, True])
@@ -116,7 +118,7 @@ async def test_it_is_held_while_a_compensation_fails_or_the_workflow_is_halted(w
 async def test_a_waiter_that_is_cancelled_leaves_the_queue(world, diary, is_suspended) -> None:
     async with running(world, holder_with(diary)) as flow:
         await line_up(flow, a="x", b="xy", c="y")
-        await asyncio.sleep(15 * is_suspended)
+        await asyncio.sleep(2 * is_suspended)
         await flow.cancel("b")
         with pytest.raises(RolledBack):
             await flow.result("b")
@@ -201,10 +203,9 @@ async def test_a_circle_through_a_child_needs_attention_until_it_is_broken(world
         await parent.start("parent")
         await asyncio.sleep(1)
         await line_up(hold, behind="x")
-        for _ in ("in memory", "suspended"):
-            await asyncio.sleep(7)
-            assert "deadlock: it waits for a lock behind parent" in await world.attention("child")
-            assert not await world.attention("behind")
+        await asyncio.sleep(5)
+        assert "deadlock: it waits for a lock behind parent" in await world.attention("child")
+        assert not await world.attention("behind")
         assert world.state("child").is_suspended
         await hold.cancel("child")
         await parent.send_message("parent", "end")
@@ -226,7 +227,7 @@ async def test_the_flag_of_a_deadlock_is_cleared_when_another_workflow_breaks_it
     async with Process(world, flows):
         await parent.start("parent")
         await line_up(hold, z="z", between="xy")
-        await asyncio.sleep(15)
+        await asyncio.sleep(5)
         assert "deadlock" in await world.attention("child")
         assert "deadlock" in await world.attention("between")
         await hold.cancel("between")

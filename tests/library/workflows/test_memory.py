@@ -11,6 +11,8 @@ import pytest
 from quorumlog import Run
 from tests.library.workflows.world import running, until, virtually
 
+pytestmark = pytest.mark.usefixtures("early_suspension")
+
 
 @pytest.fixture(autouse=True)
 def without_garbage_collector():
@@ -42,7 +44,7 @@ async def test_a_suspended_workflow_is_freed_at_once(world, function) -> None:
             parts = [weakref.ref(execution), weakref.ref(execution.journal)]
             del execution
             await until(lambda: world.state("1").is_suspended)
-            await asyncio.sleep(1)
+            await asyncio.sleep(0.5)
             assert [part() for part in parts] == [None, None]
             await flow.send_message("1", "something else")
 

@@ -36,6 +36,8 @@ from tests.coordinator import world as coordinator_world
 from tests.library.workflows.diary import Diary
 
 PATIENCE_S = 2.0
+SUSPEND_AFTER_S = 1.0
+"""With the fixture `early_suspension`."""
 TEST_S_MAX = 600
 """Heartbeats never end, so a test that hangs would run forever."""
 BODY_BYTES_MAX = 1 << 20
