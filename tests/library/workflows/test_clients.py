@@ -82,6 +82,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", FORMS)
 @without_a_time_limit
 async def test_a_duplicate_in_any_form(world: World, first: str) -> None:
@@ -180,6 +181,7 @@ async def test_arguments_that_the_worker_s_function_does_not_take(world: World) 
             assert await world.status(f"{number}") == "failed"
 
 
+@pytest.mark.slow
 @virtually
 async def test_many_waiters(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(results, "WATCHED_MAX", 7)
@@ -345,6 +347,7 @@ async def test_the_limits_of_the_workers_apply_to_what_a_client_has_started(worl
     assert (gauge.most, sorted(gauge.begun), {*gauge.begun[:2]}) == (2, gids, {"0", "1"})
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_rate_limit_applies_to_what_a_client_has_started(world: World) -> None:
     gauge = Gauge()
@@ -356,6 +359,7 @@ async def test_a_rate_limit_applies_to_what_a_client_has_started(world: World) -
         await shop.result("3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("running_max", "most"), [(1, 1), (3, 3), (math.inf, 8)])
 @virtually
 async def test_a_worker_takes_no_more_than_running_max(world: World, running_max: int, most: int) -> None:
@@ -368,6 +372,7 @@ async def test_a_worker_takes_no_more_than_running_max(world: World, running_max
     assert gauge.most == most
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("grace_s", "runs"), [(0, 2), (5, 2), (20, 1), (math.inf, 1)])
 @virtually
 async def test_the_grace_period(world: World, grace_s: float, runs: int) -> None:

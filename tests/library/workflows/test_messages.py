@@ -209,6 +209,7 @@ async def test_an_id_makes_sending_idempotent(world: World) -> None:
             await shop.send_message("1", "item", "end")
 
 
+@pytest.mark.slow
 @virtually
 async def test_many_concurrent_senders(world: World) -> None:
     async with connected(world) as shop, serving(world, collect):

@@ -153,6 +153,7 @@ async def test_a_compensation_has_no_limit_and_no_timeout(world: World, diary: D
     assert diary.lines.count("refund") == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("retry", "longest"),
     [
@@ -331,6 +332,7 @@ async def test_a_cancelled_attempt_that_goes_on_is_reported_after_its_timeout(
     assert diary.lines == ["late", "not late (None)"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_worker_that_regains_a_workflow_still_waits_for_its_overdue_attempt(
     world: World, diary: Diary

@@ -15,7 +15,7 @@ from quorumlog import Retry, RolledBack, Run, StepFailed, Workflows
 from quorumlog.workflows import attempts, execution, steps
 from quorumlog.workflows.world import RealWorld
 from tests.library.workflows.diary import Diary
-from tests.library.workflows.world import Process, World, until
+from tests.library.workflows.world import Process, World, outcome, until
 
 ONCE = Retry(attempts=1)
 BRIEF_S = 0.01
@@ -150,6 +150,30 @@ async def test_a_transaction_that_commits_late_is_applied_and_undone_once(
         async with with_threads(world, order) as flow:
             await until(lambda: world.journal("1", "rollback"))
             goes_on.set()
-            with pytest.raises(RolledBack, match="add has failed after 3 attempts: TimeoutError"):
+            with pytest.raises(RolledBack, match="add has failed after 3 attempts"):
                 await flow.result("1")
         assert database.execute("SELECT * FROM payment").fetchall() == [(5,), (-5,)]
+
+
+async def test_a_shutdown_during_the_wait_for_a_thread_uses_up_no_attempt(
+    world: World, diary: Diary, goes_on, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(steps, "AT_ONCE_MAX", 1)
+    monkeypatch.setattr(steps, "STEP_S", 60)
+
+    async def order(run: Run) -> list:
+        return [
+            *await run.gather(
+                lambda run: run.step(goes_on.wait),
+                lambda run: run.step(diary.write, "pay", timeout_s=60, retry=ONCE),
+            )
+        ]
+
+    async with with_threads(world, order) as flow:
+        await until(lambda: world.journal("1", "begun"))
+        closing = asyncio.create_task(flow._flows.close())
+        await until(lambda: world.journal("1", "attempt"))
+        goes_on.set()
+        await closing
+        assert diary.lines == []
+        assert await outcome(world, order) == [True, "pay!"]

@@ -119,7 +119,7 @@ class SyncRun:
             *,
             undo: str = "",
             returns: Any = Any,
-            timeout_s: float = ...,
+            timeout_s: float | None = None,
             retry: Retry = ...,
             name: str = "",
         ) -> Any: ...

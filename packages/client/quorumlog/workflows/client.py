@@ -169,7 +169,8 @@ class WorkflowClient(Transactional):
             name: The name of the message. Any number of messages may have the same.
             value: Any JSON value, model or dataclass. Defaults to None.
             message_id: Makes this idempotent: a message whose id is among the workflow's last 10,000 is not
-                delivered again. Without it, each call sends a message.
+                delivered again. Without it, each call sends a message. A workflow must give one, unless it
+                sends in a step.
 
         Raises:
             Rejected: This service has no such workflow; it has ended or is being rolled back; the id was used

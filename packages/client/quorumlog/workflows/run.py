@@ -209,7 +209,7 @@ class Run:
         *,
         undo: str = "",
         returns: Any = Any,
-        timeout_s: float = POST_TIMEOUT_S,
+        timeout_s: float | None = None,
         retry: Retry = FOREVER,
         name: str = "",
     ) -> Any:
