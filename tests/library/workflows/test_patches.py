@@ -188,6 +188,26 @@ async def test_the_condition_is_removed(world: World, diary: Diary) -> None:
 
 
 @virtually
+async def test_code_with_the_condition_leaves_a_workflow_that_began_without_it(
+    world: World, diary: Diary
+) -> None:
+    await run_for(1, world, with_two_sleeps(diary, always))
+    with pytest.raises(NeedsAttention, match="nondeterminism"):
+        await outcome(world, with_two_sleeps(diary, patched))
+    assert await outcome(world, with_two_sleeps(diary, always)) is True
+
+
+@virtually
+async def test_a_bare_call_keeps_the_way_back_open(world: World, diary: Diary) -> None:
+    async def bare(run: Run, name: str) -> bool:
+        await run.patched(name)
+        return True
+
+    await run_for(1, world, with_two_sleeps(diary, bare))
+    assert await outcome(world, with_two_sleeps(diary, patched)) is True
+
+
+@virtually
 async def test_the_condition_is_removed_too_early(world: World, diary: Diary) -> None:
     await run_for(1, world, with_two_sleeps(diary, never))
     with pytest.raises(NeedsAttention, match="nondeterminism"):
