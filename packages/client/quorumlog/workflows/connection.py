@@ -9,6 +9,7 @@ import secrets
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import Context
+from math import ceil
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, WorkflowNotFound
@@ -24,6 +25,10 @@ Answer: TypeAlias = Mapping[str, Any]
 BATCHES_MAX: Final = 2
 """Batches in flight. Commands that come meanwhile wait for the next one, which makes it larger."""
 COMMANDS_MAX: Final = 500
+SPLIT_FROM: Final = 16
+"""A batch with this many writes takes no more than its share of those that are outstanding. Otherwise all
+workflows would move in step, and this process and the coordinator would each be idle while the other works.
+For smaller batches, the further round of replication would cost more."""
 BATCH_BYTES_MAX: Final = 900_000
 """The coordinator accepts requests of 1 MiB. A larger command is sent alone."""
 
@@ -150,7 +155,9 @@ class Connection:
         batch: list[_Command] = []
         later: list[_Command] = []
         size = 0
-        while self._queue and len(batch) < COMMANDS_MAX:
+        share = max(ceil((len(self._queue) + len(self._in_flight)) / BATCHES_MAX), SPLIT_FROM)
+        in_flight_max = len(self._in_flight) + share
+        while self._queue and len(batch) < COMMANDS_MAX and len(self._in_flight) < in_flight_max:
             if batch and size + len(self._queue[0].text) > BATCH_BYTES_MAX:
                 break
             command = self._queue.popleft()
