@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from coordinator.api.searches import find_unfinished
 from coordinator.coordinator import Coordinator, State
 from coordinator.participants import Participant
 from coordinator.scope import Scope
@@ -32,9 +31,15 @@ class ServiceView:
         return text.replace(found.reason, HIDDEN_REASON) if found and found.reason else text
 
     async def state(self, scope: Scope) -> State:
-        """Return the state with only a service's transactions, and the participants for which they wait."""
-        unfinished, attention, awaited = 0, 0, {}
-        async for transaction in find_unfinished(self._coordinator, scope):
+        """Return the state with only a service's transactions, and the participants for which they wait.
+
+        Suspended workflows are counted without being read, since there may be millions.
+        """
+        idle = {name: service.idle() for name, service in self._coordinator.workflows.index.services.items()}
+        unfinished, attention, awaited = sum(len(idle[name]) for name in idle if scope.reaches(name)), 0, {}
+        async for transaction in self._coordinator.unfinished(without=set().union(*idle.values())):
+            if not scope.reaches(transaction.service):
+                continue
             unfinished += 1
             attention += bool(self.attention(transaction))
             if participant := self.waits_for(transaction):

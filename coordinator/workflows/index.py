@@ -110,6 +110,10 @@ class Service:
         queue = self.queues.get(function, Queue())
         return Queue(tuple(filter(self.has_slot, queue.running)), queue.begun)
 
+    def idle(self) -> set[str]:
+        """Return the suspended workflows that need no attention."""
+        return self.runs.suspended.keys() - self.flagged
+
     def has_slot(self, gid: str) -> bool:
         return gid in self.runs and machine.has_slot(self.runs[gid])
 

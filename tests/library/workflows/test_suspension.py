@@ -12,6 +12,9 @@ import pytest
 import uvloop
 
 from coordinator import coordinator
+from coordinator.api.service_view import ServiceView
+from coordinator.scope import Scope
+from coordinator.storage import records
 from quorumlog import RolledBack, Run, Workflows
 from quorumlog.workflows import suspension
 from tests.coordinator.world import saga
@@ -310,6 +313,19 @@ async def test_it_does_not_count_as_unfinished_against_the_limit(world, monkeypa
         await suspended(world, "1", "2")
         await flow.start("3")
         await world.coordinator.submit(saga())
+
+
+@virtually
+async def test_the_status_of_a_service_counts_it_without_reading_it(world, monkeypatch) -> None:
+    async with running(world, approval) as flow:
+        await flow.start("1")
+        await suspended(world, "1")
+        await flow.start("2")
+        read, gids = records.read, set()
+        monkeypatch.setattr(records, "read", lambda kv, gid: gids.add(gid) or read(kv, gid))
+        view = ServiceView(world.coordinator)
+        assert [(await view.state(Scope(name))).unfinished for name in ("shop", "other")] == [2, 0]
+        assert gids == {"2"}
 
 
 # --- waits that the journal does not know -------------------------------------------------------------------
