@@ -1,0 +1,201 @@
+#!/usr/bin/env python3
+"""Measure what waiting workflows cost: memory, the time to take over and to restart, and the speed of sagas.
+
+    python bench/waiting_workflows.py                       0, 10,000 and 100,000 workflows
+    python bench/waiting_workflows.py --counts 0 5000 --json
+
+One node and one worker run. Each workflow executes a step, and then waits for a message, with a timeout of 30
+days. Whenever as many wait as one of --counts says, this measures:
+
+worker      its resident memory, and the most that it has had since it started
+node        its resident memory
+saga        the node's CPU time for a saga of two steps, with 32 in flight
+takeover    the time from `kill -9` of the worker until a new one has finished a workflow that was waiting
+restart     the time from `kill -9` of the node until its coordinator answers again, and its memory then
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import count, islice
+from pathlib import Path
+from typing import Any, Final
+
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+import aiohttp
+
+from bench import ROOT
+from bench.reports import columns, write_json
+from bench.transaction_systems import Participant, idle_participant
+from bench.waiting_application import SERVICE, order
+from quorumlog import WorkflowClient
+from quorumlog_cli.bench.conditions import Conditions, sentence
+from quorumlog_cli.bench.cpu import cpu_s
+from quorumlog_cli.bench.transactions import MODELS, Client, keep_in_flight
+from tests.cluster.cluster import wait_until
+from tests.cluster.coordinators import Coordinators
+
+SCHEMA: Final = "quorumlog-bench-waiting-workflows/1"
+STARTS_IN_FLIGHT: Final = 256
+AHEAD_MAX: Final = 2_000
+"""How far the starts may be ahead of the worker. A long queue would count as the memory of waiting."""
+SAGAS: Final = 2_000
+SAGAS_IN_FLIGHT: Final = 32
+WAIT_S_MAX: Final = 1_800.0
+COLUMNS: Final = {
+    "waiting": "waiting",
+    "worker_mib": "worker MiB",
+    "worker_peak_mib": "at most",
+    "node_mib": "node MiB",
+    "saga_cpu_us": "saga cpu µs",
+    "takeover_s": "takeover s",
+    "restart_s": "restart s",
+    "restarted_node_mib": "node MiB then",
+}
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--counts", type=int, nargs="+", default=[0, 10_000, 100_000], metavar="N")
+    parser.add_argument(
+        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
+    )
+    parser.add_argument(
+        "--json",
+        nargs="?",
+        const="-",
+        metavar="FILE",
+        help="also write JSON; without FILE, instead of the table",
+    )
+    arguments = parser.parse_args(argv)
+    arguments.directory.mkdir(parents=True, exist_ok=True)
+    conditions = Conditions(arguments.directory)
+    with (
+        tempfile.TemporaryDirectory(prefix="waiting-", dir=arguments.directory) as name,
+        Coordinators(Path(name).resolve(), size=1) as cluster,
+        idle_participant() as participant,
+    ):
+        points = asyncio.run(Bench(cluster, participant).measure(sorted(arguments.counts)))
+    under = conditions.report()
+    if arguments.json != "-":
+        print(columns([[*COLUMNS.values()], *([f"{point[key]:,}" for key in COLUMNS] for point in points)]))
+        print(f"\n{sentence(under)}")
+    if arguments.json:
+        write_json({"schema": SCHEMA, "conditions": under, "points": points}, arguments.json)
+    return 0
+
+
+class Bench:
+    def __init__(self, cluster: Coordinators, participant: Participant) -> None:
+        self._cluster = cluster
+        self._participant = participant
+        self._url = cluster.urls[0]
+        self._started = self._finished = 0
+        self._sagas = count()
+
+    async def measure(self, counts: Sequence[int]) -> list[dict[str, Any]]:
+        await self._start_node()
+        points = []
+        async with WorkflowClient(SERVICE, self._url) as client:
+            for waiting in counts:
+                with self._worker() as worker:
+                    await self._fill(client, waiting + 1)  # the takeover finishes one
+                    point = {
+                        "waiting": waiting,
+                        "worker_mib": _mib(worker),
+                        "worker_peak_mib": _mib(worker, "VmHWM"),
+                        "node_mib": _mib(self._cluster.members[0].pid),
+                        "saga_cpu_us": await self._saga_cpu_us(),
+                    }
+                point["takeover_s"] = await self._take_over(client)
+                point["restart_s"] = await self._start_node()
+                point["restarted_node_mib"] = _mib(self._cluster.members[0].pid)
+                print(point, file=sys.stderr, flush=True)
+                points.append(point)
+        return points
+
+    @contextmanager
+    def _worker(self) -> Iterator[int]:
+        """Run a worker, yield its process id, and kill it."""
+        command = [sys.executable, "-m", "bench.waiting_application"]
+        with subprocess.Popen(
+            command, cwd=ROOT, env=os.environ | {"QUORUMLOG_COORDINATOR": self._url}
+        ) as run:
+            try:
+                yield run.pid
+            finally:
+                run.kill()
+
+    async def _fill(self, client: WorkflowClient, waiting: int) -> None:
+        """Start workflows until so many wait, and return when the last ones are suspended."""
+        first, self._started = self._started, waiting + self._finished
+        for begin in range(first, self._started, STARTS_IN_FLIGHT):
+            await self._until_suspended(begin - AHEAD_MAX)
+            numbers = range(begin, min(begin + STARTS_IN_FLIGHT, self._started))
+            await asyncio.gather(*(client.start(order, f"order-{number}", number) for number in numbers))
+        await self._until_suspended(self._started - 1)
+
+    async def _until_suspended(self, number: int) -> None:
+        async def is_suspended() -> bool:
+            return bool((await self._get(f"transactions/order-{number}"))["runs_in"]["waits_for"] == "wait")
+
+        if number >= self._finished:
+            await wait_until(is_suspended, f"workflow {number} is suspended", WAIT_S_MAX, poll_s=0.2)
+
+    async def _saga_cpu_us(self) -> int:
+        client, node = Client(MODELS["saga"](f"http://127.0.0.1:{self._participant.port}")), self._cluster
+        await client.connect(node.ports, self._participant.port, SAGAS_IN_FLIGHT)
+        before_s = cpu_s(node.members[0].pid)
+        outcome = await keep_in_flight(SAGAS_IN_FLIGHT, client.run, islice(self._sagas, SAGAS), WAIT_S_MAX)
+        client.close()
+        return round(1e6 * (cpu_s(node.members[0].pid) - before_s) / int(outcome.summary()["ok"]))
+
+    async def _take_over(self, client: WorkflowClient) -> float:
+        began_s, gid = time.monotonic(), f"order-{self._finished}"
+        self._finished += 1
+        with self._worker():
+            await client.send_message(gid, "approval", "yes")
+            await client.result(gid)
+        return round(time.monotonic() - began_s, 1)
+
+    async def _start_node(self) -> float:
+        """Start or restart the node, and return the time until its coordinator answers."""
+        if self._cluster.running():
+            self._cluster.kill(0)
+        began_s = time.monotonic()
+        self._cluster.start()
+
+        async def answers() -> bool:
+            try:
+                return bool(await self._get("status"))
+            except aiohttp.ClientError:
+                return False
+
+        await wait_until(answers, "the coordinator answers", WAIT_S_MAX, poll_s=0.1)
+        return round(time.monotonic() - began_s, 1)
+
+    async def _get(self, path: str) -> Any:
+        async with aiohttp.request("GET", f"{self._url}/v1/{path}", raise_for_status=True) as response:
+            return await response.json()
+
+
+def _mib(pid: int, field: str = "VmRSS") -> float:
+    """Return a size of a process's memory, as /proc/PID/status names it."""
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return round(int(fields[field].split()[0]) / 1024, 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
