@@ -98,9 +98,9 @@ def test_a_run_does_not_depend_on_earlier_ones():
 
 
 def test_a_failing_seed_is_printed_with_its_program_and_its_trace(capsys):
-    assert main(["--seeds", "0:3", "--plant", "cancel-takes-over"]) == 1
+    assert main(["--seeds", "0:3", "--plant", "client-gets-claim"]) == 1
     out = capsys.readouterr().out
-    for expected in ("Program gid=w0", "VIOLATION lease", "--plant cancel-takes-over", "FAILED"):
+    for expected in ("Program gid=w0", "VIOLATION functions", "--plant client-gets-claim", "FAILED"):
         assert expected in out
 
 
