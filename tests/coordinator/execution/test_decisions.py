@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from coordinator.errors import Unavailable
+from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.storage import encoding, keys
 from coordinator.transaction import Status
 from tests.coordinator.world import World, saga, tcc, tcc_branch, virtually
@@ -59,3 +60,16 @@ async def test_a_decision_that_could_not_be_stored_is_reported_and_leaves_the_ti
         world.living.is_cut_off = False
         assert (await world.finished("g")).status is Status.FAILED
         assert world.participants.count("g") == {"01/cancel": 1, "02/cancel": 1}
+
+
+@virtually
+async def test_branches_that_wait_for_their_slots_need_no_further_write() -> None:
+    async with World() as world:
+        await prepare(world)
+        for number in range(3, INITIAL_LIMIT + 3):
+            await world.client.register("g", "tcc", tcc_branch(number))
+        world.events.clear()
+        await world.client.submit(tcc())
+        assert (await world.finished("g")).status is Status.SUCCEED
+        assert world.events.count("write is done") == 2
+        assert [*world.participants.count("g").values()] == [1] * (INITIAL_LIMIT + 2)
