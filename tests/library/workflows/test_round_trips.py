@@ -26,7 +26,7 @@ class Transport:
         return Reply(200, json.dumps(self._answer(request)))
 
 
-@pytest.mark.parametrize(("commands", "sizes"), [(16, [16]), (32, [16, 16]), (255, [128, 127])])
+@pytest.mark.parametrize(("commands", "sizes"), [(64, [64]), (128, [64, 64]), (255, [128, 127])])
 @virtually
 async def test_many_commands_go_in_two_concurrent_batches(commands: int, sizes: list[int]) -> None:
     transport = Transport(lambda request: {"answers": [{"is": "busy"} for _ in request["commands"]]})

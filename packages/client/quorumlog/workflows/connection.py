@@ -25,7 +25,7 @@ Answer: TypeAlias = Mapping[str, Any]
 BATCHES_MAX: Final = 2
 """Batches in flight. Commands that come meanwhile wait for the next one, which makes it larger."""
 COMMANDS_MAX: Final = 500
-SPLIT_FROM: Final = 16
+SPLIT_FROM: Final = 64
 """A batch with this many writes takes no more than its share of those that are outstanding. Otherwise all
 workflows would move in step, and this process and the coordinator would each be idle while the other works.
 For smaller batches, the further round of replication would cost more."""
