@@ -45,6 +45,11 @@ class Suspender:
         """How many workflows do more than wait."""
         return len(self._changed) + len(self._working)
 
+    @property
+    def excess(self) -> int:
+        """How many waiting workflows are about to be suspended because there are too many."""
+        return max(0, len(self._waiting) - WAITING_MAX)
+
     def note_progress(self, execution: Execution) -> None:
         if execution not in self._changed:
             now_s = self._loop.time()

@@ -44,8 +44,8 @@ GRACE_S: Final = 3.0
 RUNNING_MAX: Final = 1_000
 BACKLOG_MAX: Final = 256
 CLAIMS_MIN: Final = 16
-"""While so many commands wait for the coordinator, a heartbeat asks for only a few workflows. More would not
-run any sooner, and each takes about 25 KB."""
+"""While so many workflows wait for the coordinator or for their suspension, a heartbeat asks for only a few
+more. They would not run any sooner, and each takes about 25 KB."""
 SUSPEND_AFTER_S: Final = 10.0
 CANCEL_S_MAX: Final = 1.0
 """How long cancelled steps get to end, after the grace period of a shutdown."""
@@ -181,7 +181,8 @@ class Worker(ServiceClient):
 
     def _capacity(self) -> int:
         room = self._settings.running_max - self._suspender.working - len(self._claiming)
-        return int(max(0, min(room, max(BACKLOG_MAX - self.connection.backlog, CLAIMS_MIN))))
+        backlog = self.connection.backlog + self._suspender.excess
+        return int(max(0, min(room, max(BACKLOG_MAX - backlog, CLAIMS_MIN))))
 
     def _hear(self, news: Answer) -> list[asyncio.Task[bool]]:
         """Act on hints, and return the new claims of free workflows."""
