@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Final
 
 from coordinator.errors import Unreadable
@@ -35,6 +36,7 @@ BATCH: Final = 64
 """How many transactions are checked concurrently, before a short sleep lets other tasks run."""
 YIELD_S: Final = 0.005
 
+_revision: Final = attrgetter("revision")
 _INDEXES: Final = (
     *map(keys.status_prefix, Status),
     *map(keys.model_prefix, MODELS),
@@ -58,16 +60,18 @@ class IndexRepair:
         self._suspects.add(gid)
         self._wake.set()
 
-    def receive(self, states: Iterable[Change], entries: Iterable[Change]) -> None:
+    def receive(self, states: Sequence[Change], entries: Sequence[Change]) -> None:
         """Look for changes that did not come with their counterpart. `entries` are those of the indexes of
         pending work. The timer queue must have received all of them first."""
-        changed = {keys.gid_of_state(key): value for key, value, _ in states}
-        for gid, state in changed.items():
-            if (state is not None and encoding.seems_unfinished(state)) != (gid in self._timers):
-                self.suspect(gid)
-        for key, _, _ in entries:
-            if (gid := keys.gid_of(key)) not in changed:
-                self.suspect(gid)
+        with_state, with_entry = {*map(_revision, states)}, {*map(_revision, entries)}
+        for key, state, revision in states:
+            if state is None or revision not in with_entry:
+                gid = keys.gid_of_state(key)
+                if (state is not None and encoding.seems_unfinished(state)) != (gid in self._timers):
+                    self.suspect(gid)
+        for key, _, revision in entries:
+            if revision not in with_state:
+                self.suspect(keys.gid_of(key))
 
     async def run(self) -> None:
         """Check the suspects, until cancelled."""

@@ -13,7 +13,7 @@ proposed, and uses only commands that every release knows. So all members apply 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from google.protobuf.message import Message
@@ -63,7 +63,7 @@ class ReservedKeys:
     def guard(self, request: Message | None, call: Call) -> Narrowed | None:
         """Return what to propose instead of a client's request; None to propose it as it is. Raises
         ApiError."""
-        writes = [write for write in _writes(request) if self._reaches(write)] if self.prefix else ()
+        writes = self._reaching(request) if self.prefix else ()
         if not writes:
             return None
         if call.metadata(REPAIR_KEY) == "true":
@@ -91,6 +91,19 @@ class ReservedKeys:
     def _refusal(self, advice: str) -> ApiError:
         text = f"etcdserver: keys that begin with {self.prefix.decode()} are reserved. {advice}"
         return ApiError(Code.PERMISSION_DENIED, text)
+
+    def _reaching(self, request: Message | None) -> list[_Write]:
+        """Return the puts and deletes of a request, in all branches, that may change a reserved key."""
+        if isinstance(request, (PutRequest, DeleteRangeRequest)):
+            return [request] if self._reaches(request) else []
+        if not isinstance(request, TxnRequest):
+            return []
+        found = []
+        for branch in (request.success, request.failure):
+            for op in branch[:]:  # a list is iterated faster
+                if (kind := op.WhichOneof("request")) and kind != "request_range":
+                    found += self._reaching(getattr(op, kind))
+        return found
 
     def _reaches(self, write: _Write) -> bool:
         """Return whether a write may change a reserved key."""
@@ -136,16 +149,6 @@ class ReservedKeys:
                 del responses[at + 1 : end]
                 was_narrowed = True
         return was_narrowed
-
-
-def _writes(request: Message | None) -> Iterator[_Write]:
-    """Yield the puts and deletes of a request, in all branches."""
-    if isinstance(request, TxnRequest):
-        for op in (*request.success, *request.failure):
-            if kind := op.WhichOneof("request"):
-                yield from _writes(getattr(op, kind))
-    elif isinstance(request, PutRequest | DeleteRangeRequest):
-        yield request
 
 
 def _ops(deletes: Sequence[DeleteRangeRequest]) -> list[RequestOp]:
