@@ -86,8 +86,6 @@ class PolicyUnmet(CoordinatorError):
 class Unreadable(CoordinatorError):
     """A record that the request needs is damaged. An operator must repair or delete it."""
 
-    applied: Applied = "unknown"  # the record may be needed only for the response
-
     def __init__(self, key: str, problem: str, revision: int) -> None:
         super().__init__(
             f"the record {key} cannot be read: {problem}. An operator must repair it: see `quorumlog doctor`"

@@ -72,17 +72,17 @@ class V1:
     async def retry(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.retry(gid, request.caller, _reason(request))
-        return answer(await self._details(gid, request.scope))
+        return await self._changed(gid, request.scope)
 
     async def roll_back(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.roll_back(gid, request.caller, _reason(request))
-        return answer(await self._details(gid, request.scope))
+        return await self._changed(gid, request.scope)
 
     async def stop(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.stop(gid, request.caller, _reason(request))
-        return answer(await self._details(gid, request.scope))
+        return await self._changed(gid, request.scope)
 
     def _repairing(self, how: str) -> Handler:
         """Return the handler for one of the repairs. All need the step, such as 02/action, and a reason."""
@@ -101,7 +101,7 @@ class V1:
                 except ValueError as error:
                     raise BadRequest(f"url: {error}") from None
             await self._coordinator.repair(gid, CallKey(branch_id, op), how, request.caller, reason, url)
-            return answer(await self._details(gid, request.scope))
+            return await self._changed(gid, request.scope)
 
         return repair
 
@@ -135,6 +135,14 @@ class V1:
 
     def _context(self, scope: Scope) -> views.Context:
         return ServiceView(self._coordinator) if scope.service else self._coordinator
+
+    async def _changed(self, gid: str, scope: Scope) -> Response:
+        """Show a transaction after an operator's action on it."""
+        try:
+            return answer(await self._details(gid, scope))
+        except Unreadable as error:  # such as an entry of the timeline, which the action did not need
+            error.applied = "yes"
+            raise
 
     async def _details(self, gid: str, scope: Scope, *, with_payloads: bool = False) -> views.Json:
         transaction = await self._coordinator.get(gid)

@@ -43,16 +43,26 @@ async def find_unreadable(client: Client) -> dict[str, str]:
 
 async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> None:
     first, read_keys, read_bytes = start.encode(), 0, 0
+    last_request = ""
     while read_keys < RANGE_KEYS_MAX and read_bytes < RANGE_BYTES_MAX and len(found) <= NAMED_MAX:
         page = await client.range(first, end, limit=PAGE_KEYS, serializable=True)
         for record in page:
             key = record.key.decode(errors="backslashreplace")
-            if (problem := schema.problem(key, record.value)) and not await _is_newer(client, key):
+            last_request = key if key.endswith("/request") else last_request
+            problem = schema.problem(key, record.value) or _missing_request(key, record.value, last_request)
+            if problem and not await _is_newer(client, key):
                 found[key] = problem
             read_bytes += len(record.value)
         if not page.more:
             return
         first, read_keys = page.kvs[-1].key + b"\0", read_keys + len(page)
+
+
+def _missing_request(key: str, value: bytes, last_request: str) -> str:
+    """Return the problem of a state that is no tombstone, and came without its request; "" for all else."""
+    gid = keys.gid_in(key)
+    is_alone = key == keys.state_key(gid) and last_request != keys.request_key(gid)
+    return schema.INCOMPLETE if is_alone and b'"calls":' in value else ""
 
 
 async def _is_newer(client: Client, key: str) -> bool:
@@ -105,7 +115,7 @@ def _consequence(key: str) -> tuple[str, str]:
         return "It stops nothing", f"Unless a member of a newer version wrote it, delete it: {delete}"
     if not _is_essential(key):
         return "It stops nothing", f"Wait until the coordinator replaces it, or delete it: {delete}"
-    restore = "Put back its previous value with `quorumlog put --repair`."
+    restore = "Put back what was changed or deleted, with `quorumlog put --repair`."
     if gid := keys.gid_in(key):
         whole = f"quorumlog del --repair --prefix {shlex.quote(keys.group(gid))}"
         both = whole if key.startswith(keys.GROUP) else f"{whole}; {delete}"

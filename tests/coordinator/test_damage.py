@@ -127,10 +127,10 @@ async def restored(before_start: Write | None = None, nodes: int = 1):
         await world.__aexit__()
 
 
-async def ask(world: World, path: str, **path_params: str) -> object:
+async def ask(world: World, path: str, method: str = "GET", **path_params: str) -> object:
     routes = api_routes(world.living.coordinator, Settings(check_url=lambda url: None))
-    (route,) = (route for route in routes if (route.method, route.path) == ("GET", path))
-    request = Request("GET", path)
+    (route,) = (route for route in routes if (route.method, route.path) == (method, path))
+    request = Request(method, path)
     request.path_params = path_params
     body = (await route.handler(request)).body
     return json.loads(body) if isinstance(body, bytes) else [json.loads(line) async for line in body if line]
@@ -251,6 +251,15 @@ async def test_a_transaction_waits_quietly_for_its_repair_and_then_goes_on(caplo
         world.disk.write(Write(puts={key: populated_value(key)}))
         assert (await world.finished("slow", 10)).status is Status.SUCCEED
         assert (await ask(world, "/v1/status"))["unreadable"] == []
+
+
+@pytest.mark.parametrize(("part", "applied"), [("request", "no"), ("attempt/00000009", "yes")])
+@virtually
+async def test_the_error_says_whether_an_action_was_carried_out(part, applied):
+    async with restored(Write(puts={keys.group("slow") + part: b"?"})) as world:
+        with pytest.raises(Unreadable) as caught:
+            await ask(world, "/v1/transactions/{gid}/stop", "POST", gid="slow")
+        assert caught.value.applied == applied
 
 
 def populated_value(key: str) -> bytes:

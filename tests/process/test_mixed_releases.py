@@ -91,6 +91,25 @@ async def test_an_upgrade_may_be_undone_until_something_new_is_used(
         await verify_equal_members(cluster, await cluster.put(2, b"after"))
 
 
+async def test_all_releases_apply_a_delete_that_spares_the_records(
+    tmp_path: Path, first_release: list[str]
+) -> None:
+    record, everything = b"quorumlog/tx/record", {"key": b"\0", "range_end": b"\0"}
+    with MixedCluster(tmp_path, first_release) as cluster:
+        cluster.start()
+        await cluster.wait_healthy()
+        await cluster.restart(0, "today")
+        await cluster.wait_healthy()
+        for key in (b"a", record, b"z"):
+            await cluster.put(1, key)  # the first release reserves nothing
+        async with Rpc(cluster.members[0].endpoint, timeout_s=20) as rpc:
+            await rpc.start("KV/DeleteRange", rpc_pb2.DeleteRangeRequest(**everything), raw)
+        async with Rpc(cluster.members[2].endpoint, timeout_s=20) as rpc:
+            left = await rpc.range(rpc_pb2.RangeRequest(**everything))
+        assert [kv.key for kv in left.kvs] == [record]
+        await verify_equal_members(cluster, left.header.revision)
+
+
 async def test_a_member_never_skips_an_unknown_command(tmp_path: Path, first_release: list[str]) -> None:
     with MixedCluster(tmp_path, first_release) as cluster:
         cluster.start()

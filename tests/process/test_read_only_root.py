@@ -22,7 +22,7 @@ set -e
 mounts=$(findmnt --list --noheadings --options rw --output TARGET)
 mount --bind "$0" "$0"
 for mount in $mounts; do mount -o remount,bind,ro "$mount" || true; done
-for place in / /tmp /var/tmp /dev/shm "$HOME"; do test ! -w "$place"; done
+for place in / "$0/.." /dev/shm "$HOME"; do test ! -w "$place"; done
 cd /
 exec "$@"
 """

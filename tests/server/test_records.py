@@ -14,6 +14,9 @@ from quorumlog_cli.doctor import records
 from tests.ports import free_port
 from tests.server.members import config_for, running, served
 
+STATE = {"v": 1, "model": "saga", "status": "submitted", "calls": {}} | dict.fromkeys(
+    ("began", "created", "updated", "due", "attempts"), 1
+)
 STRAY = {
     keys.FORMAT: schema.NOT_JSON,
     keys.REGISTRY: schema.NOT_JSON,
@@ -34,7 +37,9 @@ async def test_a_member_without_a_coordinator_reserves_its_keys_and_doctor_reads
         newer = {keys.state_key("newer"): '{"v":99}', keys.request_key("newer"): "?"}
         for key, value in {**dict.fromkeys(STRAY, "30 3 * * *"), **newer, b"quorumlog/tx/\xff": ""}.items():
             await client.put(key, value, repair=True)
-        assert await records.find_unreadable(client) == STRAY | {r"quorumlog/tx/\xff": schema.UNKNOWN_KEY}
+        await client.put(keys.state_key("half"), json.dumps(STATE), repair=True)
+        others = {r"quorumlog/tx/\xff": schema.UNKNOWN_KEY, keys.state_key("half"): schema.INCOMPLETE}
+        assert await records.find_unreadable(client) == STRAY | others
 
 
 @pytest.mark.slow
@@ -54,10 +59,10 @@ async def test_a_member_starts_with_damaged_records_and_doctor_names_them(tmp_pa
         await served(client)
         for key in STRAY:
             await client.put(key, "30 3 * * *", repair=True)
-        # Only a node that reads this transaction finds that it has no request.
-        state = {"v": 1, "model": "saga", "status": "submitted", "calls": {}}
-        state |= dict.fromkeys(("began", "created", "updated", "due", "attempts"), 1)
-        await client.put(keys.state_key("half"), json.dumps(state), repair=True)
+        # Only a node that reads this transaction finds that its step has no URLs.
+        request = {"branches": [{"id": "01", "urls": {}, "payload": ""}]}
+        await client.put(keys.request_key("half"), json.dumps(request), repair=True)
+        await client.put(keys.state_key("half"), json.dumps(STATE), repair=True)
         await client.put(f"{keys.STATUS}submitted/{keys.age(1)}/half", "1", repair=True)
     async with running(config), Client(config.listen_client_urls) as client:
         await served(client)
