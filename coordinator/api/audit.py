@@ -58,7 +58,7 @@ class AuditLog:
         with suppress(BadRequest):  # most have no body
             subjects["gid"] = bodies.read_body(request).text("gid")
         details = "".join(
-            f" {name}={redact(text[:TEXT_CHARACTERS_MAX])!r}" for name, text in subjects.items() if text
+            f" {name}={text[:TEXT_CHARACTERS_MAX]!r}" for name, text in subjects.items() if text
         )
         logger.warning("operator's request %s: %d%s", _describe(request), status, details)
 
