@@ -89,11 +89,8 @@ def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -
     met."""
     if ack is None:
         return
-    said = f"{ack.acked} of {ack.needed} replicas, the ack policy is {ack.state}"
     if ack.met != "yes":
-        if ack.acked >= ack.needed:
-            said = f"members with the required labels are missing; {said}"
-        complain(f"quorumlog {args.command}", f"done, but the ack policy was not met: {said}")
+        complain(f"quorumlog {args.command}", describe_unmet(ack))
     elif args.ack_replicas is None and not (args.ack_stage or args.ack_timeout):
         return
     elif ack.state == "off" and not ack.needed:
@@ -103,4 +100,16 @@ def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -
             "--ack-replicas above 0 is given",
         )
     else:
-        output.line(f"acknowledged: {said}")
+        output.line(f"acknowledged: {_describe(ack)}")
+
+
+def describe_unmet(ack: AckReport) -> str:
+    """Say that a request is carried out, but that the ack policy is not known to be met."""
+    if ack.met == "unknown":
+        return "done, but it is unknown whether the ack policy was met"
+    labels = "members with the required labels are missing; " if ack.acked >= ack.needed else ""
+    return f"done, but the ack policy was not met: {labels}{_describe(ack)}"
+
+
+def _describe(ack: AckReport) -> str:
+    return f"{ack.acked} of {ack.needed} replicas, the ack policy is {ack.state}"

@@ -15,6 +15,7 @@ import pytest
 
 from coordinator.api import Settings
 from coordinator.repairs import REPAIRS
+from coordinator.scope import UNBOUND
 from coordinator.transaction import Branch, Status, Transaction
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx import top
@@ -27,6 +28,7 @@ from quorumlog_cli.commands.tx.options import (
 )
 from quorumlog_cli.commands.tx.story import stop_warning
 from tests.cli.helpers import Outcome, assert_one_line, ok
+from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
 from tests.coordinator.api.fake import FakeCoordinator as InMemoryCoordinator
 from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.page.fake import (
@@ -708,7 +710,7 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
     """The tests above use a fake. This one compares its answers with the real API."""
     coordinator = InMemoryCoordinator()
     branch = Branch("01", {"compensate": "http://a.example/undo", "action": "http://a.example/do"})
-    await coordinator.submit(Transaction("a/b", "saga", Status.SUBMITTED, 0, 0, branches=[branch]))
+    await coordinator.submit(Transaction("a/b", "saga", Status.SUBMITTED, 0, 0, branches=[branch]), UNBOUND)
     settings = Settings(check_url=lambda url: None)
     async with ApiServer(coordinator, settings) as server:
         for arguments, part in (
@@ -726,6 +728,24 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
             assert part in ok(await asyncio.to_thread(run, *arguments, at=str(server.make_url("/"))))
         outcome = await asyncio.to_thread(run, "show", "nobody", at=str(server.make_url("/")))
         assert_one_line(outcome, 1, "there is no transaction nobody")
+
+
+@pytest.mark.parametrize(
+    ("ack", "status", "said"),
+    [
+        (MET, 0, ""),
+        (DEGRADED, 0, "done, but the ack policy was not met: 1 of 2 replicas, the ack policy is degraded"),
+        (UNMET, 7, "done, but the ack policy was not met: 1 of 2 replicas, the ack policy is sync"),
+        (UNKNOWN, 7, "done, but it is unknown whether the ack policy was met"),
+    ],
+)
+async def test_an_action_reports_the_ack_policy_as_a_put_does(run: Run, ack, status: int, said: str) -> None:
+    coordinator = InMemoryCoordinator()
+    coordinator.ack_barrier = lambda: asyncio.sleep(0, ack)
+    await coordinator.submit(Transaction("g", "saga", Status.SUBMITTED, 0, 0), UNBOUND)
+    async with ApiServer(coordinator, Settings(check_url=lambda url: None)) as server:
+        outcome = await asyncio.to_thread(run, "stop", "g", "--yes", at=str(server.make_url("/")))
+    assert (outcome.status, outcome.stderr) == (status, said and f"quorumlog tx stop: {said}\n")
 
 
 # --- lint ---------------------------------------------------------------------------------------------------

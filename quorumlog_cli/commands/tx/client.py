@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from kvstore.text.words import split_list
+from quorumlog_cli.commands.ack_options import describe_unmet
 from quorumlog_cli.commands.exits import Exit, UsageError
 from quorumlog_cli.commands.tx.format import duration, short
 from quorumlog_cli.commands.tx.options import DEFAULT_PORT
@@ -88,6 +89,8 @@ class CoordinatorClient:
         self.now = datetime.now().astimezone()
         """The coordinator's time in its last response. Ages computed from it are right even if the local
         clock is wrong."""
+        self.ack_warning = ""
+        """What to tell the user if a request has succeeded although the ack policy was not met."""
 
     @property
     def address(self) -> str:
@@ -159,6 +162,7 @@ class CoordinatorClient:
                 continue
             self._addresses = [address, *(other for other in self._addresses if other != address)]
             if response.status == 200:
+                self.ack_warning = _unmet_policy(response) or self.ack_warning
                 return response
             with closing(response):
                 refusal = self._refusal(response, method)
@@ -206,6 +210,8 @@ class CoordinatorClient:
         if answer.get("applied") == "unknown":
             return _outcome_unknown(text)
         if answer.get("applied") == "yes":
+            if unmet := _unmet_policy(response):
+                return AskError(unmet, Exit.UNMET)
             return AskError(f"done, but: {text}", Exit.AFTERWARDS)
         if answer.get("retry"):
             return AskError(f"unavailable, nothing was changed: {text}", Exit.UNAVAILABLE)
@@ -266,6 +272,16 @@ def _client_tls(paths: Sequence[str]) -> ClientTls:
         return ClientTls(TlsFiles(*(path or None for path in paths)))
     except ValueError as error:
         raise UsageError(str(error)) from None
+
+
+def _unmet_policy(response: HTTPResponse) -> str:
+    """Describe the ack policy if a response says that it was not met; otherwise return ""."""
+    if response.headers.get("quorumlog-ack-met", "yes") == "yes":
+        return ""
+    from kvstore.client.acks import report_from  # imported late: it loads the store's client
+
+    ack = report_from({name.lower(): value for name, value in response.getheaders()})
+    return describe_unmet(ack) if ack else ""
 
 
 def _date(response: HTTPResponse) -> datetime:

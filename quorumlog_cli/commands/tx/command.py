@@ -557,6 +557,8 @@ def _run(args: argparse.Namespace, action: Action) -> Exit:
     try:
         status = action(client, output)
         output.flush()
+        if client.ack_warning:
+            complain(command, client.ack_warning)
         return status
     except AskError as error:
         output.flush_quietly()
