@@ -31,9 +31,32 @@ def test_a_url_may_have_spaces() -> None:
 
 
 def test_values_that_a_response_quotes() -> None:
-    secrets = secrets_of({"Authorization": "Bearer a&b=", "X-Shop": "acme"}, ["/?k=0123%2F456789&size=large"])
-    text = "a&amp;b= and 0123/456789 are wrong, and acme has no large one"
+    secrets = secrets_of(
+        {"Authorization": "Bearer a&b=", "X-Shop": "acme"}, ["/?k=0123%2F456789abcdef&n=large"]
+    )
+    text = "a&amp;b= and 0123/456789abcdef are wrong, and acme has no large one"
     assert redact(text, secrets) == "*** and *** are wrong, and acme has no large one"
+
+
+@pytest.mark.parametrize(
+    "name", ["X-Auth", "Authorization", "apiKey", "X-Api-Key", "access_key_id", "sig", "db_pass", "sessionId"]
+)
+def test_a_short_value_is_masked_if_its_name_suggests_a_credential(name: str) -> None:
+    assert secrets_of({name: "1234"}, []) == secrets_of({}, [f"/?{name}=1234"]) == ["1234"]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *((name, "1000") for name in ("credit", "author", "assignee", "design", "passengers", "keyword")),
+        ("date", "2026-12-24"),
+        ("X-Tenant", "acme-europe"),
+        ("Content-Type", "application/json"),
+        *((name, "0123456789abcdef") for name in ("order_id", "orderId", "X-Request-ID", "Idempotency-Key")),
+    ],
+)
+def test_a_refusal_keeps_values_that_are_no_credentials(name: str, value: str) -> None:
+    assert secrets_of({name: value}, [f"/?{name}={value}"]) == []
 
 
 def test_transactions_and_errors_show_no_credentials() -> None:

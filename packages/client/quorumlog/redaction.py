@@ -15,11 +15,18 @@ from urllib.parse import quote, unquote, unquote_plus
 
 MASK: Final = "***"
 
-_CHARACTERS_MIN: Final = 10
-"""Outside its URL, a shorter value is not redacted: `?size=large` must not mask a word in a refusal."""
-_SECRET_NAME: Final = re.compile(r"auth|cookie|cred|key|pass|pwd|secret|session|sig|token", re.I)
-_NAMED_CHARACTERS_MIN: Final = 4
-"""The same limit for a value with such a name. Shorter ones would match everywhere."""
+_SECRET_NAME: Final = re.compile(
+    r"auth(?!or(?!i[sz]))|cookie|credential|jwt|passw|passphrase|pwd|secret|session|signature|token"
+    r"|(?<!idempotency.)key(?!word)|(\b|_)(creds?|pass|sig)(\b|_)",
+    re.I,
+)
+"""Names of credentials. It does not match `author`, `credit` or `passenger`."""
+_SECRET_CHARACTERS_MIN: Final = 4
+"""Shorter values would match everywhere."""
+_PUBLIC_NAME: Final = re.compile(r"(\b|_)(?i:id)$|[a-z]I[dD]$|(?i:^(accept|content-|idempotency|trace))")
+"""Names of ids and of standard headers. A refusal may quote their values, and its caller may parse them."""
+_OTHER_CHARACTERS_MIN: Final = 16
+"""A value with any other name counts as a credential if it is as long as a token, unlike a date or a SKU."""
 
 _USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
 _WORD: Final = re.compile(r'[^\s"<>`]+')
@@ -46,10 +53,16 @@ def secrets_of(headers: Mapping[str, str], urls: Iterable[str]) -> list[str]:
     forms = {
         form
         for name, value in (*_header_values(headers), *_query_values(urls))
-        if len(value) >= (_NAMED_CHARACTERS_MIN if _SECRET_NAME.search(name) else _CHARACTERS_MIN)
+        if _is_credential(name, value)
         for form in (value, json.dumps(value)[1:-1], html.escape(value), quote(value, "", errors="replace"))
     }
     return sorted(forms, key=lambda form: (-len(form), form))
+
+
+def _is_credential(name: str, value: str) -> bool:
+    if _SECRET_NAME.search(name):
+        return len(value) >= _SECRET_CHARACTERS_MIN
+    return len(value) >= _OTHER_CHARACTERS_MIN and not _PUBLIC_NAME.search(name)
 
 
 def _redact_word(found: re.Match[str]) -> str:
