@@ -11,13 +11,15 @@ decision, and the transaction then needs attention (`coordinator.execution.outco
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+import logging
 from typing import Final
 
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import KV, Write, prefix_end, together
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status
+
+logger = logging.getLogger(__name__)
 
 BATCH: Final = 64
 """How many transactions are written concurrently."""
@@ -34,9 +36,11 @@ async def record_possible_calls(kv: KV, format_revision: int) -> None:
 
 
 async def _record(kv: KV, gid: str, condition: Write) -> None:
-    stored = None
-    with suppress(encoding.UnknownVersion, Unreadable):
+    try:
         stored = await records.read(kv, gid)
+    except (encoding.UnknownVersion, Unreadable):
+        logger.warning("transaction %s cannot be read: if it is rolled back, check its later steps", gid)
+        return
     if stored is None or stored.transaction.model != "saga":
         return
     transaction = stored.transaction

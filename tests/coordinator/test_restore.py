@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.storage import keys
+from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Result, Status
 from quorumlog.answers import CONFLICT
@@ -32,6 +34,30 @@ async def test_a_rollback_compensates_the_steps_that_may_have_followed_the_backu
         assert (await world.finished("g")).status is Status.FAILED
         undone = [int(branch) for _, branch, op in world.participants.calls if op == "compensate"]
         assert undone == [*range(steps, 0, -1)]
+
+
+@pytest.mark.parametrize("is_repaired_in_time", [True, False])
+@virtually
+async def test_a_damaged_saga_is_compensated_in_full_or_named(is_repaired_in_time: bool, caplog) -> None:
+    async with World() as world:
+        world.participants.answers["02/action"] = [Result.ONGOING]
+        await world.client.submit(saga(steps=4))
+        await asyncio.sleep(1)
+        await world.nodes[0].stop()
+        key = keys.request_key("g")
+        repair = Write(puts={key: (await world.nodes[0].get(key)).value})
+        world.disk.write(Write(puts={key: b"damaged"}))
+        world.cluster = "copy"
+        world.nodes[0] = world.leader = await Node(world, "n1").start()
+        if is_repaired_in_time:
+            world.disk.write(repair)
+        await world.client.resume("ada")
+        world.disk.write(repair)
+        await world.client.roll_back("g", "ada")
+        await world.finished("g")
+        is_compensated = ("g", "04", "compensate") in world.participants.calls
+        assert is_compensated or "transaction g cannot be read" in caplog.text
+        assert is_compensated or not is_repaired_in_time
 
 
 async def cancel_what_was_confirmed(world: World) -> None:
