@@ -189,6 +189,8 @@ async def test_the_relay_and_xa_use_their_arguments() -> None:
     ):
         await until(lambda: outbox.status(connect).stuck and outbox.status(connect).waiting == 1)
     assert "nobody subscribes" in outbox.status(connect).stuck[0].reason
+    with pytest.raises(ValueError, match="cannot read missing"):
+        outbox.Relay(connect, cacert="missing")
     query = {"gid": "a", "trans_type": "xa", "branch_id": "01", "op": "action", "phase2_url": "http://a/"}
     with pytest.raises(ValueError, match="cannot read missing"):
         async with xa_branch(connect, query, url, cacert="missing"):

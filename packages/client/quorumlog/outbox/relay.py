@@ -15,7 +15,7 @@ from ..io import DaemonThread, LoopIo
 from ..loops import start_loop
 from ..redaction import redact
 from ..signing import Secrets
-from ..tls import File, TlsFiles
+from ..tls import ClientTls, File, TlsFiles
 from .credentials import Credentials, Headers
 from .delivery import Brokers, Delivery
 from .poller import Poller
@@ -80,14 +80,16 @@ class Relay:
 
         Raises:
             TypeError: `connect` is not a database, or is a single open connection.
-            ValueError: `timeout_s` or `poll_s` is not positive, `keep_s` is negative, or `headers` or a
-                secret is malformed.
+            ValueError: `timeout_s` or `poll_s` is not positive, `keep_s` is negative, or `headers`, a
+                secret or a certificate file is invalid.
         """
         check_source(connect)
         if timeout_s <= 0 or poll_s <= 0 or keep_s < 0:
             raise ValueError("timeout_s and poll_s must be more than 0, and keep_s at least 0")
         self._connect = connect
         self._brokers = Brokers(coordinator, kafka, rabbitmq, TlsFiles(cacert, cert, key), token)
+        if cacert or cert or key:
+            ClientTls(self._brokers.coordinator_tls)  # fail now, and not at the first message to a topic
         self._credentials = Credentials(headers, signing_secret)
         self._timeout_s = timeout_s
         self._poll_s = poll_s
