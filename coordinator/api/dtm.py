@@ -18,7 +18,7 @@ from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest
+from coordinator.errors import BadRequest, Unavailable
 from coordinator.scope import Scope
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
@@ -90,7 +90,10 @@ class Transactions:
         await self._complete(transaction)
         await self._coordinator.submit(transaction, scope)
         if transaction.options.wait_result:
-            await self._wait(transaction, self._loop.time() - began_s)
+            try:
+                await self._wait(transaction, self._loop.time() - began_s)
+            except Unavailable as error:
+                raise Unavailable(str(error), "yes") from error
         return probable_mistakes(body, transaction)
 
     async def _abort(self, body: Fields, scope: Scope) -> Sequence[str]:

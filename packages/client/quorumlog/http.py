@@ -38,6 +38,8 @@ class Reply(NamedTuple):
     """Whether no connection to the server could be established."""
     is_tls_failure: bool = False
     """Whether that is because TLS is misconfigured, so that a retry would fail as well."""
+    was_resent: bool = False
+    """Whether this answers a second copy of the request, because a pooled connection broke."""
 
 
 class _Connection:
@@ -141,7 +143,7 @@ class HttpClient:
                     await connection.stream.close()
                     raise
                 await self._keep(server, connection)
-                return reply
+                return reply._replace(was_resent=True) if is_retry else reply
         except TimeoutError:
             return Reply(0, NO_ANSWER_IN_TIME, was_sent, is_unreachable=not was_sent)
         except (OSError, h11.RemoteProtocolError) as error:

@@ -73,6 +73,14 @@ def _is_definite(reply: Reply) -> bool:
     return 0 < reply.status < 500 and reply.status not in _RETRY_STATUSES
 
 
+def _may_have_had_effect(reply: Reply, path: str) -> bool:
+    """Return whether a request that got no definite reply may have been carried out."""
+    if reply.status == 503 and path.startswith(_API) and not reply.was_resent:  # others may be batches
+        content = content_of(reply)
+        return not (isinstance(content, dict) and content.get("applied") == "no")
+    return reply.was_sent and reply.status not in (404, 429)
+
+
 logger = logging.getLogger("quorumlog.client")
 
 
@@ -171,7 +179,7 @@ class Nodes:
                     return reply
                 if not reply.status:  # a node that hangs could use up the timeout of every later request
                     self._urls = (*(other for other in self._urls if other != url), url)
-                was_sent |= reply.was_sent and reply.status not in (404, 429)  # these were refused
+                was_sent |= _may_have_had_effect(reply, path)
                 is_unreachable &= reply.is_unreachable
                 is_unknown_path &= reply.status == 404
                 if reply.status or not is_answered:  # a server's message is more useful than a network error

@@ -13,8 +13,11 @@ from aiohttp.test_utils import TestClient
 from coordinator.api.acks import behind_barrier
 from coordinator.api.app import api_routes
 from coordinator.api.messages import Request, Response
+from coordinator.storage.kv import KVUnavailable
 from coordinator.transaction import Result
-from quorumlog import Ack, Coordinator, Message, PolicyUnmet, RolledBack, Saga, Unavailable
+from quorumlog import Ack, Coordinator, Message, OutcomeUnknown, PolicyUnmet, RolledBack, Saga, Unavailable
+from quorumlog.io import LoopIo
+from quorumlog.nodes import Nodes
 from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
 from tests.coordinator.api.conftest import SETTINGS
 from tests.coordinator.api.serving import ApiServer
@@ -146,6 +149,30 @@ async def test_the_library_asks_again_after_a_change_of_leader(coordinator) -> N
     coordinator.ack_barrier = barrier
     async with ApiServer(coordinator, SETTINGS) as api, Coordinator(str(api.make_url(""))) as client:
         assert (await client.submit(a_saga())).is_degraded
+
+
+@pytest.mark.parametrize(
+    ("failing", "may_be_applied", "expected"),
+    [("write", False, Unavailable), ("write", True, OutcomeUnknown), ("get", False, OutcomeUnknown)],
+)
+async def test_the_library_knows_whether_a_failed_request_was_stored(
+    coordinator, monkeypatch, failing: str, may_be_applied: bool, expected
+) -> None:
+    """A write is refused with `before_apply` and `fail`. The read comes after the saga has been stored."""
+
+    async def fail(*_) -> None:
+        raise KVUnavailable("too few members acknowledge", may_be_applied=may_be_applied)
+
+    monkeypatch.setattr(coordinator.kv, failing, fail)
+    io, replies = LoopIo(), []
+    async with ApiServer(coordinator, SETTINGS) as api:
+        nodes = Nodes(io, [str(api.make_url("")).rstrip("/")], "", 600)
+        monkeypatch.setattr(io, "sleep", lambda _: asyncio.sleep(0, replies.append(None)))
+        now = io.now
+        monkeypatch.setattr(io, "now", lambda: now() + 600 * len(replies))  # time out after one attempt
+        with pytest.raises(expected, match="too few members"):
+            await nodes.post("submit", SAGA | {"wait_result": True})
+        await nodes.close()
 
 
 async def test_a_rollback_is_never_reported_as_stored_work(world: World, client) -> None:
