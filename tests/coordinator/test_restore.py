@@ -60,6 +60,22 @@ async def test_a_damaged_saga_is_compensated_in_full_or_named(is_repaired_in_tim
         assert is_compensated or not is_repaired_in_time
 
 
+@pytest.mark.parametrize(
+    "damage", [Write(puts={keys.FORMAT: b"x"}), Write(deletes=[keys.FORMAT])], ids=["put", "del"]
+)
+@virtually
+async def test_a_copy_starts_paused_although_the_id_of_the_cluster_was_damaged(damage: Write) -> None:
+    async with World() as world:
+        world.participants.answers["action"] = [Result.ONGOING]
+        await world.client.submit(saga())
+        world.disk.write(damage)
+        await asyncio.sleep(2)
+        await world.nodes[0].stop()
+        world.cluster = "copy"
+        world.nodes[0] = world.leader = await Node(world, "n1").start()
+        assert world.client.state().is_paused
+
+
 async def cancel_what_was_confirmed(world: World) -> None:
     """Abort a transaction with three branches, of which the first two answer that they were confirmed."""
     answer = world.participants.answer
