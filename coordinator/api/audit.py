@@ -41,7 +41,7 @@ class AuditLog:
         kind = _token(request), status_of(error)
         self._refusals[kind] += 1
         if self._refusals[kind] <= REFUSALS_MAX:
-            logger.warning("refused %s: %d %s", _describe(request), kind[1], _text(str(error)))
+            logger.warning("refused %s with %s: %d %s", _describe(request), *kind, _text(str(error)))
 
     def _end_interval(self) -> None:
         for (token, status), count in self._refusals.items():
@@ -60,12 +60,13 @@ class AuditLog:
         details = "".join(
             f" {name}={text[:TEXT_CHARACTERS_MAX]!r}" for name, text in subjects.items() if text
         )
-        logger.warning("operator's request %s: %d%s", _describe(request), status, details)
+        token = f" with {_token(request)}" if request.has_token else ""  # the node may need none
+        logger.warning("operator's request %s%s: %d%s", _describe(request), token, status, details)
 
 
 def _describe(request: Request) -> str:
     sender = request.remote or "this machine"
-    return f"{request.method} {_text(request.path)} from {sender} with {_token(request)}"
+    return f"{request.method} {_text(request.path)} from {sender}"
 
 
 def _token(request: Request) -> str:

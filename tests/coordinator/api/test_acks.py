@@ -98,13 +98,14 @@ async def test_every_route_that_changes_something_reports_the_policy(world: Worl
     assert silent == WITHOUT_REPORT
 
 
-async def test_an_operator_learns_that_the_action_was_applied(world: World, api: TestClient) -> None:
+async def test_an_operator_learns_that_the_action_was_applied(world: World, api: TestClient, caplog) -> None:
     world.participants.answers["action"] = [Result.ONGOING]
     await api.post(SUBMIT, json=SAGA)
     world.ack = UNMET
     response = await api.post("/v1/transactions/g/stop")
     assert (response.status, (await response.json())["applied"]) == (503, "yes")
     assert (await world.client.get("g")).is_stopped
+    assert "POST /v1/transactions/g/stop from 127.0.0.1: 503" in caplog.text  # no token is needed here
 
 
 async def test_a_refused_request_is_not_called_stored(world: World, api: TestClient) -> None:
