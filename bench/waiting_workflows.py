@@ -8,7 +8,7 @@ One node and one worker run. Each workflow executes a step, and then waits for a
 days. Whenever as many wait as one of --counts says, this measures:
 
 worker      its resident memory, and the most that it has had since it started
-node        its resident memory
+node        its resident memory, and that without the files that LevelDB has mapped, which can be evicted
 saga        the node's CPU time for a saga of two steps, with 32 in flight
 takeover    the time from `kill -9` of the worker until a new one has finished a workflow that was waiting
 restart     the time from `kill -9` of the node until its coordinator answers again, and its memory then
@@ -57,6 +57,7 @@ COLUMNS: Final = {
     "worker_mib": "worker MiB",
     "worker_peak_mib": "at most",
     "node_mib": "node MiB",
+    "node_private_mib": "without files",
     "saga_cpu_us": "saga cpu µs",
     "takeover_s": "takeover s",
     "restart_s": "restart s",
@@ -117,6 +118,7 @@ class Bench:
                         "worker_mib": _mib(worker),
                         "worker_peak_mib": _mib(worker, "VmHWM"),
                         "node_mib": _mib(self._cluster.members[0].pid),
+                        "node_private_mib": _mib(self._cluster.members[0].pid, "RssAnon"),
                         "saga_cpu_us": await self._saga_cpu_us(),
                     }
                 point["takeover_s"] = await self._take_over(client)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from coordinator.errors import CoordinatorError, NotFound, TooMany
 from coordinator.execution.calls import Tools
@@ -122,6 +124,7 @@ class WorkflowStore:
         self._why_full = why_full
         self._quotas = quotas
         self._slots = slots
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def create(
         self, transaction: Transaction, service: str, run: Run, also: Write = NOTHING
@@ -165,7 +168,15 @@ class WorkflowStore:
 
         A write proves that the state was current. An error, or a decision that changes nothing, counts only
         after this node has caught up. A decision that takes a slot may also raise NoSlot.
+
+        This node's requests for one workflow take turns, since all but one of concurrent writes would fail.
         """
+        async with self._turns.setdefault(gid, asyncio.Lock()):
+            return await self._apply(service, gid, decide)
+
+    async def _apply(
+        self, service: str, gid: str, decide: Callable[[Workflow], Awaitable[Decision]]
+    ) -> Applied:
         is_current = False
         with TRANSLATING_ERRORS:
             while True:

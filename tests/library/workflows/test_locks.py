@@ -242,3 +242,20 @@ async def test_a_ticket_without_a_workflow_is_removed(world, diary) -> None:
         await world.node.write(Write(puts={workflows.ticket_key("shop", "x", "gone"): b""}))
         await line_up(flow, a="x")
         await until(lambda: diary.lines)
+
+
+@virtually
+async def test_a_lock_is_held_until_the_loser_of_a_race_has_ended(world, diary) -> None:
+    async def slow(gid: str) -> None:
+        await asyncio.sleep(3)
+        diary.write(f"{gid} ends")
+
+    async def order(run: Run) -> None:
+        await run.lock("apples")
+        await run.step(diary.write, f"{run.id} begins")
+        async for _ in run.as_finished(lambda run: run.step(slow, run.id), lambda run: run.sleep(1)):
+            break
+
+    async with running(world, order) as flow:
+        await asyncio.gather(flow.run("1"), flow.run("2"))
+    assert diary.lines == ["1 begins", "1 ends", "2 begins", "2 ends"]

@@ -411,3 +411,18 @@ async def test_progress_survives_a_crash_although_another_branch_has_a_later_ent
     async with running(world, order) as flow:
         await flow.run("1")
         assert await flow.progress("1") == "packed"
+
+
+@virtually
+async def test_concurrent_messages_take_one_write_each(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.event("never")
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await asyncio.sleep(30)
+    before = world.cluster.events.count("write begins")
+    await asyncio.gather(
+        *(world.coordinator.workflows.send_message("shop", "1", "a", "1", str(n)) for n in range(30))
+    )
+    assert world.cluster.events.count("write begins") - before < 35

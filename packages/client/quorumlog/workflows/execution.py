@@ -50,7 +50,7 @@ UNWIND_S: Final = 5.0
 """How long a cancelled function has to end, before its steps are compensated all the same."""
 
 _OVERDUE: Final = (
-    "its rollback waits for the step {name}, which has timed out but is still running. A thread cannot be"
+    "it waits for the step {name}, which has timed out but is still running. A thread cannot be"
     " stopped: end what it waits for, or restart the worker"
 )
 
@@ -210,9 +210,9 @@ class Execution:
                 raise error if isinstance(error, Exception) else RuntimeError(f"it has raised {error!r}")
             reason = reason_or_none
         else:
-            self.journal.set_status(
-                "succeed", self.encode(task.result(), "the result of the workflow", returns)
-            )
+            result = self.encode(task.result(), "the result of the workflow", returns)
+            await self._end_steps_under_lock()
+            self.journal.set_status("succeed", result)
             await self._until(lambda: replay.rollback is not None)  # raises Gone once it has ended
             reason = ""
         await self._end_steps(task, reason)
@@ -229,6 +229,7 @@ class Execution:
         """Begin a new journal. Raises Gone once that is stored, and returns "" if a cancel came first."""
         replay = self.replay
         self._stop_steps(interrupt=False)  # the losers of a race
+        await self._end_steps_under_lock()
         await self._until(
             lambda: (
                 replay.rollback is not None
@@ -239,6 +240,13 @@ class Execution:
             self.journal.continue_as_new(request.arguments, replay.inbox)
             await self._until(lambda: replay.rollback is not None)
         return ""
+
+    async def _end_steps_under_lock(self) -> None:
+        """Keep a lock until no step runs: neither the loser of a race, nor one that has timed out."""
+        if self.lock is not None:
+            self._stop_steps(interrupt=False)
+            await self._until(lambda: not self.running or self.replay.rollback is not None)
+            await self._wait_for_overdue()
 
     def suspend(self) -> None:
         """Ask to give up a workflow that only waits. No step starts until the coordinator has answered."""
