@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from coordinator.coordinator import Coordinator, State
+from coordinator.coordinator import Coordinator
 from coordinator.participants import Participant
+from coordinator.runtime import State
 from coordinator.scope import Scope
 from coordinator.transaction import Transaction
 

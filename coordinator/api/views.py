@@ -14,10 +14,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import NamedTuple, Protocol, TypeAlias
 
-from coordinator.coordinator import State, why_irreversible
+from coordinator.coordinator import why_irreversible
 from coordinator.models.message import CHECK_BACK
 from coordinator.models.workflow import NEVER
 from coordinator.participants import Participant
+from coordinator.runtime import State
 from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction

@@ -14,8 +14,8 @@ from coordinator.transaction import Result
 from quorumlog_cli.monitoring.metrics import gauge
 
 if TYPE_CHECKING:
-    from coordinator.coordinator import Statistics
     from coordinator.participants import Participant
+    from coordinator.runtime import Statistics
 
 PARTICIPANTS_MAX: Final = 20
 """Only those that have failed for longest have a series of their own."""

@@ -180,7 +180,7 @@ async def test_at_a_limit_known_transactions_continue_and_new_ones_are_refused(m
         await world.client.prepare(message())
         await world.client.submit(saga("begun"))
         if is_full:
-            monkeypatch.setattr("coordinator.coordinator.UNFINISHED_MAX", 1)
+            monkeypatch.setattr("coordinator.runtime.UNFINISHED_MAX", 1)
         else:
             world.has_space = False
         with pytest.raises(TooMany, match="are unfinished" if is_full else "no space for new transactions"):

@@ -6,9 +6,9 @@ from __future__ import annotations
 import time
 
 from coordinator.acks import no_policy
-from coordinator.coordinator import State
 from coordinator.errors import Conflict, NotFound
 from coordinator.participants import Participant
+from coordinator.runtime import State
 from coordinator.scope import Scope
 from coordinator.storage.queries import Page, Query
 from coordinator.storage.topics import Topic

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from coordinator import coordinator, payloads, schedules
+from coordinator import coordinator, payloads, runtime, schedules
 from coordinator.api import bodies, dtm, dtm_admin, server, workers, workflows
 from coordinator.participants import client
 from coordinator.storage import records, topics
@@ -18,8 +18,8 @@ LIMITS = {
     "the body of a request": [bodies.REQUEST_BYTES_MAX],
     "the bodies of all requests in flight at one node": [server.BODIES_BYTES_MAX],
     "requests that wait for a result at one node": [dtm.WAITS_MAX],
-    "unfinished transactions and workflows that are not suspended": [coordinator.UNFINISHED_MAX],
-    "suspended workflows": [coordinator.SUSPENDED_MAX],
+    "unfinished transactions and workflows that are not suspended": [runtime.UNFINISHED_MAX],
+    "suspended workflows": [runtime.SUSPENDED_MAX],
     "the id of a transaction": [bodies.GID_CHARACTERS_MAX],
     "steps of one transaction": [bodies.STEPS_MAX],
     "branches of one TCC or XA transaction": [coordinator.BRANCHES_MAX, coordinator.PAYLOADS_CHARS_MAX],

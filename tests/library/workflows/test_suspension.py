@@ -304,7 +304,7 @@ async def test_it_keeps_its_slot(world) -> None:
 
 @virtually
 async def test_it_does_not_count_as_unfinished_against_the_limit(world, monkeypatch) -> None:
-    monkeypatch.setattr(coordinator, "UNFINISHED_MAX", 2)
+    monkeypatch.setattr("coordinator.runtime.UNFINISHED_MAX", 2)
     async with running(world, approval) as flow:
         for gid in "12":
             await flow.start(gid)
