@@ -1,4 +1,4 @@
-"""Runs the coordinator on one node: follows the store's changes, executes transactions, and reports its state.
+"""Runs the coordinator on one node: follows the store, executes transactions, and reports its state.
 
 `coordinator.coordinator` adds the requests.
 """

@@ -20,13 +20,15 @@ from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.queries import Query
 from coordinator.storage.workflows import Outcome, Run
 from coordinator.transaction import CallKey, CallStatus, Result, Status
-from coordinator.workflows import Worker
+from coordinator.workflows import Append, Worker
+from coordinator.workflows.machine import Restart
 from tests.bench.virtual_loop import run_virtually
 from tests.coordinator.test_schedules import TENTH
 from tests.coordinator.test_workflows import DONE, append, begin, claim, order, poll, renew
 from tests.coordinator.world import Node, World, saga, tcc, tcc_branch, virtually
 
 P = keys.PREFIX
+LOCK = {"kind": "lock", "id": "02", "name": '["a"]'}
 VALUES = [
     b"30 3 * * *",
     b"[1]",
@@ -75,9 +77,10 @@ async def populate(world: World) -> None:
     await client.prepare(tcc("tcc"))
     await client.register("tcc", "tcc", tcc_branch(1))
     await asyncio.sleep(10)
-    await append(
-        world, await begin(world, gid="flow", limits=Run("", 0, queue="order", at_once=2)), entries=[DONE]
-    )
+    first = await begin(world, gid="flow", limits=Run("", 0, queue="order", at_once=2))
+    await append(world, first, restart=Restart(0, 0, 0), text="[]")
+    second = await claim(world, "p1", "flow")
+    await flows.append("shop", "flow", Append("p1", second.run.starts, 0, 1, [DONE, LOCK]), progress="1")
     await flows.send("flow", "paid", "1")
     await flows.start(Worker("shop", "old", reads_journals=False), order("legacy"))
     await flows.send("legacy", "paid", "1")
@@ -99,6 +102,11 @@ def populated() -> tuple[dict, float]:
             return dict(world.disk.items), asyncio.get_running_loop().time()
 
     return run_virtually(run())
+
+
+@pytest.fixture(autouse=True)
+def _populate_before_the_loop_runs() -> None:
+    populated()
 
 
 def one_of_each_kind() -> list[str]:
@@ -387,6 +395,7 @@ async def test_deleting_its_state_deletes_an_unfinished_transaction(while_runnin
     async with restored(None if while_running else write) as world:
         world.disk.write(write)
         await asyncio.sleep(3)
+        await renew(world, "p2")  # the heartbeat of any worker releases the locks of deleted workflows
         left = [key for key in world.disk.items if {"tcc", "flow"} & {*key.split("/")}]
         assert [key for key in left if not key.startswith(keys.TAG)] == []
 

@@ -22,7 +22,7 @@ both = pytest.mark.parametrize("page", [ENGLISH, CHINESE], ids=["English", "Chin
 
 @both
 def test_the_example_is_a_saga_that_can_be_undone_until_it_is_decided(page: str) -> None:
-    [program] = re.findall(r"^```python\n(.*?)^```", page, re.M | re.S)
+    [program] = (each for each in re.findall(r"^```python\n(.*?)^```", page, re.M | re.S) if "Saga(" in each)
     names = 'STOCK, WALLET, POINTS = "http://a.example", "http://b.example", "http://c.example"'
     whole = f"import json; from quorumlog import Saga; {names}\n{program}\nprint(json.dumps(saga.to_wire()))"
     sent = subprocess.run([sys.executable, "-c", whole], cwd=ROOT, capture_output=True, check=True).stdout

@@ -218,7 +218,10 @@ class NeedsArguments(Exception):
     ],
 )
 @virtually
-async def test_the_cause(world: World, diary: Diary, error: Exception, cause: str, kind: type) -> None:
+async def test_the_cause(
+    world: World, diary: Diary, caplog, error: Exception, cause: str, kind: type
+) -> None:
+    caplog.set_level("CRITICAL", "quorumlog")  # pytest-xdist cannot send a log with a lone surrogate
     diary.errors["pay"] = [error]
 
     async def order(run: Run) -> None:
