@@ -127,7 +127,7 @@ class Run(NamedTuple):
     children: tuple[str, ...] = ()
     """While it is suspended: the workflows whose end wakes it."""
     keeps_slot: bool = False
-    """Whether it has a slot without an owner, since it was suspended or continues as new."""
+    """Whether it has a slot without an owner: it is suspended, continues as new, or halted with a lock."""
     locks: tuple[str, ...] = ()
     """The keys for which it has tickets (`coordinator.workflows.locks`)."""
     lock_wait: str = ""

@@ -158,7 +158,7 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
             f"{lost} workers in a row have died or stopped responding while they ran it. Look for a step that"
             " exhausts memory, ends its process or blocks the event loop. Then run `quorumlog tx retry`"
         )
-        return Decision(run._replace(process="", is_stopped=True), attention=attention)
+        return Decision(_halted(run)._replace(is_stopped=True), attention=attention)
     if (lost >= SUSPECT_FROM and not takes_suspect) or (needs_slot(run) and not gets_slot):
         return Decision(run)
     cleared = "" if run.is_flagged else None
@@ -209,7 +209,7 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool],
     run = decision.run
     if request.halt:
         tried = (*filter(is_alive, run.tried), run.process)
-        run = run._replace(process="", tried=tried, is_stopped=request.halt == "everywhere")
+        run = _halted(run)._replace(tried=tried, is_stopped=request.halt == "everywhere")
         return decision._replace(run=run)
     if request.status is Status.ABORTING and not run.is_aborting:
         decision = decision._replace(run=_aborting(run), status=request.status, text=request.text)
@@ -227,6 +227,11 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool],
             run=_released(run)._replace(is_suspended=True, children=tuple(request.suspend))
         )
     return decision
+
+
+def _halted(run: Run) -> Run:
+    """With tickets, it keeps its slot. Otherwise workflows that wait for its keys could take all slots."""
+    return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
 
 
 def _released(run: Run) -> Run:

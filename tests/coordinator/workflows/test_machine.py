@@ -68,6 +68,13 @@ def test_a_workflow_keeps_its_slot_when_its_worker_dies() -> None:
     assert claim(run, Lease.EXPIRED).run.process == "b"
 
 
+@pytest.mark.parametrize("locks", [(), ("key",)])
+def test_a_workflow_that_is_set_aside_keeps_its_slot_only_with_a_lock(locks: tuple[str, ...]) -> None:
+    run = claim(QUEUED, Lease.RELEASED, "a", has_slot=True).run
+    stopped = claim(run._replace(locks=locks, expiries=machine.EXPIRIES_MAX), Lease.EXPIRED).run
+    assert (stopped.is_stopped, machine.has_slot(stopped)) == (True, bool(locks))
+
+
 def test_a_workflow_that_loses_its_workers_becomes_a_suspect_and_is_then_set_aside() -> None:
     run = OWNED
     for lost in range(1, machine.EXPIRIES_MAX):

@@ -259,3 +259,21 @@ async def test_a_lock_is_held_until_the_loser_of_a_race_has_ended(world, diary) 
     async with running(world, order) as flow:
         await asyncio.gather(flow.run("1"), flow.run("2"))
     assert diary.lines == ["1 begins", "1 ends", "2 begins", "2 ends"]
+
+
+@virtually
+async def test_a_holder_that_halts_does_not_lose_its_slot_to_a_waiter(world) -> None:
+    bugs = [KeyError()]
+
+    async def order(run: Run) -> str:
+        await run.lock("key")
+        if bugs:
+            raise bugs.pop()
+        return run.id
+
+    async with running(world, order, at_once=1) as flow:
+        await flow.start("a")
+        await flow.start("b")
+        await asyncio.sleep(5)
+        await world.coordinator.retry("a", "ada")
+        assert [await flow.result(gid) for gid in "ab"] == ["a", "b"]
