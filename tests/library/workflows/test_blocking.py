@@ -488,3 +488,15 @@ def test_leaving_a_race_does_not_wait_for_a_child(url: str) -> None:
 
     with flows, pytest.raises(RolledBack, match="too slow"):
         order.submit("race").result(timeout=30)
+
+
+def test_an_argument_may_be_called_method(url: str) -> None:
+    flows = SyncWorkflows("payments", url)
+
+    @flows.workflow
+    def pay(run: SyncRun, method: str) -> str:
+        return method if method == "cash" else run.continue_as_new(method="cash")
+
+    with flows:
+        pay.start("pay-1", method="card")
+        assert pay.result("pay-1") == "cash"

@@ -138,7 +138,7 @@ class SyncRun:
     else:
 
         def __getattr__(self, name: str) -> Any:
-            return _blocking(getattr(self._run, name), lambda method, *a, **k: self._wait(method(*a, **k)))
+            return _blocking(getattr(self._run, name), lambda method, /, *a, **k: self._wait(method(*a, **k)))
 
     def step(
         self,
@@ -339,7 +339,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     else:
 
         def __getattr__(self, name: str) -> Any:
-            def call(method: Any, *args: Any, **kwargs: Any) -> Any:
+            def call(method: Any, /, *args: Any, **kwargs: Any) -> Any:
                 begun = background.begin(getattr(self.workflow, name)(*args, **kwargs))
                 return background.result(may_wait_for(begun) if name == "result" else begun)
 
