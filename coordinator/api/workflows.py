@@ -57,7 +57,7 @@ class Workflows:
             read_start(body, read_name(body, "service")),
         )
         flows, gid = self._coordinator.workflows, start.transaction.gid
-        match parse(body.text("arguments"), "arguments"):
+        match parse(_json_text(body, "arguments"), "arguments"):
             case [list(), dict()] as arguments:
                 with TRANSLATING_ERRORS:
                     found = await flows.start(client, start, request.scope)
@@ -101,8 +101,13 @@ class Workflows:
         return gid
 
 
+def _json_text(body: Fields, field: str) -> str:
+    """`parse` ignores a byte order mark, but a worker would not."""
+    return body.text(field).lstrip("\ufeff")
+
+
 def _read_data(body: Fields) -> str:
-    data = body.text("data").removeprefix("\ufeff") or "null"
+    data = _json_text(body, "data") or "null"
     parse(data, "data")
     return data
 
@@ -124,7 +129,7 @@ def read_limits(body: Fields) -> tuple[int, int]:
 
 
 def read_start(body: Fields, service: str) -> Start:
-    function, arguments = read_name(body, "function"), body.text("arguments")
+    function, arguments = read_name(body, "function"), _json_text(body, "arguments")
     parse(arguments, "arguments")
     at_once, per_minute = read_limits(body)
     run = Run(

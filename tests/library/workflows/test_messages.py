@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -426,3 +427,19 @@ async def test_concurrent_messages_take_one_write_each(world: World) -> None:
         *(world.coordinator.workflows.send_message("shop", "1", "a", "1", str(n)) for n in range(30))
     )
     assert world.cluster.events.count("write begins") - before < 35
+
+
+@pytest.mark.parametrize("marks", [1, 2])
+@virtually
+async def test_byte_order_marks_do_not_reach_the_worker(world: World, marks: int) -> None:
+    async def add(run: Run, number: int) -> int:
+        return number + await run.receive("more", returns=int)
+
+    async def post(route: str, **fields: str) -> None:
+        reply = await world.request(route, json.dumps({"service": "shop", "gid": "1", **fields}))
+        assert reply.status == 200
+
+    async with running(world, add) as flow:
+        await post("start", function="add", arguments="\ufeff" * marks + "[[1], {}]")
+        await post("message", name="more", message_id="1", data="\ufeff" * marks + "2")
+        assert await flow.result("1") == 3
