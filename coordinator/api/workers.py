@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from hashlib import sha256
 from typing import Any, Final
 
 from coordinator.api import bodies
@@ -46,7 +45,6 @@ from coordinator.errors import (
     Unreadable,
 )
 from coordinator.storage import encoding, journals, workflows
-from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.journals import Entry
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Restart, Taken, Worker
@@ -185,9 +183,6 @@ class _Batch:
 
     async def start(self, gid: str, fields: Fields) -> Json:
         request = read_start(fields, self._worker.service)
-        if fingerprint := fields.text("fingerprint"):
-            call = encoding.encode([self._worker.service, fields.text("function"), fingerprint])
-            request = request._replace(digest=sha256(call).hexdigest()[:DIGEST_CHARACTERS])
         if fields.text("parent") not in ("", gid):
             parent = bodies.read_gid(Fields({"gid": fields.text("parent")}, "parent"))
             request = request._replace(run=request.run._replace(parent=parent))

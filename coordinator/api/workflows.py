@@ -5,6 +5,7 @@ Also reads the fields that the protocols of workers have in common (`workers.py`
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Final, Literal
 
 from coordinator.api import bodies
@@ -19,7 +20,8 @@ from coordinator.api.views import Json
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Forbidden, IdTaken
 from coordinator.scope import SERVICE_CHARACTERS_MAX
-from coordinator.storage import workflows
+from coordinator.storage import encoding, workflows
+from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.workflows import Run, Step
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Status
@@ -140,7 +142,10 @@ def read_start(body: Fields, service: str) -> Start:
         per_minute=per_minute,
         function=function,
     )
-    return Start(workflows.new(bodies.read_gid(body), service, function, arguments), run)
+    digest = ""
+    if fingerprint := body.text("fingerprint"):
+        digest = sha256(encoding.encode([service, function, fingerprint])).hexdigest()[:DIGEST_CHARACTERS]
+    return Start(workflows.new(bodies.read_gid(body), service, function, arguments), run, digest)
 
 
 def read_end(body: Fields) -> tuple[Status, str]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sqlite3
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 
@@ -19,6 +21,7 @@ from quorumlog import (
     Unavailable,
     WorkflowNotFound,
     Workflows,
+    outbox,
 )
 from quorumlog.workflows import results
 from tests.coordinator.world import RETENTION_S
@@ -391,3 +394,16 @@ async def test_the_grace_period(world: World, grace_s: float, runs: int) -> None
 def test_a_setting_that_is_out_of_range(setting: dict) -> None:
     with pytest.raises(ValueError, match=next(iter(setting))):
         Workflows("shop", **setting)
+
+
+@without_a_time_limit
+async def test_a_late_relay_finds_the_start_of_a_caller_in_its_tombstone(world: World) -> None:
+    async with connected(world) as shop, serving(world, double):
+        with closing(sqlite3.connect(":memory:")) as database:
+            outbox.create_table(database)
+            shop.start_in_transaction(database, double, "1", APPLE, 5)
+            (payload,) = database.execute("SELECT payload FROM quorumlog_outbox").fetchone()
+        await shop.run(double, "1", APPLE, 5)
+    await asyncio.sleep(RETENTION_S * 1.5)
+    assert (await world.coordinator.workflows.of_service("1", "shop")).was_removed
+    assert (await world.request("start", payload)).status == 200

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, overload
 from ..databases import AsyncSource
 from ..outbox.table import store
 from ..outbox.workflows import MESSAGE_URL, START_URL
-from .arguments import check_name, function_of
+from .arguments import check_name, fingerprint, function_of
 from .execution import DATA_BYTES_MAX
 from .service_client import Call, check_gid, message_fields
 
@@ -84,7 +84,12 @@ class Transactional:
         call = Call.of(function_of(workflow), gid, args, kwargs)
         check_name(call.name, "the name of a workflow", SHORT_NAME_CHARACTERS_MAX)
         _check_size(call.arguments, "the arguments of a workflow")
-        return self._store(connection, START_URL, gid, {"function": call.name, "arguments": call.arguments})
+        fields = {
+            "function": call.name,
+            "arguments": call.arguments,
+            "fingerprint": fingerprint(call.function, call.arguments),
+        }
+        return self._store(connection, START_URL, gid, fields)
 
     @overload
     def send_message_in_transaction(
