@@ -52,8 +52,10 @@ def test_a_workflow_from_start_to_end(url: str) -> None:
 
     with SyncWorkflowClient("a", url) as shop, ThreadPoolExecutor(8) as threads:
         shop.start("order", "a1", Item("apple", 1))
-        with pytest.raises(TimeoutError):
+        with pytest.raises(TimeoutError, match="no result of workflow a1"):
             shop.result("a1", timeout_s=0.01)
+        with pytest.raises(ValueError, match="positive"):
+            shop.result("a1", timeout_s=0)
         with pytest.raises(WorkflowNotFound):
             shop.progress("unknown")
         results = [threads.submit(shop.run, order, "a1", item=Item("apple", 1)) for _ in range(8)]

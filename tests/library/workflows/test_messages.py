@@ -443,3 +443,26 @@ async def test_byte_order_marks_do_not_reach_the_worker(world: World, marks: int
         await post("start", function="add", arguments="\ufeff" * marks + "[[1], {}]")
         await post("message", name="more", message_id="1", data="\ufeff" * marks + "2")
         assert await flow.result("1") == 3
+
+
+@pytest.mark.parametrize(
+    ("returns", "wrong", "right"),
+    [
+        (bool, "false", False),
+        (bool, {"approved": False}, True),
+        (int, "40", 40),
+        (int, None, 0),
+        (float, True, 3),
+        (str | None, 3, None),
+        (tuple[int, str], [1, 2], [1, "2"]),
+        (dict[str, list[int]], {"a": ["1"]}, {"a": [1]}),
+    ],
+)
+@virtually
+async def test_a_message_must_have_the_plain_type_too(world: World, returns, wrong, right) -> None:
+    async def order(run: Run) -> object:
+        with pytest.raises(ValueError, match="not a valid"):
+            await run.receive("answer", returns=returns)
+        return await run.receive("answer", returns=returns)
+
+    assert await with_messages(world, order, (0, "answer", wrong), (0, "answer", right)) == right

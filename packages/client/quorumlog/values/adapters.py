@@ -63,6 +63,24 @@ def _build(annotation: Any) -> TypeAdapter[list[Any]] | None:
     return adapter
 
 
+def checker_for(annotation: Any) -> TypeAdapter[list[Any]] | None:
+    """Like `adapter_for`, but for an annotation that needs no conversion. None if it cannot be enforced."""
+    with suppress(TypeError):  # it cannot be hashed
+        return None if annotation is Any or is_converted(annotation) else _build_checker(annotation)
+    return None
+
+
+@lru_cache(maxsize=1024, typed=True)
+def _build_checker(annotation: Any) -> TypeAdapter[list[Any]] | None:
+    from pydantic import PydanticUserError, TypeAdapter
+
+    with suppress(PydanticUserError):  # an unknown class, or an undefined name
+        adapter = TypeAdapter(_for_pydantic(list[annotation], ()))
+        adapter.validate_python([])
+        return adapter
+    return None
+
+
 def _for_pydantic(annotation: Any, around: tuple[Any, ...]) -> Any:
     """Replace the parts of an annotation that pydantic would reject or bypass. `around` contain it."""
     from pydantic import BeforeValidator

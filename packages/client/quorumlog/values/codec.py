@@ -7,10 +7,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
 from itertools import product
-from typing import Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
-from .adapters import adapter_for, is_converted, name_of, overrides
+from .adapters import adapter_for, checker_for, is_converted, name_of, overrides
 from .equality import find_difference, is_model
+
+if TYPE_CHECKING:
+    from pydantic import ValidationError
 
 Value = TypeVar("Value")
 
@@ -202,6 +205,19 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
     return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats) if numbers else plain
 
 
+def from_foreign_json(text: str, annotation: Any) -> Any:
+    """Like `from_json`, but also enforce annotations such as `bool`, which the sender may not have seen."""
+    value = from_json(text, annotation)
+    if checker := checker_for(annotation):
+        from pydantic import ValidationError
+
+        try:
+            checker.validate_json(f"[{text}]", strict=True)
+        except ValidationError as error:
+            raise _mismatch(annotation, error) from None
+    return value
+
+
 def _convert(plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: bool = True) -> Any:
     adapter = adapter_for(annotation)
     if adapter is None:
@@ -216,9 +232,14 @@ def _convert(plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: 
                 raise
             # A strict model accepts the string for a date only from JSON.
             return adapter.validate_json(json.dumps([plain]), by_name=by_name)[0]
-    except ValidationError as error:  # its text would show values
-        faults = map(_describe, error.errors()[:_FAULTS_MAX])
-        raise InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(faults)}") from None
+    except ValidationError as error:
+        raise _mismatch(annotation, error) from None
+
+
+def _mismatch(annotation: Any, error: ValidationError) -> InvalidValue:
+    """Restate pydantic's error, whose own text would show values."""
+    faults = map(_describe, error.errors()[:_FAULTS_MAX])
+    return InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(faults)}")
 
 
 def _describe(fault: Mapping[str, Any]) -> str:

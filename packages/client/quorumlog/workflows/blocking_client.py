@@ -97,9 +97,13 @@ class SyncWorkflowClient(Transactional):
 
         Raises TimeoutError after `timeout_s`, if that is given. The workflow then goes on.
         """
-        return background.result(
-            may_wait_for(_begin(lambda: self._client.result(gid, returns=returns))), timeout_s
-        )
+        if timeout_s is not None and not timeout_s > 0:
+            raise ValueError("timeout_s must be a positive number of seconds. `status` asks without waiting")
+        begun = may_wait_for(_begin(lambda: self._client.result(gid, returns=returns)))
+        try:
+            return background.result(begun, timeout_s)
+        except TimeoutError:
+            raise TimeoutError(f"no result of workflow {gid} within {timeout_s} s") from None
 
     def status(self, gid: str) -> Status:
         """Return "running", "succeeded", "rolled back" or "stopped". This does not wait."""

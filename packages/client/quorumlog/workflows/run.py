@@ -16,7 +16,7 @@ from ..barrier import Json
 from ..databases import Source, WrongUse, check_source
 from ..http import split_url
 from ..transactions import to_payload
-from ..values import InvalidValue, from_json
+from ..values import InvalidValue, from_foreign_json
 from .arguments import check_name, decode_result, encode_arguments, encode_progress
 from .attempts import Attempts
 from .branches import Branch, Fork, Race
@@ -333,14 +333,14 @@ class Run:
         Args:
             name: The name of the message.
             timeout_s: How long to wait in seconds, across restarts. The default, None, waits forever.
-            returns: The type to which the value is converted, such as a dataclass. By default, JSON.
+            returns: The type that the value must have, such as `bool` or a dataclass. By default, any JSON.
 
         Raises:
             TimeoutError: No message arrived in time. A later one is kept for the next call.
             ValueError: The message does not match `returns`. It counts as received.
         """
         check_name(name, "the name of a message")
-        return from_json(await self._wait("message", name, timeout_s), returns)
+        return from_foreign_json(await self._wait("message", name, timeout_s), returns)
 
     async def _wait(self, kind: str, name: str, timeout_s: float | None) -> str:
         """Return an event or a message as JSON. Raises TimeoutError."""
@@ -397,10 +397,10 @@ class Run:
         Raises:
             RuntimeError: It has asked for other keys before. Taking locks one by one could deadlock.
         """
-        if not 0 < len(wanted := frozenset(keys)) <= LOCK_KEYS_MAX:
-            raise ValueError(f"lock takes 1 to {LOCK_KEYS_MAX} keys")
         for key in keys:
             check_name(key, "the key of a lock")
+        if not 0 < len(wanted := frozenset(keys)) <= LOCK_KEYS_MAX:
+            raise ValueError(f"lock takes 1 to {LOCK_KEYS_MAX} keys")
         if self._execution.lock is not None:
             held, token = self._execution.lock
             if token and wanted <= held:
@@ -420,7 +420,8 @@ class Run:
 
         It is false for a workflow that had passed this place before the change was deployed, and true for all
         others. The answer holds for the rest of the branch, and on every replay. Once no workflow that got
-        false is left, remove the condition and keep the new path.
+        false is left, remove the condition and keep the new path. For a change after the last step of a
+        concurrent branch, ask before the branches begin.
 
         Args:
             name: Identifies the change: up to 64 letters, digits, dots, dashes and underscores.
@@ -518,6 +519,10 @@ def _in_branch(function: Callable[[Run], Awaitable[Result]], branch: Branch) -> 
 
 
 def _milliseconds(seconds: float) -> int:
-    if math.isnan(float(seconds)):
+    try:
+        seconds = float(seconds)
+    except TypeError:
+        raise TypeError(f"a duration must be a number of seconds, not a {type(seconds).__name__}") from None
+    if math.isnan(seconds):
         raise ValueError("a duration must be a number of seconds, not NaN")
-    return round(1000 * min(max(float(seconds), 0), SECONDS_MAX))
+    return round(1000 * min(max(seconds, 0), SECONDS_MAX))
