@@ -200,7 +200,7 @@ async def test_the_privileges_of_the_manual_are_enough(site, shop):
     site.execute(
         "UPDATE quorumlog_reservations SET expires_unix_s = 1", "UPDATE dtm_barrier SET created_unix_s = 1"
     )
-    assert (reservations.return_expired(connect), forget(connect)) == (1, 2)
+    assert (reservations.return_expired(connect), forget(connect)) == (1, 3)  # try, cancel, blocked confirm
 
     async def consume(reader, writer):
         await reader.readuntil(b"{}")
