@@ -21,6 +21,8 @@ from kvstore.errors import (
 )
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
+OPS_UNLIMITED = 2**31
+
 _SORT_ORDERS = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS = frozenset(RangeRequest.SortTarget.values())
 _COMPARE_RESULTS = frozenset(Compare.CompareResult.values())

@@ -30,6 +30,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.server.calls import Call
+from kvstore.validation import OPS_UNLIMITED, check_txn
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ class ReservedKeys:
         if any(isinstance(write, PutRequest) or not self._parts(write) for write in writes):
             raise self._refusal(f"To repair one, pass --repair (gRPC metadata {REPAIR_KEY}: true)")
         if isinstance(request, TxnRequest):
-            return Narrowed(request, self._narrowed(request))
+            return Narrowed(request, self._checked(self._narrowed(request)))
         assert isinstance(request, DeleteRangeRequest)
         parts = self._parts(request)
         return Narrowed(request, parts[0] if len(parts) == 1 else TxnRequest(success=_ops(parts)))
@@ -87,6 +88,19 @@ class ReservedKeys:
         if isinstance(narrowed.asked, TxnRequest):
             return result, self._merge_responses(narrowed.asked, result)
         return _merged(result.responses), True
+
+    def _checked(self, narrowed: TxnRequest) -> TxnRequest:
+        """Refuse a narrowed txn that members would refuse to apply.
+
+        Like etcd, they let a txn put a key that it also deletes only if the delete has an open end.
+        """
+        try:
+            check_txn(narrowed, OPS_UNLIMITED)
+        except ApiError:
+            raise self._refusal(
+                "So a txn cannot both delete a range across them, and put a key of that range. Use two txns"
+            ) from None
+        return narrowed
 
     def _refusal(self, advice: str) -> ApiError:
         text = f"etcdserver: keys that begin with {self.prefix.decode()} are reserved. {advice}"

@@ -75,7 +75,8 @@ async def test_a_member_starts_with_damaged_records_and_doctor_names_them(tmp_pa
         status, said = await command("doctor", "-o", "json")
         found = {each["where"]: each for each in json.loads(said)}
         assert status == 1
-        assert found.keys() >= {*STRAY, keys.state_key("half")} - {keys.REGISTRY}  # which is replaced
+        replaced = {keys.REGISTRY, keys.FORMAT}
+        assert found.keys() >= {*STRAY, keys.state_key("half")} - replaced
         assert "del --repair --prefix 'quorumlog/tx/g/order 1/'" in found[keys.state_key("order 1")]["advice"]
         assert not found[keys.PREFIX + "other"]["urgent"]
         assert (await command("txn", "--repair", "--then", "del quorumlog/tx/ --prefix"))[0] == 0

@@ -112,6 +112,8 @@ class BesideEtcd:
         if isinstance(ours, NotServed):
             self.unknown += ours.is_unknown
             return ours.is_unknown and await self._was_applied(member, request)
+        if isinstance(ours, Refusal) and ours.text.endswith("Use two txns"):  # see docs/records.md
+            return True
         assert_same(request, ours, await self._write_beside(request))
         return True
 

@@ -128,6 +128,13 @@ async def test_a_txn_gets_one_response_for_each_operation(client):
     assert not (await client.txn(Txn().when(FALSE).then(Delete(*EVERYTHING)))).spared
 
 
+async def test_a_txn_cannot_put_a_key_before_the_prefix_and_delete_everything(client):
+    with pytest.raises(RequestRefused, match="Use two txns"):
+        await client.txn(Txn().then(Delete(*EVERYTHING), Put("a", "new")))
+    done = await client.txn(Txn().then(Delete(*EVERYTHING), Put("z", "new")))
+    assert done.responses[0].deleted == len(OTHERS)
+
+
 async def test_a_delete_that_only_the_leader_acknowledges_spares_the_prefix(server, client):
     request = DeleteRangeRequest(key=b"\0", range_end=b"\0")
     assert await send(server, "/etcdserverpb.KV/DeleteRange", request, (("x-ack", "leader"),)) == "OK"

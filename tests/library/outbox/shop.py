@@ -45,6 +45,7 @@ def create() -> None:
     create_table(connect)
     outbox.create_table(connect)
     with closing(connect()) as connection, closing(connection.cursor()) as cursor:
+        cursor.execute("DELETE FROM quorumlog_outbox")  # earlier tests have used the same database
         cursor.execute("CREATE TABLE numbers (name VARCHAR(20) PRIMARY KEY, last INTEGER)")
         for table_name in ("sales", "effects", "reversals"):
             cursor.execute(f"CREATE TABLE {table_name} (place SERIAL, name VARCHAR(20), number INTEGER)")

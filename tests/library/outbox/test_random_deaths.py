@@ -147,7 +147,9 @@ def test_random_deaths(
             wait_for_progress(before + random.randint(1, 10))
         wait_for_progress(END)
         sales, effects, reversals = map(rows, TABLES)
+        deadline = time.monotonic() + DEADLINE_S
         while outbox.status(shop.connect).waiting:  # the last outcome may not be written yet
+            assert time.monotonic() < deadline, outbox.status(shop.connect)
             time.sleep(0.05)  # the polling interval
     everything = list(range(1, shop.SALES + 1))
     assert sales == dict.fromkeys(shop.KEYS + shop.TOPIC_KEYS, everything)
