@@ -32,6 +32,7 @@ def test_the_headlines(page: str, heading: str) -> None:
         [cells("quorumlog")[0], cells("etcd")[0]],
         ratios("durable function", 32),
         ratios("saga", 32),
+        ratios("three nodes", 256),
     ]
     for result, figures in zip(results, measured, strict=True):
         for text, figure in zip(re.findall(r"\d+\.\d+", result), figures, strict=True):
