@@ -92,6 +92,7 @@ class Rpc:
         reply: Callable[[bytes], Any],
         timeout_s: float | None = None,
         package: str = "etcdserverpb",
+        metadata: tuple[tuple[str, str], ...] | None = None,
     ) -> Any:
         """Start the call `method`, for example "KV/Put", and return it. The caller may await or cancel
         it."""
@@ -104,7 +105,7 @@ class Rpc:
                 ),
                 response_deserializer=reply,
             )
-        return call(request, timeout=timeout_s or self.timeout_s)
+        return call(request, timeout=timeout_s or self.timeout_s, metadata=metadata)
 
     async def _call(self, method: str, request: Any, kind: type[Reply], timeout_s: float | None) -> Reply:
         reply: Reply = await self.start(method, request, kind.FromString, timeout_s)

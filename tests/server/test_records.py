@@ -75,8 +75,9 @@ async def test_a_member_starts_with_damaged_records_and_doctor_names_them(tmp_pa
         status, said = await command("doctor", "-o", "json")
         found = {each["where"]: each for each in json.loads(said)}
         assert status == 1
-        replaced = {keys.REGISTRY, keys.FORMAT}
-        assert found.keys() >= {*STRAY, keys.state_key("half")} - replaced
+        assert found.keys() >= {*STRAY, keys.state_key("half")} - {keys.REGISTRY, keys.FORMAT}
+        for replaced in (keys.REGISTRY, keys.FORMAT):
+            assert replaced in found or not schema.problem(replaced, (await client.get(replaced)).value)
         assert "del --repair --prefix 'quorumlog/tx/g/order 1/'" in found[keys.state_key("order 1")]["advice"]
         assert not found[keys.PREFIX + "other"]["urgent"]
         assert (await command("txn", "--repair", "--then", "del quorumlog/tx/ --prefix"))[0] == 0

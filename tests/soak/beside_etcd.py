@@ -35,6 +35,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvstore.server.reserved import REPAIR_KEY
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
 from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
 from tests.cluster.judge import verify_equal_members
@@ -109,11 +110,12 @@ class BesideEtcd:
         """Try the request at one member."""
         member = self._members[self._random.choice(self._cluster.running())]
         ours = await _ask(member, request)
+        if isinstance(ours, Refusal) and ours.text.endswith("Use two txns"):
+            # The reserved keys rule this txn out (docs/records.md). As a repair, it must work as in etcd.
+            ours = await _ask(member, request, metadata=((REPAIR_KEY, "true"),))
         if isinstance(ours, NotServed):
             self.unknown += ours.is_unknown
             return ours.is_unknown and await self._was_applied(member, request)
-        if isinstance(ours, Refusal) and ours.text.endswith("Use two txns"):  # see docs/records.md
-            return True
         assert_same(request, ours, await self._write_beside(request))
         return True
 
@@ -218,11 +220,11 @@ class BesideEtcd:
         assert len(hashes) == 1, "members have other records"
 
 
-async def _ask(rpc: Rpc, request: Any) -> Any:
+async def _ask(rpc: Rpc, request: Any, **options: Any) -> Any:
     """Return the answer, a Refusal or NotServed."""
     method, response = _CALLS[type(request)]
     try:
-        answer = await rpc.start(method, request, response.FromString, timeout_s=HANG_S)
+        answer = await rpc.start(method, request, response.FromString, timeout_s=HANG_S, **options)
     except grpc.aio.AioRpcError as error:
         if error.code() is grpc.StatusCode.UNAVAILABLE:
             return NotServed(is_unknown=not is_certainly_not_applied(error))
