@@ -13,7 +13,7 @@ The sender enforces the rule by decoding what it has encoded, and comparing.
 """
 
 from .adapters import has_model, is_converted
-from .codec import UNKNOWN, InvalidValue, NotStorable, from_foreign_json, from_json, to_json
+from .codec import UNKNOWN, InvalidValue, NotStorable, from_json, from_json_strict, to_json
 from .equality import is_model
 from .signatures import parameter_types, result_type, signature_of
 
@@ -21,8 +21,8 @@ __all__ = [
     "UNKNOWN",
     "InvalidValue",
     "NotStorable",
-    "from_foreign_json",
     "from_json",
+    "from_json_strict",
     "has_model",
     "is_converted",
     "is_model",

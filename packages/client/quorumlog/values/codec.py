@@ -205,8 +205,8 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
     return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats) if numbers else plain
 
 
-def from_foreign_json(text: str, annotation: Any) -> Any:
-    """Like `from_json`, but also enforce annotations such as `bool`, which the sender may not have seen."""
+def from_json_strict(text: str, annotation: Any) -> Any:
+    """Parse JSON like `from_json`, but also raise InvalidValue if it does not match a type such as `bool`."""
     value = from_json(text, annotation)
     if checker := checker_for(annotation):
         from pydantic import ValidationError

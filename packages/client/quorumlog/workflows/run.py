@@ -16,7 +16,7 @@ from ..barrier import Json
 from ..databases import Source, WrongUse, check_source
 from ..http import split_url
 from ..transactions import to_payload
-from ..values import InvalidValue, from_foreign_json
+from ..values import InvalidValue, from_json_strict
 from .arguments import check_name, decode_result, encode_arguments, encode_progress
 from .attempts import Attempts
 from .branches import Branch, Fork, Race
@@ -340,7 +340,7 @@ class Run:
             ValueError: The message does not match `returns`. It counts as received.
         """
         check_name(name, "the name of a message")
-        return from_foreign_json(await self._wait("message", name, timeout_s), returns)
+        return from_json_strict(await self._wait("message", name, timeout_s), returns)
 
     async def _wait(self, kind: str, name: str, timeout_s: float | None) -> str:
         """Return an event or a message as JSON. Raises TimeoutError."""
