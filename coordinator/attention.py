@@ -18,7 +18,6 @@ import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from time import perf_counter
 from typing import Final
 
 from coordinator.errors import Unreadable
@@ -134,6 +133,7 @@ class Attention:
 
     async def run(self) -> None:
         """Check transactions again whenever they or their participants change, until cancelled."""
+        now_s = asyncio.get_running_loop().time
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._next_s()):
@@ -144,12 +144,12 @@ class Attention:
             if failing != self._failing:
                 self._failing = failing
                 self._check_all()
-            began_s = perf_counter()
+            began_s = now_s()
             while self._changed:
                 await self._check(self._changed.pop())
-                if perf_counter() - began_s > TIME_SLICE_S:
+                if now_s() - began_s > TIME_SLICE_S:
                     await asyncio.sleep(SLEEP_S)
-                    began_s = perf_counter()
+                    began_s = now_s()
 
     def _is_long(self, since_unix_ms: int) -> bool:
         return self._unix_ms() - since_unix_ms >= FAILING_MS

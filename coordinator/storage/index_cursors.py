@@ -11,7 +11,6 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import cycle
-from time import perf_counter
 from typing import Final, Protocol
 
 from coordinator.storage.kv import Item
@@ -53,7 +52,8 @@ class IntersectionCursor:
 
     def __init__(self, conditions: Sequence[UnionCursor]) -> None:
         self._conditions = conditions
-        self._began_s = perf_counter()
+        self._now_s = asyncio.get_running_loop().time
+        self._began_s = self._now_s()
 
     async def next(self, position: str) -> str | None:
         """Return the first position after `position`. Each call must continue where the last one ended."""
@@ -68,10 +68,10 @@ class IntersectionCursor:
         return None
 
     async def _yield_if_due(self) -> None:
-        worked_s = perf_counter() - self._began_s
+        worked_s = self._now_s() - self._began_s
         if worked_s > TIME_SLICE_S:
             await asyncio.sleep(min(worked_s, SLEEP_S_MAX))
-            self._began_s = perf_counter()
+            self._began_s = self._now_s()
 
 
 class _IndexCursor:

@@ -15,8 +15,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from unittest.mock import patch
 
-from coordinator import attention
-from coordinator.storage import index_cursors, keys
+from coordinator.storage import keys
 from coordinator.testing.disk import Disk
 from coordinator.workflows.machine import EXPIRIES_MAX
 from quorumlog.workflows import connection, suspension
@@ -90,8 +89,6 @@ class Simulation(logging.Handler):
             with (
                 patch.object(root, "handlers", [self]),
                 patch.object(connection, "_new_worker_id", self._new_worker_id),
-                patch.object(attention, "perf_counter", now),  # both sleep after a slice of real time
-                patch.object(index_cursors, "perf_counter", now),
                 patch.object(suspension, "SWEEP_S", SWEEP_S),
                 patch.object(Worker, "execution_class", CheckedExecution),
             ):

@@ -11,15 +11,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from random import Random
 from typing import Any
-from unittest.mock import patch
 
-from coordinator import attention
 from coordinator.api.bodies import read_transaction
 from coordinator.api.fields import Fields
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict, NotFound, Unavailable
 from coordinator.participants import Request
-from coordinator.storage import index_cursors, keys
+from coordinator.storage import keys
 from coordinator.transaction import Attempt, Branch, Result, Transaction
 from quorumlog import Refused
 from tests.bench.virtual_loop import run_virtually
@@ -273,12 +271,7 @@ def simulate(seed: int) -> list[str]:
     logger = logging.getLogger("coordinator")
     logger.addHandler(errors)
     try:
-        # Long work yields after a slice of real time, which would differ from run to run.
-        with (
-            patch.object(index_cursors, "perf_counter", float),
-            patch.object(attention, "perf_counter", float),
-        ):
-            return run_virtually(_run(seed)) + errors.texts
+        return run_virtually(_run(seed)) + errors.texts
     finally:
         logger.removeHandler(errors)
 

@@ -10,19 +10,11 @@ import asyncio
 
 import pytest
 
-from coordinator import attention
-from coordinator.storage import index_cursors, keys
+from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write
 from coordinator.transaction import Result, Status
 from tests.bench.virtual_loop import run_virtually
 from tests.coordinator.world import World, followed_saga, message, saga, tcc, tcc_branch, xa, xa_branch
-
-
-@pytest.fixture(autouse=True)
-def no_real_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Long work sleeps after a slice of real time. On a busy machine, that would reorder concurrent calls."""
-    for module in (attention, index_cursors):
-        monkeypatch.setattr(module, "perf_counter", lambda: 0.0)
 
 
 async def submit_saga(world: World) -> None:

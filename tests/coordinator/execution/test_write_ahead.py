@@ -106,7 +106,6 @@ def test_a_later_step_waits_for_the_result_that_it_needs() -> None:
 
 
 def test_an_executor_of_release_c5f6273_writes_its_own_intents() -> None:
-
     async def main() -> None:
         async with World(nodes=2) as world:
             await with_executor(world)
