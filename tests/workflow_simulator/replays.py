@@ -117,7 +117,7 @@ def _differences(history, number, replay):
         yield f"stops at entry {replay.replay.position}, and waits for {replay.replay.blocker}"
     first = {}
     for position, entry in enumerate(journal):
-        if (entry["kind"] == "closed" or replay.has_patches) and position >= length:
+        if (entry["kind"] == "closed" or replay.replay.patches) and position >= length:
             break  # what follows may depend on a timeout, an order or a deploy that this prefix lacks
         label = replay.labels.get(entry.get("id"))
         if entry["kind"] in ASKED_KINDS and first.setdefault(entry["id"], entry) is entry:

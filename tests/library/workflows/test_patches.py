@@ -141,6 +141,71 @@ async def test_only_a_place_that_was_passed_keeps_the_old_path(
     assert_agrees(answers, diary)
 
 
+JOINS = {
+    "gather": lambda run, first, second: run.gather(first, second),
+    "tasks": lambda run, first, second: asyncio.gather(first(run), second(run)),
+    "nested": lambda run, first, second: run.gather(lambda run: run.gather(first), second),
+    "a task in a branch": lambda run, first, second: run.gather(
+        lambda run: asyncio.gather(first(run)), second
+    ),
+    "as_finished": lambda run, first, second: to_the_end(run.as_finished(first, second)),
+}
+
+
+async def to_the_end(race) -> None:
+    async for _ in race:
+        pass
+
+
+def changed_at_the_end_of_a_branch(diary: Diary, is_new, join: str, change: str, other_takes_s: float = 1):
+    async def order(run: Run) -> bool:
+        answers = []
+
+        async def first(run: Run) -> None:
+            await run.step(diary.write, "a", undo=diary.strike)
+            answers.append(await is_new(run, "end"))
+            if answers[0] == (change == "added"):
+                await run.step(check, diary, "a")
+
+        async def second(run: Run) -> None:
+            await run.sleep(other_takes_s)
+
+        await JOINS[join](run, first, second)
+        await run.sleep(5)
+        await run.sleep(5)
+        return answers[0]
+
+    return order
+
+
+@pytest.mark.parametrize("join", JOINS)
+@pytest.mark.parametrize("change", ["added", "removed"])
+@pytest.mark.parametrize("first", [never, patched])
+@virtually
+async def test_a_patch_at_the_end_of_a_branch(world: World, diary: Diary, join, change, first) -> None:
+    for is_new in (first, patched):
+        await run_for(3, world, changed_at_the_end_of_a_branch(diary, is_new, join, change))
+    answer = await outcome(world, changed_at_the_end_of_a_branch(diary, patched, join, change))
+    assert answer is (first is patched)
+    assert diary.lines == (["a", "check a"] if answer == (change == "added") else ["a"])
+
+
+@pytest.mark.parametrize("join", ["gather", "tasks"])
+@pytest.mark.parametrize("change", ["added", "removed"])
+@with_a_fault_anywhere
+async def test_a_new_workflow_takes_the_new_path_at_the_end_of_a_branch(
+    world: World, diary: Diary, join, change
+) -> None:
+    assert await outcome(world, changed_at_the_end_of_a_branch(diary, patched, join, change, 0)) is True
+
+
+@virtually
+async def test_a_branch_takes_the_new_path_while_nothing_has_followed_it(world: World, diary: Diary) -> None:
+    await run_for(0.5, world, changed_at_the_end_of_a_branch(diary, never, "gather", "added"))
+    assert await outcome(world, changed_at_the_end_of_a_branch(diary, patched, "gather", "added")) is True
+    assert diary.lines == ["a", "check a"]
+
+
 def with_two_sleeps(diary: Diary, is_new):
     async def order(run: Run) -> bool:
         answer = await checked_step(run, diary, is_new, "a")

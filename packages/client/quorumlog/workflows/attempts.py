@@ -85,7 +85,8 @@ class Attempts:
 
     def note_child(self, gid: str) -> Entry:
         """Implements `children.Caller`."""
-        return Entry("child", self.operation.id, name=gid, patches=self.operation.entry.patches)
+        step = self.operation.entry
+        return Entry("child", step.id, name=gid, seen=step.seen, patches=step.patches)
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
         """Implements `children.Caller`."""

@@ -11,10 +11,10 @@ from hashlib import sha256
 from typing import Any, Final, Generic, TypeVar
 
 from .children import CALLER
-from .entries import Entry
+from .entries import ELSEWHERE, Entry
 from .execution import Execution
 from .refusals import reason_to_roll_back
-from .scopes import Scope
+from .scopes import Place, Scope
 from .signals import Cancelled, Continued, Halted
 
 Result = TypeVar("Result")
@@ -41,7 +41,14 @@ class Branch:
         self._count = 0
         self._children: Counter[str] = Counter()
         self._task: asyncio.Task[Any] | None = None
-        self._patches: dict[str, bool] = dict(parent._current()[0]._patches) if parent else {}
+        origin = parent._current()[0] if parent else None
+        self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
+        self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
+        """Where the branches around this one go on."""
+
+    @property
+    def _next_place(self) -> Place:
+        return Place(self._prefix, self._count + 1)
 
     def peek(self, ahead: int = 1) -> str:
         """Return the id that a later step will have."""
@@ -66,17 +73,19 @@ class Branch:
     def patched(self, name: str) -> bool:
         """Return whether this branch takes the new path of a patch. That holds for the rest of it."""
         branch, _ = self._current()
-        self.execution.has_patches = True
+        replay = self.execution.replay
         if name not in branch._patches:
-            branch._patches[name] = self.execution.replay.was_patched(name, branch._prefix, branch._count + 1)
+            branch._patches[name] = replay.was_patched(name, branch._next_place, branch._outer)
+            replay.patches[name] = replay.patches.get(name) or branch._patches[name]
         return branch._patches[name]
 
     @property
     def patches(self) -> str:
         """The patches that the next step records."""
-        if not self.execution.has_patches:
+        if not (patches := self.execution.replay.patches):
             return ""
-        return " ".join(name for name, is_new in self._current()[0]._patches.items() if is_new)
+        own, taken = self._current()[0]._patches, (name for name, is_new in patches.items() if is_new)
+        return " ".join(name if own.get(name) else ELSEWHERE + name for name in taken)
 
     def note_child(self, gid: str) -> Entry:
         """Implements `children.Caller`. A task that begins by awaiting a child derives its ids from that.
@@ -84,7 +93,7 @@ class Branch:
         The journal does not say in which order children end, so ids that are taken afterwards would vary.
         """
         branch, is_new_task = self._current()
-        entry = Entry("child", branch.peek(), name=gid, patches=self.patches)
+        entry = Entry("child", branch.peek(), name=gid, seen=self.execution.replay.seen, patches=self.patches)
         if is_new_task:
             name = sha256(gid.encode(errors="replace")).hexdigest()[:8]
             branch._children[name] += 1

@@ -41,7 +41,8 @@ class Entry(NamedTuple):
     ended: int = 0
     attempts: int = 0
     patches: str = ""
-    """The names for which `Run.patched` was true in the step's branch, separated by spaces."""
+    """The names for which `Run.patched` was true in the step's branch, separated by spaces. Those for which
+    it was true only in other branches follow, each behind `ELSEWHERE`."""
 
     def to_json(self) -> dict[str, Any]:
         return {"id": self.id} | {
@@ -54,6 +55,8 @@ class Entry(NamedTuple):
 
 
 _FIELDS: Final = frozenset(Entry._fields)
+
+ELSEWHERE: Final = "~"
 
 OUTCOME_KINDS: Final = frozenset(("done", "refused", "failed"))
 ASKED_KINDS: Final = OUTCOME_KINDS | {"begun", "timer", "wait", "lock"}

@@ -93,7 +93,6 @@ class Execution:
         """The attempts that have timed out but not ended, each with the name of its step."""
         self.lock: tuple[frozenset[str], int] | None = None
         """The keys that the function has asked to lock, and its fencing token once it has them."""
-        self.has_patches = False
         self.may_suspend = True
         self.is_suspending = False
         """Whether it has asked to be suspended, and that has not been declined."""

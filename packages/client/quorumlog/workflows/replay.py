@@ -15,18 +15,16 @@ comes back. So what the function does depends on the journal alone.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import chain
 from typing import Protocol
 
-from .entries import ASKED_KINDS, OUTCOME_KINDS, Entry
+from .entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
 from .identity import describe, is_same_step
 from .inbox import Inbox
 from .legacy import Frontier, Legacy
-from .scopes import Operation, Scope
+from .scopes import Operation, Place, Scope
 from .signals import Halted
 
 _RESUME = "A worker with the old code can resume it"
@@ -70,6 +68,8 @@ class Replay:
         self.task_ids: set[str] = set()
         """The first ids of the user's tasks, which compete for them. The beginnings of these steps are
         recorded, so that a replay gives each id to the same task. The steps do not wait for that."""
+        self.patches: dict[str, bool] = {}
+        """The patches that the function has come to, and whether any branch has taken the new path."""
         self._effects = effects
         self._unread = deque([*legacy.entries, *recorded])
         self._offset, self._recorded_length = len(legacy.entries), len(self._unread)
@@ -120,6 +120,11 @@ class Replay:
                 is_legacy and (entry.kind == "fired" or entry.type == "timer")
             ):
                 self._has_result.add(entry.id)
+
+    @property
+    def seen(self) -> int:
+        """How many of the journal's entries have been handed over."""
+        return max(0, self.position - self._offset)
 
     @property
     def is_replaying(self) -> bool:
@@ -176,7 +181,7 @@ class Replay:
         """Register an operation. Its result comes from the journal. Raises Halted for nondeterminism."""
         recorded = self.recorded.get(operation.id) or self._recorded_branches.get(operation.id)
         if recorded is None:
-            operation.entry = operation.entry._replace(seen=max(0, self.position - self._offset))
+            operation.entry = operation.entry._replace(seen=self.seen)
             self._ready.append(operation)
         elif recorded.id != operation.id or not is_same_step(recorded, operation.entry):
             before, now = describe(recorded, operation.entry)
@@ -218,16 +223,26 @@ class Replay:
         self._deferred[task] = operation
         return True
 
-    def was_patched(self, name: str, prefix: str, number: int) -> bool:
-        """Return whether a branch takes the new path of a patch, given the id of its next step.
+    def was_patched(self, name: str, own: Place, outer: Sequence[Place]) -> bool:
+        """Return whether a branch takes the new path of a patch.
 
         It does unless it has been further, and the first entry from there on was written without the patch.
-        The wait for a child may be its only trace.
+        The wait for a child may be its only trace. At its end a branch leaves no trace at all, but the
+        branches around it do when they go on.
+
+        Args:
+            own: The place of the branch's next step.
+            outer: Where each of the branches around it went on after it had started the inner one.
         """
-        for entry in chain(self.recorded.values(), self.children_ahead.values()):
-            if entry.id.startswith(prefix) and _first_number(entry.id.removeprefix(prefix)) >= number:
+        entries = [*self.recorded.values(), *self.children_ahead.values()]
+        for entry in entries:
+            if own.precedes(entry.id):
                 return name in entry.patches.split()
-        return not self._frontier.may_have_run(f"{prefix}{number:02}")
+        for entry in entries:
+            is_later = entry.seen + self._offset >= self.position
+            if is_later and any(place.precedes(entry.id, in_tasks=False) for place in outer):
+                return not {name, ELSEWHERE + name}.isdisjoint(entry.patches.split())
+        return not self._frontier.may_have_run(f"{own.prefix}{own.number:02}")
 
     def check_unused(self, step_id: str, instead: str, *, may_be_a_branch: bool = False) -> None:
         """Raise Halted if the journal has a step with this id, although the function does something else."""
@@ -429,12 +444,6 @@ class Replay:
         if not (operation.result.done() or was_abandoned):
             operation.result.set_result(entry)
             self.schedule()
-
-
-def _first_number(step_id: str) -> int:
-    """Return 3 for 03, 03.01 and 03-01; 0 for an id that is derived from a child's (`Branch.note_child`)."""
-    found = re.match(r"\d{2,6}(?=$|[.-])", step_id)
-    return int(found[0]) if found else 0
 
 
 def _branches_of(step_id: str) -> Iterator[str]:

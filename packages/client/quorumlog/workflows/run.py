@@ -420,8 +420,7 @@ class Run:
 
         It is false for a workflow that had passed this place before the change was deployed, and true for all
         others. The answer holds for the rest of the branch, and on every replay. Once no workflow that got
-        false is left, remove the condition and keep the new path. For a change after the last step of a
-        concurrent branch, ask before the branches begin.
+        false is left, remove the condition and keep the new path.
 
         Args:
             name: Identifies the change: up to 64 letters, digits, dots, dashes and underscores.

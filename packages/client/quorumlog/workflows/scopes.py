@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import Context, copy_context
 from typing import Any, NamedTuple, TypeVar
@@ -12,6 +13,25 @@ from .options import FOREVER, Retry
 from .signals import Cancelled
 
 Result = TypeVar("Result")
+
+
+class Place(NamedTuple):
+    """A place in a branch: before the step with this number."""
+
+    prefix: str
+    """What the ids of the branch's steps begin with."""
+    number: int
+
+    def precedes(self, step_id: str, *, in_tasks: bool = True) -> bool:
+        """Return whether a step is at this place or later in the branch, or in a branch that begins there.
+
+        Without `in_tasks`, only the first step of a task counts. An id that is derived from a child's
+        (`Branch.note_child`) has no place.
+        """
+        found = re.match(r"(\d{2,6})($|[.-])", step_id.removeprefix(self.prefix))
+        if found is None or not step_id.startswith(self.prefix):
+            return False
+        return int(found[1]) >= self.number and (in_tasks or found[2] != "-")
 
 
 class Work(NamedTuple):
