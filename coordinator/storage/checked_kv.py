@@ -15,6 +15,7 @@ changes, and every node would have to decode them.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
@@ -22,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, schema
+from coordinator.storage.consistency import is_serializable
 from coordinator.storage.kv import KV, Change, Item, Receiver, Write
 
 logger = logging.getLogger(__name__)
@@ -57,7 +59,7 @@ class CheckedKV:
         return {key: damage.problem for key, damage in sorted(self._damaged.items())}
 
     def catch_up(self) -> Coroutine[Any, Any, None]:
-        return self._kv.catch_up()
+        return asyncio.sleep(0) if is_serializable() else self._kv.catch_up()
 
     def write(self, write: Write) -> Coroutine[Any, Any, int | None]:
         return self._kv.write(write)

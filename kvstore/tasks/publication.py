@@ -30,9 +30,14 @@ that."""
 
 
 async def publish_member(
-    context: ApiContext, name: str, client_urls: Sequence[str], *, is_upgrade_finished: bool = False
+    context: ApiContext,
+    name: str,
+    client_urls: Sequence[str],
+    *,
+    coordinator_urls: Sequence[str] = (),
+    is_upgrade_finished: bool = False,
 ) -> None:
-    """Publish this member's name, its client URLs and the commands it knows, unless that is done already.
+    """Publish this member's name, its URLs and the commands it knows, unless that is done already.
     Retries until it succeeds.
 
     If the member has run an earlier release, it also publishes that it may be downgraded to that release,
@@ -48,6 +53,7 @@ async def publish_member(
         member_id=member_id,
         name=name,
         client_urls=client_urls,
+        coordinator_urls=coordinator_urls,
         command_kinds=kinds,
         may_go_back=not is_upgrade_finished
         and before is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
+from urllib.parse import urlsplit
 
 from kvstore.text.words import split_list, split_pair
 from quorumlog_cli.ids import member_id
@@ -214,6 +215,15 @@ class Addresses:
 def urls_of_members(members: Iterable[Iterable[str]]) -> str:
     """Return the URLs of several members as one text, always in the same order."""
     return ", ".join(sorted("+".join(sorted(urls)) for urls in members))
+
+
+def reachable_urls(listen_urls: Iterable[str], advertised_url: str) -> list[str]:
+    """Return URLs for others to use: a wildcard address is replaced by the host of `advertised_url`."""
+    host = address_of(advertised_url, may_be_https=True).rpartition(":")[0]
+    return [
+        f"{urlsplit(url).scheme}://{host}:{urlsplit(url).port}" if _is_wildcard(url) else url
+        for url in listen_urls
+    ]
 
 
 def is_https(url: str) -> bool:

@@ -19,6 +19,7 @@ from coordinator.api import Settings, build_server, read_tokens
 from coordinator.api.access import Token
 from coordinator.api.server import HANDSHAKE_S_MAX, HANDSHAKES_MAX, Server, plaintext_refusal
 from coordinator.clock import Clock
+from coordinator.cluster import Observer
 from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, AllowList, Participants
@@ -56,6 +57,7 @@ async def coordinating(
     has_space: Callable[[], bool],
     signing_keys: Callable[[], Keys],
     own_urls: Collection[str],
+    observe_cluster: Observer,
 ) -> AsyncIterator[Coordinator]:
     """Take part in distributed transactions inside the `async with` block.
 
@@ -80,6 +82,7 @@ async def coordinating(
         version=release(),
         tokens=tokens,
         names=[_host_and_port(url)[0] for url in config.listen_urls],
+        observe_cluster=observe_cluster,
     )
     participants = Participants(allowed, find_service=partial(addresses_of, store), signing_keys=signing_keys)
     await participants.start()

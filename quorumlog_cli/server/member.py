@@ -68,7 +68,7 @@ from quorumlog_cli.monitoring.http1 import Http1Server
 from quorumlog_cli.monitoring.monitor import Monitor, answer_unready, listening
 from quorumlog_cli.release import release
 from quorumlog_cli.server import full_disk
-from quorumlog_cli.server.addresses import is_https
+from quorumlog_cli.server.addresses import is_https, reachable_urls
 from quorumlog_cli.server.certificates import check_certificates, transport_options
 from quorumlog_cli.server.data_directory import open_directory, warn_of_outdated_beginning
 from quorumlog_cli.server.descriptors import reserved_descriptors
@@ -511,6 +511,7 @@ class Member:
         store: Store,
     ) -> None:
         """Take part in distributed transactions."""
+        from quorumlog_cli.server.cluster_view import ClusterView
         from quorumlog_cli.server.coordinator import coordinating  # imported late: it takes 150 ms
         from quorumlog_cli.server.signing_secrets import signing_keys
 
@@ -528,6 +529,7 @@ class Member:
                 *config.listen_peer_urls,
                 *config.listen_metrics_urls,
             ),
+            observe_cluster=ClusterView(config.name, node, context, self._faults).observe,
         )
         monitor.coordinator = coordinator = await stack.enter_async_context(running)
 
@@ -553,11 +555,14 @@ class Member:
 
     async def _publish(self, stack: AsyncExitStack, context: ApiContext, space: SpaceWatch) -> None:
         notify("STATUS=waiting until a majority of the members runs")
+        config = self._config
+        coordinator_urls = config.coordinator.listen_urls if config.coordinator else ()
         await publish_member(
             context,
-            self._config.name,
-            self._config.advertise_client_urls,
-            is_upgrade_finished=self._config.is_upgrade_finished,
+            config.name,
+            config.advertise_client_urls,
+            coordinator_urls=reachable_urls(coordinator_urls, config.advertise_client_urls[0]),
+            is_upgrade_finished=config.is_upgrade_finished,
         )
         # Everything that exists now lives as long as the process: the garbage collector need not look at it.
         gc.collect()

@@ -633,6 +633,13 @@ class Node:
         report, and the leader reports only while somebody asks."""
         return self._driver.tracker.view
 
+    def request_acks(self) -> None:
+        """Ask the leader to report for the next two election timeouts, so that `acks` is current at a
+        follower too. The request may be lost, and may be repeated. Raises Stopping."""
+        driver = self._running()
+        driver.tracker.want(applied=False)
+        driver.wake()
+
     @property
     def ack_stats(self) -> AckStats:
         """Return a copy of the ack policy's counters, and each member's lag."""

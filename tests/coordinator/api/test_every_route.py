@@ -44,6 +44,7 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
     """Yield requests about `gid`, or a schedule or topic of that name. Those of workers name `service`."""
     for path in "/api/ping", f"{DTM}/version", f"{DTM}/newGid", f"{DTM}/all", "/v1/status", "/v1/schedules":
         yield f"GET {path}", None
+    yield "GET /v1/cluster", None
     for path in "/v1/transactions", "/v1/export":
         yield from ((f"GET {path}{query}", None) for query in ("", f"?id={gid}", "?tag=pay", "?type=tcc"))
     for path in f"query?gid={gid}", f"all?gid={gid}", "resetCronTime?timeout=0", "scanKV?cat=topics":

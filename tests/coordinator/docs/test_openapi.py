@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import asdict
 from typing import Any
 
 from coordinator.api import views
@@ -12,6 +13,7 @@ from coordinator.transaction import Attempt, Result
 from coordinator.workflows import Whereabouts
 from tests.coordinator.api.conftest import SETTINGS
 from tests.coordinator.api.fake import FakeCoordinator
+from tests.coordinator.api.test_cluster import DEGRADED
 from tests.coordinator.docs.test_stored_form import FULL
 from tests.style.rules import ROOT
 
@@ -39,6 +41,10 @@ def test_it_has_every_field() -> None:
     state = views.state(coordinator.state(), "1.2.3", {"a key": "its problem"})
     for schema, value in (("Transaction", details), ("Status", state)):
         assert fields_of(value) == described(API["components"]["schemas"][schema]), schema
+
+
+def test_it_has_every_field_of_the_cluster() -> None:
+    assert fields_of(asdict(DEGRADED)) == described(API["components"]["schemas"]["Cluster"])
 
 
 def fields_of(value: Any) -> Any:
