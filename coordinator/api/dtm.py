@@ -19,10 +19,10 @@ from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Unavailable
-from coordinator.scope import Scope
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
 from quorumlog.redaction import redact, redact_url
+from quorumlog.trace_context import read_trace
 
 BASE: Final = "/api/dtmsvr"
 
@@ -38,8 +38,8 @@ ERROR_CHARACTERS_MAX: Final = 100
 
 REASON_CHARACTERS_MAX: Final = 1_000
 
-Operation: TypeAlias = Callable[[Fields, Scope], Awaitable[Sequence[str]]]
-"""Carries out a request, and returns warnings."""
+Operation: TypeAlias = Callable[[Fields, Request], Awaitable[Sequence[str]]]
+"""Carries out a request with these parameters, and returns warnings."""
 
 
 class Transactions:
@@ -70,7 +70,7 @@ class Transactions:
             ),
         ]
 
-    async def _prepare(self, body: Fields, scope: Scope) -> Sequence[str]:
+    async def _prepare(self, body: Fields, request: Request) -> Sequence[str]:
         transaction = bodies.read_transaction(body, self._check_url)
         if transaction.model == "saga":
             raise BadRequest("trans_type: a saga is submitted without being prepared")
@@ -78,17 +78,17 @@ class Transactions:
             raise BadRequest(
                 "query_prepared is missing: the coordinator asks there whether the sender has committed"
             )
-        await self._complete(transaction)
-        await self._coordinator.prepare(transaction, scope)
+        await self._complete(transaction, request)
+        await self._coordinator.prepare(transaction, request.scope)
         return ()
 
-    async def _submit(self, body: Fields, scope: Scope) -> Sequence[str]:
+    async def _submit(self, body: Fields, request: Request) -> Sequence[str]:
         if body.text("trans_type") == "workflow":
-            return await self._workflows.submit(body, scope)
+            return await self._workflows.submit(body, request.scope)
         began_s = self._loop.time()
         transaction = bodies.read_transaction(body, self._check_url)
-        await self._complete(transaction)
-        await self._coordinator.submit(transaction, scope)
+        await self._complete(transaction, request)
+        await self._coordinator.submit(transaction, request.scope)
         if transaction.options.wait_result:
             try:
                 await self._wait(transaction, self._loop.time() - began_s)
@@ -96,26 +96,27 @@ class Transactions:
                 raise Unavailable(str(error), "yes") from error
         return probable_mistakes(body, transaction)
 
-    async def _abort(self, body: Fields, scope: Scope) -> Sequence[str]:
+    async def _abort(self, body: Fields, request: Request) -> Sequence[str]:
         gid, model = bodies.read_gid(body), bodies.read_model(body)
         # An overlong reason must not prevent the abort.
         reason = redact(body.text("rollback_reason"))[:REASON_CHARACTERS_MAX]
-        await self._coordinator.abort(gid, model, reason, scope)
+        await self._coordinator.abort(gid, model, reason, request.scope)
         return ()
 
-    async def _register(self, body: Fields, scope: Scope) -> Sequence[str]:
+    async def _register(self, body: Fields, request: Request) -> Sequence[str]:
         if body.text("trans_type") == "workflow":
-            return await self._workflows.register(body, scope)
+            return await self._workflows.register(body, request.scope)
         gid, model = bodies.read_gid(body), bodies.read_model(body)
         if model not in TWO_PHASE:
             raise BadRequest(f"trans_type: branches are registered for tcc and xa, not for {model}")
-        await self._coordinator.register(gid, model, bodies.read_branch(body, model, self._check_url), scope)
+        branch = bodies.read_branch(body, model, self._check_url)
+        await self._coordinator.register(gid, model, branch, request.scope)
         return ()
 
-    async def _complete(self, transaction: Transaction) -> None:
-        """Compute the digest of the request, and expand the topics of a new message to their subscribers. A
-        message that is already stored keeps its steps."""
-        transaction.digest = digest(transaction)
+    async def _complete(self, transaction: Transaction, request: Request) -> None:
+        """Add the digest and the trace context of the request, and expand the topics of a new message to
+        their subscribers. A message that is already stored keeps its steps."""
+        transaction.digest, transaction.trace = digest(transaction), read_trace(request.headers)
         branches = transaction.branches
         if transaction.model != "msg" or (branches and not any(map(topics.names_topic, branches))):
             return
@@ -159,7 +160,7 @@ class Transactions:
 
 def _over_http(operation: Operation) -> Handler:
     async def handle(request: Request) -> Response:
-        warnings = await operation(bodies.read_body(request), request.scope)
+        warnings = await operation(bodies.read_body(request), request)
         return dtm_answer({"dtm_result": "SUCCESS", "warnings": warnings}) if warnings else SUCCESS
 
     return handle

@@ -33,6 +33,7 @@ from coordinator.scope import Scope
 from coordinator.storage import digests
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import Branch, CallKey, CallStatus, Status, Transaction
+from quorumlog.trace_context import read_trace
 
 _STATUSES: Final = {"succeed": CallStatus.SUCCEED, "failed": CallStatus.FAILED}
 
@@ -44,6 +45,7 @@ class DtmWorkflows:
 
     async def prepare(self, request: Request) -> Response:
         transaction = self._read(bodies.read_body(request))
+        transaction.trace = read_trace(request.headers)
         with suppress(AlreadyDecided):  # the response carries its outcome
             await self._coordinator.prepare(transaction, request.scope)
         known = await self._coordinator.get(transaction.gid)

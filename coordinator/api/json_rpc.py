@@ -16,7 +16,6 @@ from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, Denied
-from coordinator.scope import Scope
 
 _NO_JSON: Final = -32700
 _NO_REQUEST: Final = -32600
@@ -51,17 +50,19 @@ class JsonRpc:
         if method not in self._operations:
             return _failed(call_id, _NO_METHOD, f"there is no method {method!r}")
         try:
-            return await self._carry_out(call_id, self._operations[method], params, request.scope)
+            return await self._carry_out(call_id, self._operations[method], params, request)
         except CoordinatorError as error:
             if isinstance(error, Denied):
                 request.denial = error
             return _refused(call_id, error)
 
-    async def _carry_out(self, call_id: str, operation: Operation, params: Fields, scope: Scope) -> Response:
+    async def _carry_out(
+        self, call_id: str, operation: Operation, params: Fields, request: Request
+    ) -> Response:
         result: dict[str, object] = {}
         failure: CoordinatorError | None = None
         try:
-            if warnings := await operation(params, scope):
+            if warnings := await operation(params, request):
                 result["warnings"] = warnings
         except (Ongoing, AlreadyDecided) as error:
             failure = error

@@ -20,7 +20,8 @@ class Request:
     """The path as it was sent, still percent-encoded."""
     query: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """Names are in lower case. If a header occurs more than once, this has the first value."""
+    """Names are in lower case. If a header occurs more than once, this has the first value; those of
+    the trace context are joined with commas."""
     remote: str = ""
     """The address of the client."""
     version: str = "1.1"

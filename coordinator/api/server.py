@@ -27,6 +27,7 @@ from coordinator.api.answers import InternalError, TooLarge, answer_error
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.errors import BadRequest, CoordinatorError, TooMany
+from quorumlog.trace_context import TRACEPARENT, TRACESTATE
 
 logger = logging.getLogger(__name__)
 
@@ -223,7 +224,14 @@ class _Connection(asyncio.Protocol):
         key = name.decode("latin-1").lower()
         if key == "host" and key in self._headers:
             raise BadRequest("there are two Host headers")
-        self._headers.setdefault(key, value.decode("utf-8", "surrogateescape"))
+        text = value.decode("utf-8", "surrogateescape")
+        if key not in self._headers:
+            self._headers[key] = text
+        elif key in (
+            TRACEPARENT,
+            TRACESTATE,
+        ):  # states form one list; two parents are invalid
+            self._headers[key] += f",{text}"
 
     def on_headers_complete(self) -> None:
         parser, headers = self._parser, self._headers

@@ -162,6 +162,7 @@ def summary(transaction: Transaction, context: Context) -> Json:
         "waits_for": None if participant is None else _participant(participant),
         "runs_in": None if whereabouts is None else whereabouts._asdict(),
         "tags": list(transaction.tags),
+        "trace_id": transaction.trace.trace_id if transaction.trace else None,
         "created": rfc3339(transaction.created_unix_ms),
         "updated": rfc3339(transaction.updated_unix_ms),
         "finished": rfc3339(transaction.finished_unix_ms),

@@ -49,6 +49,7 @@ from coordinator.storage.journals import Entry
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Restart, Taken, Worker
 from coordinator.workflows.machine import Functions
+from quorumlog.trace_context import TRACEPARENT, TraceContext, read_trace, trace_fields
 
 COMMANDS_MAX: Final = 500
 ENTRIES_MAX: Final = 1_000
@@ -183,6 +184,8 @@ class _Batch:
 
     async def start(self, gid: str, fields: Fields) -> Json:
         request = read_start(fields, self._worker.service)
+        if TRACEPARENT in fields.names:  # not a header, since each command has its own
+            request.transaction.trace = read_trace({name: fields.text(name) for name in TraceContext._fields})
         if fields.text("parent") not in ("", gid):
             parent = bodies.read_gid(Fields({"gid": fields.text("parent")}, "parent"))
             request = request._replace(run=request.run._replace(parent=parent))
@@ -309,6 +312,7 @@ class _Batch:
             "arguments": arguments,
             "generation": run.generation,
             "attention": transaction.last_error,
+            **trace_fields(transaction.trace),
             **await self._journal(transaction.gid, Appended(run, ()), 0),
         }
 

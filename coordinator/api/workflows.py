@@ -26,6 +26,7 @@ from coordinator.storage.workflows import Run, Step
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Status
 from coordinator.workflows import Start, Taken, Worker
+from quorumlog.trace_context import read_trace
 
 NAME_CHARACTERS_MAX: Final = SERVICE_CHARACTERS_MAX
 """The same limit holds for the names of workers, functions and schedules."""
@@ -58,6 +59,7 @@ class Workflows:
             Worker(read_name(body, "service"), _NO_WORKER),
             read_start(body, read_name(body, "service")),
         )
+        start.transaction.trace = read_trace(request.headers)
         flows, gid = self._coordinator.workflows, start.transaction.gid
         match parse(_json_text(body, "arguments"), "arguments"):
             case [list(), dict()] as arguments:

@@ -21,6 +21,7 @@ from coordinator.payloads import MissingResult, fill_in_results
 from coordinator.storage.kv import KV
 from coordinator.transaction import CallKey, Result, Transaction
 from quorumlog.answers import NEVER_CAME
+from quorumlog.trace_context import with_trace
 
 REQUEST_TIMEOUT_S: Final = 3
 """DTM's default."""
@@ -211,7 +212,7 @@ class Calls:
             key.branch_id,
             key.op,
             payload,
-            transaction.options.branch_headers,
+            with_trace(transaction.options.branch_headers, transaction.trace),
             timeout_s,
             self._epoch.number,
             transaction.calls[key].attempts,

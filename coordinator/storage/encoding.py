@@ -41,6 +41,7 @@ from coordinator.transaction import (
     Transaction,
     TransactionOutcome,
 )
+from quorumlog.trace_context import TRACEPARENT, read_trace, trace_fields
 
 VERSION: Final = 5
 V_PLAIN: Final = 1
@@ -184,6 +185,8 @@ def encode_request(transaction: Transaction) -> bytes:
     for name in ("query_prepared", "custom_data", "protocol", "digest", "service"):
         if value := getattr(transaction, name):
             request[name] = value
+    if transaction.trace:
+        request |= trace_fields(transaction.trace)
     return encode(request)
 
 
@@ -297,6 +300,7 @@ def transaction_from(
         last_error=state.get("trouble", ""),
         has_journal=state["v"] == V_JOURNAL,
         service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
+        trace=read_trace(request) if TRACEPARENT in request else None,
     )
 
 

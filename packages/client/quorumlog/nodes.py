@@ -21,6 +21,8 @@ from .http import HttpClient, Reply, merged
 from .io import Io
 from .signing import Keys, signature_headers
 from .tls import ClientTls
+from .trace_context import TraceContext, with_trace
+from .tracing import current_trace
 
 ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout of one attempt. A node that waits for a result responds before this that the transaction is
@@ -124,11 +126,13 @@ class Nodes:
 
     async def post(self, path: str, body: Mapping[str, Any]) -> Reply:
         """Post to DTM's API about the transaction `body["gid"]`. Raises Unavailable or OutcomeUnknown."""
-        return await self._request("POST", _API + path, body["gid"], body=json.dumps(body))
+        return await self._request("POST", _API + path, body["gid"], current_trace(), body=json.dumps(body))
 
-    async def post_native(self, path: str, body: str, gid: str = "") -> Reply:
+    async def post_native(
+        self, path: str, body: str, gid: str = "", trace: TraceContext | None = None
+    ) -> Reply:
         """Post JSON to the coordinator's native API. Raises Unavailable or OutcomeUnknown."""
-        return await self._request("POST", path, gid, body=body)
+        return await self._request("POST", path, gid, trace, body=body)
 
     async def call(
         self,
@@ -146,12 +150,14 @@ class Nodes:
             url,
             timeout_s=timeout_s,
             params=params,
-            headers=merged(merged(_JSON, headers or {}), signature),
+            headers=merged(merged(_JSON, with_trace(headers or {}, current_trace())), signature),
             body=payload,
         )
 
-    async def _request(self, method: str, path: str, gid: str, **content: Any) -> Reply:
-        began = self._io.now()
+    async def _request(
+        self, method: str, path: str, gid: str, trace: TraceContext | None = None, **content: Any
+    ) -> Reply:
+        began, headers = self._io.now(), with_trace(self._headers, trace)
         deadline, is_unknown_path = began + self._timeout_s, True
         was_sent = is_answered = False
         problem = "none"
@@ -164,7 +170,7 @@ class Nodes:
                     kind = OutcomeUnknown if was_sent else Unavailable
                     raise kind(gid, f"no definite answer before the timeout. Last error: {problem}")
                 reply = await self._http.request(
-                    method, url + path, timeout_s=timeout_s, headers=self._headers, **content
+                    method, url + path, timeout_s=timeout_s, headers=headers, **content
                 )
                 self._is_outage_logged &= not reply.status
                 self._track_reachability(is_unreachable=reply.is_unreachable)

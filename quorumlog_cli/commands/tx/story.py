@@ -102,6 +102,8 @@ def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator
         yield "reason", short(transaction["rollback_reason"])
     if transaction["tags"]:
         yield "tags", "  ".join(map(printable, transaction["tags"]))
+    if trace_id := transaction.get("trace_id"):
+        yield "trace", printable(trace_id)
 
 
 def _locks(runs_in: Json) -> Iterator[tuple[str, str]]:

@@ -44,6 +44,7 @@ SUMMARY = {
     "waits_for": None,
     "runs_in": None,
     "tags": ["order 17"],
+    "trace_id": None,
     "created": "2025-12-20T03:06:39.123Z",
     "updated": "2025-12-20T03:06:39.123Z",
     "finished": None,

@@ -20,6 +20,7 @@ from coordinator.transaction import (
     Status,
     Transaction,
 )
+from quorumlog.trace_context import TraceContext
 
 PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "coordinator.md").read_text()
 
@@ -59,6 +60,7 @@ FULL = Transaction(
     owner=7,
     last_error="t",
     service="shop",
+    trace=TraceContext(f"00-{1:032}-{1:016}-01", "a=1"),
     redirects={CallKey("01", "action"): "http://c/"},
 )
 """A transaction without any default value."""

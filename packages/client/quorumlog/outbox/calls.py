@@ -9,6 +9,7 @@ from ..http import HttpClient, merged
 from ..nodes import message_of
 from ..redaction import redact, redact_url, secrets_of
 from ..signing import signature_headers
+from ..trace_context import with_trace
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
 from .resolving import ResolvingIo
@@ -33,12 +34,13 @@ class Calls:
         params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
         body = "" if method == "GET" else message.payload
         signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
+        headers = with_trace(self._credentials.headers_for(url), message.trace)
         reply = await self._http.request(
             method,
             url,
             timeout_s=self._timeout_s,
             params=params,
-            headers=merged(merged(_JSON, self._credentials.headers_for(url)), signature),
+            headers=merged(merged(_JSON, headers), signature),
             body=body,
         )
         result = verdict(reply.status, reply.text)
@@ -56,7 +58,7 @@ def _call(message: Message) -> tuple[str, str, str, str]:
     the message has a compensation.
     """
     if message.state == ASKING:
-        return "GET", message.check_back, "00", "msg"
+        return "GET", message.check_back_url, "00", "msg"
     if message.state == REVERSING:
         return "POST", message.reverse_url, "02", "action"
     if message.reverse_url:

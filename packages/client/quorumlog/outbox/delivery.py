@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from ..redaction import redact, redact_url
 from ..tls import TlsFiles
+from ..tracing import resume_trace
 from .calls import Calls
 from .credentials import Credentials
 from .kafka import Kafka
@@ -68,7 +69,9 @@ class Delivery:
             scheme = message.url.partition("://")[0]
             if scheme not in self._transports:
                 self._transports[scheme] = self._new_transport(scheme)
-            return await _isolated(self._transports[scheme].deliver(message), self._timeout_s + GRACE_S)
+            return await _isolated(
+                _in_its_trace(self._transports[scheme], message), self._timeout_s + GRACE_S
+            )
         except Exception as error:
             return AttemptResult(
                 "", f"{redact_url(message.url)}: {type(error).__name__}: {redact(str(error))}"
@@ -85,6 +88,11 @@ class Delivery:
         if scheme == "rabbitmq":
             return RabbitMq(self._brokers.rabbitmq, self._timeout_s)
         return Calls(self._timeout_s, self._credentials)
+
+
+async def _in_its_trace(transport: Transport, message: Message) -> AttemptResult:
+    resume_trace(message.trace)
+    return await transport.deliver(message)
 
 
 async def _isolated(step: Coroutine[Any, Any, Result], timeout_s: float) -> Result:

@@ -13,11 +13,14 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from .destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER
+from ..trace_context import trace_fields
+from .destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER, kafka_batch_bytes
 from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_KAFKA"
 _POLL_S: Final = 0.005
+_TRACE_BYTES_MAX: Final = 600
+"""What the headers of a trace context can add to a record."""
 
 logger = logging.getLogger("quorumlog.outbox.kafka")
 
@@ -60,13 +63,23 @@ async def _produce(producer: Any, message: Message) -> Any:
         message.url.removeprefix("kafka://"),
         value=message.payload,
         key=message.message_key,
-        headers=[(KAFKA_ID_HEADER, message.id.encode())],
+        headers=[(name, value.encode()) for name, value in _headers(message).items()],
         on_delivery=lambda error, record: reports.append(error),
     )
     while not reports:  # the producer also reports a timeout, so this ends
         await asyncio.sleep(_POLL_S)
         producer.poll(0)
     return reports[0]
+
+
+def _headers(message: Message) -> dict[str, str]:
+    """Leave the trace context out if the broker might refuse the record because of it."""
+    headers = {KAFKA_ID_HEADER: message.id}
+    if trace := message.trace:
+        size = kafka_batch_bytes(message.id, message.message_key, message.payload)
+        if size + _TRACE_BYTES_MAX <= KAFKA_BATCH_BYTES_MAX:
+            headers |= trace_fields(trace)
+    return headers
 
 
 def _parse(settings: str | Mapping[str, Any] | None) -> Mapping[str, Any]:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from ..trace_context import trace_fields
 from .destinations import EXCHANGE, exchange_and_key
 from .table import AttemptResult, Message
 
@@ -160,6 +161,7 @@ class _Connection:
         record = Record(
             message.payload.encode(),
             message_id=message.id,
+            headers={**trace_fields(message.trace)},
             content_type="application/json",
             delivery_mode=DeliveryMode.PERSISTENT,
         )

@@ -5,12 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, NamedTuple, TypeVar, overload
+from urllib.parse import parse_qsl, urlencode
 
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
 from ..http import split_url
 from ..tables.creation import create
 from ..tables.definitions import OUTBOX
+from ..trace_context import TraceContext, read_trace, trace_fields
+from ..tracing import current_trace
 from ..transactions import new_gid, to_payload
 from .destinations import BROKERS, check_size, check_url
 
@@ -26,6 +29,10 @@ WAITING: Final = "waiting"
 ASKING: Final = "asking"
 REVERSING: Final = "reversing"
 FINAL_STATES: Final = ("sent", "reversed", "dropped")
+
+_TRACE: Final = "#trace:"
+"""The trace context of a message is a URL fragment at the end of its column `check_back`, which may otherwise
+be empty. So existing tables need no migration, and older relays ignore it: a fragment is never sent."""
 
 
 class Message(NamedTuple):
@@ -47,6 +54,16 @@ class Message(NamedTuple):
     may_have_arrived: int
     """Whether an attempt before this one may have reached the consumer."""
     lease: str
+
+    @property
+    def check_back_url(self) -> str:
+        return self.check_back.partition("#")[0]
+
+    @property
+    def trace(self) -> TraceContext | None:
+        """The trace context in which it was added."""
+        _, found, fields = self.check_back.rpartition(_TRACE)
+        return read_trace(dict(parse_qsl(fields))) if found else None
 
 
 class AttemptResult(NamedTuple):
@@ -152,6 +169,8 @@ def store(
     gid = new_gid()
     message_key = gid if key in ("", None) else check_name("key", str(key), 128)
     check_size(url, gid, message_key, content)
+    if trace := current_trace():
+        check_back += _TRACE + urlencode(trace_fields(trace))
     columns: dict[str, str | int] = {
         "id": gid,
         "message_key": message_key,

@@ -35,7 +35,7 @@ class WorkflowRequests:
         if message.url not in _PATHS:
             return AttemptResult("", f"{message.url}: this relay does not know the request. Upgrade it")
         try:
-            reply = await self._nodes.post_native(_PATHS[message.url], message.payload)
+            reply = await self._nodes.post_native(_PATHS[message.url], message.payload, trace=message.trace)
         except TransactionError as error:
             return AttemptResult("", f"{message.url}: {error}")
         if reply.status != 200:

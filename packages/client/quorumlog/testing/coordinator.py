@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, Final
 
 from ..errors import Rejected
+from ..trace_context import read_trace, trace_fields
 from ..workflows.connection import Answer
 from .records import Record
 
@@ -173,6 +174,7 @@ class Coordinator:
             "arguments": record.arguments,
             "generation": record.generation,
             "attention": record.attention,
+            **trace_fields(read_trace(record.start)),
             **self._journal(record, 0),
         }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -13,6 +13,7 @@ from ..databases import WrongUse
 from ..errors import Refused, RolledBack
 from ..hints import tx_command
 from ..redaction import redact
+from ..tracing import has_tracer, span
 from ..values import NotStorable
 from .children import CALLER
 from .entries import Entry
@@ -29,6 +30,8 @@ Result = TypeVar("Result")
 
 OVERDUE_MAX: Final = 10
 """Attempts of one step that have timed out, and are still running in threads. The next waits for one."""
+_TRACED: Final = ("step", "transaction", "post")
+"""The others, such as `run.now`, execute no code of the user."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -121,7 +124,7 @@ class Attempts:
                     if self._is_stopped:
                         raise Gone
                 is_unsure, operation.may_have_run = operation.may_have_run, True
-                return self._outcome(began, attempts, await self._attempt(is_unsure=is_unsure))
+                return self._outcome(began, attempts, await self._attempt(attempts, is_unsure=is_unsure))
             except Gone:  # it has not run: the claim is over, or the worker is shutting down
                 if limit:
                     self.execution.withdraw_attempt(operation, attempts)
@@ -143,11 +146,12 @@ class Attempts:
         )
         return entry._replace(began=began, ended=self.execution.world.unix_ms(), attempts=attempts, **fields)
 
-    async def _attempt(self, *, is_unsure: bool) -> dict[str, Any]:
+    async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
         step = f"{self.operation.entry.type} {self._name}"
         try:
-            result = await self._call()
+            with self._span(number) if has_tracer() else nullcontext():
+                result = await self._call()
         except (Refused, RolledBack) as error:
             if self.is_undo:
                 raise
@@ -176,6 +180,19 @@ class Attempts:
                 f" code, then run `{tx_command('retry', self.execution.gid)}` if that does no harm, or"
                 " `tx rollback`"
             ) from None
+
+    def _span(self, number: int) -> AbstractContextManager[None]:
+        """Return the span of an attempt. A replay makes no attempts, and so has no spans."""
+        entry, execution = self.operation.entry, self.execution
+        if entry.type not in _TRACED:
+            return nullcontext()
+        attributes = {
+            "quorumlog.workflow.id": execution.gid,
+            "quorumlog.workflow.function": execution.claimed["function"],
+            "quorumlog.step.id": entry.id,
+            "quorumlog.step.attempt": number,
+        }
+        return span(f"{'undo' if self.is_undo else entry.type} {redact(self._name)}", attributes)
 
     def _call(self) -> Awaitable[Any]:
         attempt = uncancelled(lambda: self.execution.attempt(self, self._work.action))

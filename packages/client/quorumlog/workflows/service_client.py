@@ -28,6 +28,8 @@ from ..errors import (
     Unavailable,
 )
 from ..initiator import TIMEOUT_S
+from ..trace_context import trace_fields
+from ..tracing import current_trace
 from ..values import to_json
 from .arguments import are_equal_arguments, check_name, decode_result, encode_arguments, fingerprint, untyped
 from .branches import Branch
@@ -207,6 +209,7 @@ class ServiceClient:
             "fingerprint": fingerprint(call.function, call.arguments),
             "parent": parent,
             **call.limits._asdict(),
+            **trace_fields(current_trace()),
         }
         first: asyncio.Future[Answer | TransactionError | None] = asyncio.get_running_loop().create_future()
         self._spawn(self._start(call.gid, command, first)).add_done_callback(lambda _: _settle(first, None))

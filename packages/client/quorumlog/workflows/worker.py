@@ -18,6 +18,8 @@ from weakref import WeakValueDictionary
 
 from ..backoff import backoff_s
 from ..errors import TransactionError
+from ..trace_context import read_trace
+from ..tracing import resume_trace
 from ..values import result_type
 from .arguments import decode_arguments
 from .branches import Branch
@@ -268,6 +270,7 @@ class Worker(ServiceClient):
     async def _execute(self, execution: Execution, earlier: asyncio.Task[None] | None) -> None:
         gid = execution.gid
         outcome: Ended | Exception | None = None
+        resume_trace(read_trace(execution.claimed))
         try:
             await execution.open()
             if earlier is not None:  # its steps in threads end first
