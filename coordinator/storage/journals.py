@@ -6,6 +6,7 @@
     quorumlog/tx/g/GID/sent/NUMBER         the id of a recent message, by which that key is deleted later
     quorumlog/tx/g/GID/progress            what the function has last published
     quorumlog/tx/g/GID/arguments           those of its current run, if it has continued as new
+    quorumlog/tx/g/GID/parent              once it has ended: the workflow that waited for it
 
 Entries never change. `Run.length` says how many there are, and `Run.first` at which position they begin.
 """
@@ -53,6 +54,10 @@ def arguments_key(gid: str) -> str:
     return keys.group(gid) + "arguments"
 
 
+def parent_key(gid: str) -> str:
+    return keys.group(gid) + "parent"
+
+
 def event_key(gid: str, name: str) -> str:
     return f"{keys.group(gid)}event/{keys.escape(name)}"
 
@@ -96,6 +101,13 @@ async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[
         entries += encoding.decode(item.value)
         size += len(item.value)
     return entries, size
+
+
+async def read_all(kv: KV, gid: str) -> list[Entry]:
+    """Return the whole journal, also of a workflow that has ended."""
+    prefix = f"{keys.group(gid)}journal/"
+    chunks = await kv.range(prefix, prefix_end(prefix))
+    return [entry for chunk in chunks for entry in encoding.decode(chunk.value)]
 
 
 async def steps(kv: KV, gid: str) -> list[Step]:

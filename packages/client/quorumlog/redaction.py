@@ -42,6 +42,28 @@ def redact(text: str, secrets: Sequence[str] = ()) -> str:
     return _WORD.sub(_redact_word, text) if "?" in text or "@" in text else text
 
 
+def redact_json(text: str) -> str:
+    """Return a JSON value with the credentials of its URLs masked, and the strings in fields that are named
+    like credentials. Text that is not JSON is masked as by `redact`."""
+    try:
+        return json.dumps(_redact_value(json.loads(text), is_secret=False), ensure_ascii=False)
+    except (ValueError, RecursionError):
+        return redact(text)
+
+
+def _redact_value(value: object, *, is_secret: bool) -> object:
+    if isinstance(value, dict):
+        return {
+            redact(name): _redact_value(each, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
+            for name, each in value.items()
+        }
+    if isinstance(value, list):
+        return [_redact_value(each, is_secret=is_secret) for each in value]
+    if isinstance(value, str):
+        return MASK if is_secret and value else redact(value)
+    return value
+
+
 def redact_url(url: str) -> str:
     """Return a URL with its user info and the values of its query masked."""
     base, mark, query = _USER_INFO.sub(f"{MASK}@", url).partition("?")

@@ -1,0 +1,206 @@
+"""The endpoint for a workflow's story (`coordinator.workflows.story`). docs/stories.md describes it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from coordinator.api.access import Role
+from coordinator.api.answers import answer
+from coordinator.api.messages import Request, Response
+from coordinator.api.params import Params
+from coordinator.api.routes import Route
+from coordinator.api.rules import Rule
+from coordinator.api.views import Json, rfc3339
+from coordinator.coordinator import Coordinator
+from coordinator.errors import NotFound
+from coordinator.scope import Scope
+from coordinator.storage.failures import Failure
+from coordinator.storage.journals import Entry
+from coordinator.store_errors import TRANSLATING_ERRORS
+from coordinator.transaction import CallKey
+from coordinator.workflows import Whereabouts
+from coordinator.workflows.inspection import Inspection, inspect, peek
+from coordinator.workflows.story import State, Step, open_steps
+from quorumlog.redaction import redact, redact_json
+
+STEPS_DEFAULT: Final = 100
+STEPS_MAX: Final = 1_000
+LISTED_MAX: Final = 100
+"""The most waits, children, and unreceived events and messages in a response."""
+VALUE_CHARACTERS_MAX: Final = 2_000
+"""Of a value in a list. With 1,000 steps, whole results could have 400 MB."""
+_TIME_MS_MAX: Final = 253_402_300_799_000
+"""The end of the year 9999."""
+_FRAME: Final = re.compile(r'^[ |]*File "[^"\n]*", line [0-9]+, in \S+$', re.MULTILINE)
+
+
+class Stories:
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+
+    def routes(self) -> list[Route]:
+        return [Route("GET", "/v1/transactions/{gid}/story", Role.READ, Rule.GID_IN_PATH, self.show)]
+
+    async def show(self, request: Request) -> Response:
+        params, gid = Params(request, ("limit", "offset", "step")), request.path_params["gid"]
+        limit, step_id = params.limit(STEPS_DEFAULT, STEPS_MAX), params.text("step")
+        transaction = await self._coordinator.get(gid)
+        if transaction is None or transaction.model != "workflow":
+            raise NotFound(f"there is no workflow {gid}")
+        with TRANSLATING_ERRORS:
+            found = await inspect(self._coordinator.workflows, transaction)
+        steps = [step for step in found.story.steps if step_id in ("", step.key.branch_id, str(step.key))]
+        if step_id and not steps:
+            raise NotFound(f"workflow {gid} has no step {step_id}")
+        offset = params.number("offset", max(len(steps) - limit, 0), largest=10**9)
+        view, where = _View(found), self._coordinator.whereabouts(transaction)
+        children = found.story.children
+        running = [child for child in children if self._coordinator.workflows.index.find(child)]
+        return answer(
+            {
+                **view.head(where),
+                "waits": [*islice(view.waits(where, running), LISTED_MAX)],
+                "parent": await self._link(found.parent, request.scope) if found.parent else None,
+                "children": [await self._link(child, request.scope) for child in children[-LISTED_MAX:]],
+                "children_total": len(children),
+                "unreceived": [*map(view.delivery, found.story.unreceived[:LISTED_MAX])],
+                "unreceived_total": len(found.story.unreceived),
+                "steps": [view.step(step, is_whole=bool(step_id)) for step in steps[offset : offset + limit]],
+                "steps_offset": offset,
+                "steps_total": len(steps),
+            }
+        )
+
+    async def _link(self, gid: str, scope: Scope) -> Json:
+        """Of a workflow that the token does not reach, only the id is shown."""
+        other = await peek(self._coordinator.workflows, gid)
+        if other is None or not scope.reaches(other.service):
+            return {"gid": gid, "function": None, "status": None}
+        return {"gid": gid, "function": next(iter(other.tags), None), "status": other.status.value}
+
+
+class _View:
+    """Turns the parts of a story into JSON. Every value passes through `_value`, `_text` or `_traceback`."""
+
+    def __init__(self, found: Inspection) -> None:
+        self._found = found
+        self._secrets = found.transaction.secrets()
+        self._undone = {
+            step.key.branch_id
+            for step in found.story.steps
+            if step.key.op == "compensate" and step.state is State.DONE
+        }
+
+    def head(self, where: Whereabouts | None) -> Json:
+        found, transaction = self._found, self._found.transaction
+        return {
+            "gid": transaction.gid,
+            "status": transaction.status.value,
+            "service": transaction.service or None,
+            "function": found.function or None,
+            "worker": (where and where.process) or None,
+            "generation": found.generation,
+            "values_hidden": found.is_hidden,
+            "arguments": self._value(found.arguments),
+            "progress": self._value(found.progress),
+            "result": self._value(found.result),
+            "failures": [*map(self._failure, found.story.failures)],
+        }
+
+    def waits(self, where: Whereabouts | None, running_children: Sequence[str]) -> Iterator[Json]:
+        """Yield what keeps an unfinished workflow from going on."""
+        if where is None:
+            return
+        if where.waits_for == "operator":
+            yield _wait("operator")
+        elif where.waits_for == "turn":
+            yield _wait("slot", self._found.function)
+        elif not (where.process or where.waits_for):
+            yield _wait("worker", self._found.function)
+        for step in open_steps(self._found.story.steps):
+            if step.state is State.WAITING:
+                kind = "timer" if step.type == "sleep" else step.type
+                behind = where.blocked_by if kind == "lock" else ()
+                yield _wait(kind, step.name, step.key, step.until, behind)
+            elif step.failures:
+                yield _wait("retry", redact(step.name), step.key, step.failures[-1].retry_unix_ms)
+            elif step.type != "order":  # `as_finished` waits for its branches, which have steps of their own
+                yield _wait("step", redact(step.name), step.key)
+        yield from (_wait("child", child) for child in running_children)
+
+    def step(self, step: Step, *, is_whole: bool) -> Json:
+        result, is_action = self._value(step.result), step.key.op == "action"
+        is_cut = not is_whole and len(result or "") > VALUE_CHARACTERS_MAX
+        has_last_attempt = step.state in (State.DONE, State.REFUSED, State.RUNNING) and bool(step.failures)
+        return {
+            "id": step.key.branch_id,
+            "op": step.key.op,
+            "type": step.type,
+            "name": redact(step.name),
+            "state": step.state.value,
+            "started": _time(step.began),
+            "ended": _time(step.ended),
+            "until": _time(step.until),
+            "worker": step.worker or None,
+            "attempts": max(step.attempts, step.failure_count + has_last_attempt),
+            "result": result[:VALUE_CHARACTERS_MAX] if result and is_cut else result,
+            "truncated": is_cut,
+            "reason": self._text(step.reason),
+            "undo": redact(step.undo) or None,
+            "undone": is_action and step.key.branch_id in self._undone,
+            "child": step.child or None,
+            "failures": [*map(self._failure, step.failures)],
+            "failures_total": step.failure_count,
+        }
+
+    def delivery(self, entry: Entry) -> Json:
+        value = self._value(entry.get("data", "null"))
+        return {
+            "type": entry["kind"],
+            "name": entry["name"],
+            "sent": _time(entry.get("at", 0)),
+            "value": value and value[:VALUE_CHARACTERS_MAX],
+            "truncated": len(value or "") > VALUE_CHARACTERS_MAX,
+        }
+
+    def _failure(self, failure: Failure) -> Json:
+        return {
+            "number": failure.number,
+            "started": _time(failure.began_unix_ms),
+            "ended": _time(failure.ended_unix_ms),
+            "worker": failure.worker,
+            "error": failure.error.rpartition(":")[2],
+            "message": self._text(failure.message),
+            "traceback": self._traceback(failure.traceback),
+        }
+
+    def _value(self, data: str | None) -> str | None:
+        return None if self._found.is_hidden or not data else redact_json(data)
+
+    def _text(self, text: str) -> str | None:
+        return None if self._found.is_hidden or not text else redact(text, self._secrets)
+
+    def _traceback(self, text: str) -> str | None:
+        """Its messages and its lines of code may hold values, but the places of its calls do not."""
+        shown = "\n".join(_FRAME.findall(text)) if self._found.is_hidden else text
+        return redact(shown) or None
+
+
+def _wait(
+    kind: str, name: str = "", step: CallKey | None = None, until: int = 0, behind: Sequence[str] = ()
+) -> Json:
+    return {
+        "type": kind,
+        "name": name or None,
+        "step": step and step.branch_id,
+        "op": step and step.op,
+        "until": _time(until),
+        "behind": [*behind],
+    }
+
+
+def _time(unix_ms: int) -> str | None:
+    return rfc3339(min(max(unix_ms, 0), _TIME_MS_MAX))

@@ -1,0 +1,136 @@
+"""The failed attempts of a workflow's steps. They are kept for operators, and no replay depends on them.
+
+    quorumlog/tx/g/GID/failure/STEP/OP/SLOT    one failed attempt
+    quorumlog/tx/g/GID/failures                how many of these keys there are
+
+A worker reports a failure as an entry of the kind `error`. It does not go into the journal, since a step may
+fail for weeks: the first failures of a step have a key each, and the later ones share a ring of keys. The
+coordinator numbers them in the write of the worker's request, so a retried request counts once, and the count
+goes on in the next worker. A worker that dies takes the failures that it has not reported with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from coordinator.storage import encoding, keys
+from coordinator.storage.kv import KV, prefix_end
+from coordinator.transaction import CallKey
+
+FIRST_KEPT: Final = 5
+LAST_KEPT: Final = 5
+"""Of each step and of each compensation."""
+MESSAGE_CHARACTERS_MAX: Final = 1_000
+TRACEBACK_CHARACTERS_MAX: Final = 4_000
+KEYS_MAX: Final = 2_000
+"""Beyond this many in one workflow, a step gets at most one more, for its last failure without traceback."""
+IN_COMMAND_MAX: Final = 10
+"""Each is a change in one write, and etcd allows 128."""
+
+FUNCTION: Final = CallKey("", "action")
+"""Stands for the workflow's function, whose failure halts the workflow."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A failed attempt."""
+
+    id: str
+    op: str
+    type: str
+    name: str
+    """These four describe the step, which may have no entry in the journal yet."""
+    number: int
+    """Counts the failures of the step from 1."""
+    worker: str
+    began_unix_ms: int
+    ended_unix_ms: int
+    retry_unix_ms: int
+    """When the next attempt is due; 0 if there is none."""
+    error: str
+    """The class of the exception, as `module:name`."""
+    message: str
+    traceback: str
+    same_traceback_as: int = 0
+    """In the stored form, instead of `traceback`: the number of one of the first failures."""
+
+    @property
+    def key(self) -> CallKey:
+        return CallKey(self.id, self.op)
+
+
+def key_range(gid: str) -> tuple[str, str]:
+    """Return the range of all keys of this module."""
+    prefix = keys.group(gid) + "failure"
+    return prefix, prefix_end(prefix)
+
+
+async def read(kv: KV, gid: str, step: CallKey | None = None) -> list[Failure]:
+    """Return the failures that are kept, of one step or of all. Those of a step are in order."""
+    prefix = _prefix(gid, step)
+    stored = [encoding.decode(item.value) for item in await kv.range(prefix, prefix_end(prefix))]
+    found = [
+        Failure(**{name: each[name] for name in Failure.__dataclass_fields__ if name in each})
+        for each in sorted(stored, key=lambda each: each["number"])
+    ]
+    tracebacks = {(each.key, each.number): each.traceback for each in found}
+    return [
+        replace(each, traceback=tracebacks.get((each.key, each.same_traceback_as), ""))
+        if each.same_traceback_as
+        else each
+        for each in found
+    ]
+
+
+async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[dict[str, Any]]) -> dict[str, bytes]:
+    """Return the puts that store entries of the kind `error`. The write must be conditional on the workflow's
+    state, as it was before this call."""
+    counter = keys.group(gid) + "failures"
+    counted = await kv.get(counter)
+    used = before = encoding.decode(counted.value) if counted else 0
+    puts: dict[str, bytes] = {}
+    known: dict[CallKey, list[Failure]] = {}
+    for entry in entries:
+        step = CallKey(entry["id"], "compensate" if entry.get("type") == "undo" else "action")
+        if step not in known:
+            known[step] = await read(kv, gid, step)
+        failure = _next_failure(step, entry, worker, known[step])
+        slot = _slot(failure.number)
+        if used >= KEYS_MAX:
+            slot, failure = 0, replace(failure, traceback="", same_traceback_as=0)
+        key = f"{_prefix(gid, step)}{slot}"
+        used += key not in puts and await kv.get(key) is None
+        puts[key] = encoding.encode(failure)
+        known[step].append(failure)
+    return puts | ({counter: encoding.encode(used)} if used != before else {})
+
+
+def _next_failure(step: CallKey, entry: dict[str, Any], worker: str, earlier: list[Failure]) -> Failure:
+    """An entry stands for `attempts` failures, and describes the last of them."""
+    traceback = entry.get("traceback", "")[-TRACEBACK_CHARACTERS_MAX:]
+    same = (each.number for each in earlier if each.number <= FIRST_KEPT and each.traceback == traceback)
+    first = next(same, 0) if traceback else 0
+    return Failure(
+        *step,
+        type=entry.get("type", ""),
+        name=entry.get("name", ""),
+        number=(earlier[-1].number if earlier else 0) + max(entry.get("attempts", 1), 1),
+        worker=worker,
+        began_unix_ms=entry.get("began", 0),
+        ended_unix_ms=entry.get("ended", 0),
+        retry_unix_ms=entry.get("deadline", 0),
+        error=entry.get("error", "")[:MESSAGE_CHARACTERS_MAX],
+        message=entry.get("data", "")[:MESSAGE_CHARACTERS_MAX],
+        traceback="" if first else traceback,
+        same_traceback_as=first,
+    )
+
+
+def _slot(number: int) -> int:
+    return number if number <= FIRST_KEPT else FIRST_KEPT + 1 + number % LAST_KEPT
+
+
+def _prefix(gid: str, step: CallKey | None) -> str:
+    return f"{keys.group(gid)}failure/" + (f"{keys.escape(step.branch_id)}/{step.op}/" if step else "")

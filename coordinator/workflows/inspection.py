@@ -1,0 +1,85 @@
+"""Reads what operators see of one workflow, as this node has it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from coordinator.errors import Unreadable
+from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
+from coordinator.storage.kv import KV
+from coordinator.storage.workflows import Run
+from coordinator.store_errors import TRANSLATING_ERRORS
+from coordinator.transaction import Transaction
+from coordinator.workflows.requests import Workflows
+from coordinator.workflows.story import Records, Story, tell
+
+
+class Inspection(NamedTuple):
+    """A workflow with its story. Values are as they are stored, and "" if there are none."""
+
+    transaction: Transaction
+    story: Story
+    function: str
+    is_hidden: bool
+    """Whether its service hides its values."""
+    arguments: str
+    progress: str
+    result: str
+    parent: str
+    generation: int | None
+    """How often it has continued as new; None once it has ended."""
+
+
+async def inspect(flows: Workflows, transaction: Transaction) -> Inspection:
+    kv, gid = flows.tools.kv, transaction.gid
+    call = workflows.call_of(transaction)
+    state = await kv.get(workflows.run_key(call.service, gid)) if call else None
+    run, now = workflows.run(state.value) if state else Run(""), flows.now()
+    deadlines = {timer: now.unix_ms + due - now.steady_ms for timer, due in run.timers.items()}
+    latest_arguments = await _text(kv, journals.arguments_key(gid))
+    is_first_run = not latest_arguments  # `continue_as_new` drops the journal, but not what was before it
+    found = Records(
+        await workflows.steps(kv, gid) if is_first_run else (),
+        await workflows.mailbox(kv, call.service, gid) if call and is_first_run else (),
+        await journals.read_all(kv, gid),
+        await failures.read(kv, gid),
+    )
+    result = transaction.results.get(encoding.WORKFLOW) or await _text(
+        kv, keys.result_key(gid, encoding.WORKFLOW)
+    )
+    return Inspection(
+        transaction,
+        tell(found, deadlines, now.unix_ms, has_ended=transaction.status.is_final),
+        function=call.function if call else next(iter(transaction.tags), ""),
+        is_hidden=await is_hidden(kv, transaction),
+        arguments=latest_arguments or (call.arguments if call else _data_for_dtm(transaction)),
+        progress=await _text(kv, journals.progress_key(gid)),
+        result=result,
+        parent=run.parent or await _text(kv, journals.parent_key(gid)),
+        generation=run.generation if state else None,
+    )
+
+
+async def peek(flows: Workflows, gid: str) -> Transaction | None:
+    """Return a transaction without catching up; None if there is none, or it is damaged."""
+    with suppress(Unreadable), TRANSLATING_ERRORS:
+        stored = await records.read(flows.tools.kv, gid)
+        return stored.transaction if stored else None
+    return None
+
+
+async def is_hidden(kv: KV, transaction: Transaction) -> bool:
+    """Return whether the service of a workflow hides its values."""
+    call = workflows.call_of(transaction)
+    service = call.service if call else transaction.service
+    return bool(service) and await hidden.is_hidden(kv, service, call.function if call else None)
+
+
+def _data_for_dtm(transaction: Transaction) -> str:
+    return transaction.branches[0].payload if transaction.branches else ""
+
+
+async def _text(kv: KV, key: str) -> str:
+    item = await kv.get(key)
+    return "" if item is None else item.value.decode(errors="replace")

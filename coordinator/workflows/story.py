@@ -1,0 +1,313 @@
+"""The story of a workflow: its steps as people see them, derived from its records by a pure function.
+
+The journal is written for replays. A wait has no entry for its end there, its timeout is a step of its own,
+and a step may have no entry before its outcome. `tell` ends the waits as a replay does (`replay.py` in the
+library), and adds the failed attempts, which are stored beside the journal.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+from coordinator.storage import workflows
+from coordinator.storage.failures import FUNCTION, Failure
+from coordinator.storage.journals import Entry
+from coordinator.transaction import CallKey, CallStatus
+
+
+class State(StrEnum):
+    """The state of a step."""
+
+    RUNNING = "running"
+    RETRYING = "retrying"
+    """Its last attempt that has ended has failed, and it has no outcome yet."""
+    WAITING = "waiting"
+    DONE = "done"
+    REFUSED = "refused"
+    FAILED = "failed"
+    """It has used up its attempts."""
+    TIMED_OUT = "timed out"
+    """Its event or message has not come in time."""
+    CANCELLED = "cancelled"
+    """It has no outcome, and the workflow no longer waits for one."""
+
+    @property
+    def is_open(self) -> bool:
+        return self in (State.RUNNING, State.RETRYING, State.WAITING)
+
+
+@dataclass(slots=True)
+class Step:
+    """A step, a wait or a compensation. Times are Unix time in milliseconds, and 0 if they are not known."""
+
+    key: CallKey
+    type: str
+    name: str
+    state: State
+    began: int = 0
+    ended: int = 0
+    until: int = 0
+    """The deadline of a sleep or of a wait."""
+    worker: str = ""
+    claim: int = 1
+    attempts: int = 0
+    """As its outcome says. That leaves out those of earlier workers, unless the step has a limit."""
+    last_began: int = 0
+    """When the attempt with the outcome began."""
+    result: str | None = None
+    reason: str = ""
+    """Why it was refused or has failed."""
+    error: str = ""
+    """If it has failed: the class of the exception, as `module:name`."""
+    undo: str = ""
+    """The name of its compensation."""
+    child: str = ""
+    """The workflow that it runs."""
+    failures: list[Failure] = field(default_factory=list)
+
+    @property
+    def failure_count(self) -> int:
+        return self.failures[-1].number if self.failures else 0
+
+
+class Records(NamedTuple):
+    """What is stored of one workflow."""
+
+    outcomes: Sequence[workflows.Step] = ()
+    """From before it had a journal, or of a client of DTM."""
+    mailbox: Sequence[tuple[str, str]] = ()
+    entries: Sequence[Entry] = ()
+    failures: Sequence[Failure] = ()
+
+
+class Story(NamedTuple):
+    steps: list[Step]
+    """In the order in which they were first recorded."""
+    children: list[str]
+    unreceived: list[Entry]
+    """The events and messages for which no step has waited."""
+    failures: list[Failure]
+    """Those of the function itself."""
+
+
+def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended: bool) -> Story:
+    """Return a workflow's story. `deadlines` are those of its running timers, in Unix time like `now`."""
+    reader = _Reader(deadlines)
+    for outcome in records.outcomes:
+        reader.read_outcome(outcome, now)
+    for name, data in records.mailbox:
+        reader.read({"kind": "event", "name": name, "data": data})
+    closures = defaultdict(list)
+    for entry in records.entries:
+        if entry["kind"] == "closed":  # it is recorded later than it has happened
+            closures[entry.get("seen", 0)].append(entry.get("id", ""))
+    for position, entry in enumerate(records.entries):
+        for scope in closures.get(position, ()):
+            reader.close(scope)
+        reader.read(entry)
+    for failure in sorted(records.failures, key=lambda each: (each.number, each.began_unix_ms)):
+        if failure.key != FUNCTION:
+            reader.read_failure(failure)
+    steps = [*reader.steps.values()]
+    for step in steps:
+        if step.state.is_open and (has_ended or (reader.is_aborting and step.key.op != "compensate")):
+            is_working = not has_ended and step.state is State.RUNNING  # the rollback waits for it
+            step.state = State.RUNNING if is_working else State.CANCELLED
+    of_function = [each for each in records.failures if each.key == FUNCTION]
+    return Story(steps, [*reader.children], reader.unreceived(), of_function)
+
+
+class _Reader:
+    """Reads the records of a workflow in order."""
+
+    def __init__(self, deadlines: Mapping[str, int]) -> None:
+        self.steps: dict[CallKey, Step] = {}
+        self.children: dict[str, None] = {}
+        self.is_aborting = False
+        self._deadlines = deadlines
+        self._claim: Entry = {}
+        self._child_at: dict[str, str] = {}
+        self._open: dict[str, Step] = {}
+        """The steps without an outcome, by id."""
+        self._closed: set[str] = set()
+        self._timeouts: dict[str, int] = {}
+        """The deadlines of the timers that belong to waits."""
+        self._fired: dict[str, tuple[int, int]] = {}
+        """The timers that have fired, each with its position and its time."""
+        self._waits: defaultdict[tuple[str, str], dict[str, str]] = defaultdict(dict)
+        """By type and name: the ids of the open waits for events and messages, with those of their timers."""
+        self._wait_of_timer: dict[str, tuple[str, str]] = {}
+        self._inbox: defaultdict[tuple[str, str], list[tuple[int, int, Entry]]] = defaultdict(list)
+        """By type and name: a heap of events or messages, each with its number and its position."""
+        self._delivered: set[tuple[str, str]] = set()
+        self._received_events: set[str] = set()
+        self._position = 0
+
+    def read(self, entry: Entry) -> None:
+        self._position += 1
+        if "worker" in entry:  # a claim, or the first entry of the worker that has started the workflow
+            self._claim = entry
+        match entry["kind"]:
+            case "begun":
+                self._begin(entry, State.RUNNING)
+            case "done" | "refused" | "failed" | "undone":
+                self._read_outcome_entry(entry)
+            case "timer":
+                self._read_timer(entry)
+            case "lock":
+                self._begin(entry, State.WAITING).name = ", ".join(json.loads(entry["name"]))
+            case "wait":
+                timer, awaited = entry.get("timer", ""), (entry.get("type", ""), entry["name"])
+                self._begin(entry, State.WAITING).until = self._timeouts.get(timer, 0)
+                self._waits[awaited][entry["id"]], self._wait_of_timer[timer] = timer, awaited
+                self._end_waits(awaited)
+            case "event" | "message":
+                self._deliver(entry)
+            case "fired" | "granted":
+                self._end(entry["id"], State.DONE, entry.get("at", 0), entry.get("data"))
+                self._fired.setdefault(entry["id"], (self._position, entry.get("at", 0)))
+                if entry["id"] in self._wait_of_timer:
+                    self._end_waits(self._wait_of_timer[entry["id"]])
+            case "child":
+                self.children[entry.get("name", "")] = None
+                self._child_at[entry.get("id", "")] = entry.get("name", "")
+            case "cancel" | "rollback":
+                self.is_aborting = True
+                self._waits.clear()
+
+    def read_outcome(self, stored: workflows.Step, now: int) -> None:
+        """Read what release 7a785aa or a client of DTM has stored. A sleep is stored when it begins."""
+        outcome, is_done = stored.outcome, stored.outcome.status is CallStatus.SUCCEED
+        key = CallKey(stored.key.branch_id or "00", stored.key.op)  # DTM's client in Go has no first id
+        deadline = int(outcome.data) if re.fullmatch(r"[0-9]{1,14}", outcome.data) else 0
+        if outcome.kind == "timer":
+            self._timeouts[key.branch_id] = deadline
+            return
+        state = State.DONE if is_done else State.REFUSED
+        step = self.steps[key] = Step(key, outcome.kind, outcome.name, state, undo=outcome.undo)
+        step.began = step.last_began = outcome.began_unix_ms
+        step.ended, step.attempts = outcome.ended_unix_ms, outcome.attempts
+        step.worker, step.claim = outcome.process, outcome.start
+        if not is_done:
+            step.reason = outcome.data
+        elif outcome.kind == "sleep":
+            step.name, step.until, step.ended = "", deadline, deadline
+            if deadline > now:
+                step.state, step.ended, self._open[key.branch_id] = State.WAITING, 0, step
+        elif outcome.kind == "event":  # a list with its value, or an empty one
+            step.result = outcome.data[1:-1] or None
+            step.state = State.DONE if step.result else State.TIMED_OUT
+        elif key.op != "compensate":
+            step.result = outcome.data or None
+
+    def read_failure(self, failure: Failure) -> None:
+        step = self.steps.get(failure.key)
+        if step is None:
+            is_cancelled = any(_is_in(failure.id, scope, is_exact=True) for scope in self._closed)
+            state = State.CANCELLED if is_cancelled else State.RETRYING
+            step = self.steps[failure.key] = Step(failure.key, failure.type, failure.name, state)
+        step.failures.append(failure)
+        step.began = min(step.began or failure.began_unix_ms, failure.began_unix_ms)
+        if step.state in (State.RUNNING, State.RETRYING):
+            step.state, step.worker = State.RETRYING, failure.worker
+
+    def close(self, scope: str) -> None:
+        """End the steps that the function has stopped waiting for. One that runs may still get an outcome."""
+        self._closed.add(scope)
+        for step_id in [each for each in self._open if _is_in(each, scope)]:
+            self._end(step_id, State.CANCELLED, 0)
+
+    def unreceived(self) -> list[Entry]:
+        found = sorted((each for queue in self._inbox.values() for each in queue), key=lambda each: each[1])
+        return [
+            entry
+            for *_, entry in found
+            if entry["kind"] == "message" or entry["name"] not in self._received_events
+        ]
+
+    def _begin(self, entry: Entry, state: State, op: str = "action") -> Step:
+        """Return the step of an entry, which is new unless an earlier entry has begun it."""
+        key = CallKey(entry["id"], op)
+        if key not in self.steps:
+            step = Step(key, entry.get("type", ""), entry.get("name", ""), state, entry.get("began", 0))
+            self.steps[key] = self._open[entry["id"]] = step
+        step = self.steps[key]
+        step.worker, step.claim = self._claim.get("worker", ""), self._claim.get("start", 1)
+        step.undo = entry.get("undo", "")
+        return step
+
+    def _end(self, step_id: str, state: State, at: int, result: str | None = None) -> None:
+        if step := self._open.pop(step_id, None):
+            step.state, step.ended, step.result = state, at and max(at, step.began), result
+            self._waits.get((step.type, step.name), {}).pop(step_id, None)
+
+    def _read_outcome_entry(self, entry: Entry) -> None:
+        kind, data = entry["kind"], entry.get("data", "")
+        step = self._begin(entry, State.RUNNING, "compensate" if kind == "undone" else "action")
+        self._open.pop(entry["id"], None)
+        step.state = State.DONE if kind == "undone" else State(kind)
+        step.last_began, step.attempts = entry.get("began", 0), entry.get("attempts", 1)
+        step.ended = max(step.last_began, entry.get("ended", 0))
+        if kind == "done":
+            step.result = data
+        elif kind != "undone":
+            step.reason, step.error = data, entry.get("error", "") * (kind == "failed")
+        if entry.get("origin") == "workflow":
+            step.child = self._child_at.get(entry["id"], "")
+
+    def _read_timer(self, entry: Entry) -> None:
+        """The worker's clock tells only roughly when a timer that is no longer running was due."""
+        estimate = entry.get("deadline") or entry.get("began", 0) + entry.get("after_ms", 0)
+        deadline = self._deadlines.get(entry["id"], estimate)
+        if entry.get("type") == "timer":
+            self._timeouts[entry["id"]] = deadline
+        else:
+            step = self._begin(entry, State.WAITING)
+            step.name, step.until = "", deadline
+
+    def _deliver(self, entry: Entry) -> None:
+        """`continue_as_new` makes copies, which may be duplicates, or follow newer messages."""
+        is_event, awaited = entry["kind"] == "event", (entry["kind"], entry["name"])
+        identity = awaited if is_event else ("message", entry["id"])
+        if identity not in self._delivered:
+            self._delivered.add(identity)
+            heappush(self._inbox[awaited], (0 if is_event else int(entry["id"]), self._position, entry))
+            self._end_waits(awaited)
+
+    def _end_waits(self, awaited: tuple[str, str]) -> None:
+        """A wait ends with its event or message, or with its timer: whichever is first in the journal."""
+        queue = self._inbox[awaited]
+        for step_id, timer in [*self._waits[awaited].items()]:
+            fired = self._fired.get(timer)
+            if queue and (fired is None or queue[0][1] < fired[0]):
+                *_, entry = queue[0] if awaited[0] == "event" else heappop(queue)
+                if entry["kind"] == "event":
+                    self._received_events.add(entry["name"])
+                self._end(step_id, State.DONE, entry.get("at", 1), entry.get("data", "null"))
+            elif fired is not None:
+                self._end(step_id, State.TIMED_OUT, fired[1])
+
+
+def _is_in(step_id: str, scope: str, *, is_exact: bool = False) -> bool:
+    """Return whether a step is in a closed scope: a single step, or concurrent branches.
+
+    The id of the latter is the prefix of their first branch, such as `03.`. The others have the next numbers,
+    and the journal does not say how many there are. `is_exact` accepts only the first.
+    """
+    first = re.fullmatch(r"(.*?)([0-9]{1,9})\.", scope)
+    if first is None or is_exact:
+        return step_id == scope or (first is not None and step_id.startswith(scope))
+    branch = re.match(rf"{re.escape(first[1])}([0-9]{{1,9}})\.", step_id)
+    return branch is not None and int(branch[1]) >= int(first[2])
+
+
+def open_steps(steps: Iterable[Step]) -> list[Step]:
+    """Return the steps for which a workflow waits, the failing ones first."""
+    return sorted((step for step in steps if step.state.is_open), key=lambda step: not step.failures)
