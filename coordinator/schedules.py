@@ -18,8 +18,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
+from math import inf
 from typing import Final, NamedTuple
 
 from coordinator import cron
@@ -67,12 +69,13 @@ class _Known(NamedTuple):
     """The part of a schedule that every node caches."""
 
     service: str
+    function: str
     due: float
     """Unix time; infinite while it is paused."""
 
 
 def _known(schedule: Schedule) -> _Known:
-    return _Known(schedule.service, float("inf") if schedule.paused else schedule.due)
+    return _Known(schedule.service, schedule.function, inf if schedule.paused else schedule.due)
 
 
 def _name_in(key: str) -> str:
@@ -124,6 +127,14 @@ class Schedules:
     def services(self) -> set[str]:
         """Return the services that have schedules."""
         return {known.service for known in self._known.values()}
+
+    def functions(self) -> dict[str, Counter[str]]:
+        """Return for each service how many schedules start each function. Paused ones do not count."""
+        found: dict[str, Counter[str]] = {}
+        for known in self._known.values():
+            if known.due < inf:
+                found.setdefault(known.service, Counter())[known.function] += 1
+        return found
 
     def receive(self, item: Item | Change) -> None:
         """Apply a change of a schedule to the cache."""

@@ -12,6 +12,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.models import MODELS
 from coordinator.scope import Scope
 from coordinator.storage.queries import Query
+from coordinator.storage.workflows import RunState
 from coordinator.transaction import Status, Transaction
 
 FILTERS: Final = (
@@ -19,6 +20,9 @@ FILTERS: Final = (
     "tag",
     "status",
     "type",
+    "service",
+    "function",
+    "state",
     "since",
     "until",
     "stuck",
@@ -31,6 +35,7 @@ FILTERS: Final = (
 STATUSES: Final = {"": None, **{status.value: status for status in Status}, "succeeded": Status.SUCCEED}
 """The values of the status filter. `succeeded` is accepted for DTM's `succeed`, which is easily mistyped."""
 _MODELS: Final = {model: model for model in ("", *MODELS)}
+_STATES: Final = {"": None, **{state.value: state for state in RunState}}
 _ORDERS: Final = {"": True, "newest": True, "oldest": False}
 _PAGE_SIZE: Final = 100
 
@@ -42,6 +47,9 @@ def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Q
         tag=params.text("tag"),
         status=params.choice("status", STATUSES),
         model=params.choice("type", _MODELS),
+        service=params.text("service"),
+        function=params.text("function"),
+        state=params.choice("state", _STATES),
         since_unix_ms=params.time_unix_ms("since"),
         until_unix_ms=params.time_unix_ms("until"),
         stuck_s=params.duration_s("stuck"),

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle
 from typing import Final, Protocol
 
+from coordinator.storage import keys
 from coordinator.storage.kv import Item
 
 PAGE_KEYS: Final = 64
 """How many keys are read from an index at a time."""
+FILTERED_KEYS: Final = 512
+"""How many keys a `FilteredReader` tests before it yields to the event loop."""
 TIME_SLICE_S: Final = 0.002
 """After working for this long, a search sleeps for as long as it has worked."""
 SLEEP_S_MAX: Final = 0.02
@@ -27,6 +30,24 @@ class RangeReader(Protocol):
     """A source of index entries: the store, or an index in memory."""
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]: ...
+
+
+class FilteredReader:
+    """A `RangeReader` with only the entries of the transactions whose ids pass a test."""
+
+    def __init__(self, source: RangeReader, test: Callable[[str], bool]) -> None:
+        self._source = source
+        self._test = test
+
+    async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
+        found: list[Item] = []
+        while True:
+            items = await self._source.range(start, end, limit=FILTERED_KEYS, backwards=backwards)
+            found += (item for item in items if self._test(keys.gid_of(item.key)))
+            if len(items) < FILTERED_KEYS or 0 < limit <= len(found):
+                return found[: limit or None]
+            start, end = (start, items[-1].key) if backwards else (items[-1].key + "\0", end)
+            await asyncio.sleep(0)
 
 
 class UnionCursor:

@@ -18,6 +18,7 @@ from coordinator.storage import keys, records
 from coordinator.storage.index_cursors import IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
 from coordinator.storage.unfinished import INDEXES
+from coordinator.storage.workflows import RunState, call_of
 from coordinator.transaction import Status, Transaction
 
 AFTER_SLASH: Final = "0"
@@ -32,6 +33,12 @@ class Query:
     tag: str = ""
     status: Status | None = None
     model: str = ""
+    service: str = ""
+    """Only those that belong to this service. This has no index."""
+    function: str = ""
+    """Only the workflows of this function. Each has its function as a tag."""
+    state: RunState | None = None
+    """Only the unfinished workflows in this state."""
     since_unix_ms: int = 0
     """Only those created at this time or later."""
     until_unix_ms: int = 0
@@ -65,7 +72,8 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     """Return the matching transactions, as this node has them. Those that cannot be read are left out,
     unless the query names them.
 
-    `unfinished` has the indexes in `coordinator.storage.unfinished`.
+    `unfinished` has the indexes in `coordinator.storage.unfinished`. If the query has a `state`, it must have
+    only the workflows in that state.
     """
 
     def source(indexes: Sequence[str]) -> RangeReader:
@@ -85,10 +93,11 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
         position, end = max(query.cursor, newest), oldest
     else:
         position, end = min(query.cursor or oldest, oldest), newest
+    has_models = await records.lists_models(kv)
     matches = IntersectionCursor(
         [
             UnionCursor(source(indexes), indexes, end, newest_first=query.newest_first)
-            for indexes in _indexes(query, has_models=await records.lists_models(kv))
+            for indexes in [*_indexes(query, has_models=has_models)] or [_everything(has_models=has_models)]
         ]
     )
     found: list[tuple[str, Transaction]] = []
@@ -111,14 +120,19 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
         yield (keys.ATTENTION,)
     if query.tag:
         yield (keys.tag_prefix(query.tag),)
+    if query.function and not query.state:
+        yield (keys.tag_prefix(query.function),)
     if query.model and has_models:
         yield (keys.model_prefix(query.model),)
     if query.status is not None:
         yield (keys.status_prefix(query.status),)
-    elif query.stuck_s:
+    if query.state or (query.stuck_s and query.status is None):
         yield INDEXES
-    elif not (query.needs_attention or query.tag or (query.model and has_models)):
-        yield [*map(keys.model_prefix, MODELS)] if has_models else [*map(keys.status_prefix, Status)]
+
+
+def _everything(*, has_models: bool) -> Sequence[str]:
+    """Return the prefixes of indexes that together have all transactions."""
+    return [*map(keys.model_prefix, MODELS)] if has_models else [*map(keys.status_prefix, Status)]
 
 
 def _matches(transaction: Transaction, query: Query, attention: Attention) -> bool:
@@ -127,7 +141,14 @@ def _matches(transaction: Transaction, query: Query, attention: Attention) -> bo
         query.status in (None, transaction.status)
         and query.scope.reaches(transaction.service)
         and query.model in ("", transaction.model)
+        and query.service in ("", transaction.service)
+        and (not query.function or _function_of(transaction) == query.function)
         and (not query.tag or query.tag in transaction.tags)
-        and not (query.stuck_s and transaction.status.is_final)
+        and not ((query.stuck_s or query.state) and transaction.status.is_final)
         and not (query.needs_attention and not attention.why(transaction))
     )
+
+
+def _function_of(transaction: Transaction) -> str:
+    call = call_of(transaction)
+    return call.function if call else ""

@@ -237,7 +237,7 @@ _KINDS: Final = (
     Kind("service/NAME/queue/NAME", _QUEUE, b'{"running":[],"begun":[]}'),
     Kind(
         "service/NAME/process/NAME",
-        _object({"patience_ms": int}, functions=_map(_pair(int, int))),
+        _object({"patience_ms": int}, functions=_map(_pair(int, int)), host=str),
         b'{"patience_ms":0}',
     ),
     Kind(r"executor/[1-9]\d{0,18}", _object({"participants": _list(_PARTICIPANT)}), b'{"participants":[]}'),

@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -75,6 +76,19 @@ RECEIVED: Final = b"{}"
 
 def outcome_key(gid: str, key: CallKey) -> str:
     return f"{keys.group(gid)}outcome/{keys.escape(key.branch_id)}/{keys.escape(key.op)}"
+
+
+class RunState(StrEnum):
+    """What an unfinished workflow is doing. This is not stored (`coordinator.workflows.census`)."""
+
+    RUNNING = "running"
+    """A live worker has it."""
+    WAITING = "waiting"
+    """It is suspended until its timer, event, message, lock or child wakes it."""
+    QUEUED = "queued"
+    """It could go on, but lacks a worker or a slot."""
+    HALTED = "halted"
+    """No worker can resume it until an operator retries it, or the code is corrected."""
 
 
 class Run(NamedTuple):

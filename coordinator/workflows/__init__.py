@@ -6,6 +6,7 @@
     heartbeats   renews leases, and tells workers what to ask about
     leases       decides when a lease has expired
     index        workers, workflows and queues in memory, for hints
+    census       the live workers, and the number of workflows by function and state, for operators
     quotas       limits the number of services, workers and queues, and removes unused ones
     runs         the states in that index, with the timers of suspended workflows
     slots        gives out the slots of functions with limits, many with one write

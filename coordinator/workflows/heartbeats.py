@@ -60,7 +60,7 @@ class Heartbeats:
         self._watchdog = Watchdog(index, store)
 
     async def renew(
-        self, service: str, worker: str, timeout_ms: int, functions: Functions | None = None
+        self, service: str, worker: str, timeout_ms: int, functions: Functions | None = None, host: str = ""
     ) -> None:
         """Renew a worker's lease. Its heartbeats also drive the periodic work for its service."""
         last = self._index.service(service).heartbeats.get(worker)
@@ -76,7 +76,8 @@ class Heartbeats:
         except TooMany:
             await self._quotas.sweep(is_full=True)
             raise
-        await self._write(Write(puts=_heartbeat(service, worker, timeout_ms, functions), is_periodic=True))
+        heartbeat = _heartbeat(service, worker, timeout_ms, functions, host)
+        await self._write(Write(puts=heartbeat, is_periodic=True))
         await self._clean_up(service)
         await self._schedules.begin_due(service)
         await self._watchdog.check()
@@ -157,11 +158,11 @@ class Heartbeats:
 
 
 def _heartbeat(
-    service: str, worker: str, timeout_ms: int, functions: Functions | None = None
+    service: str, worker: str, timeout_ms: int, functions: Functions | None = None, host: str = ""
 ) -> dict[str, bytes]:
-    fields = (
-        {"patience_ms": timeout_ms}
-        if functions is None
-        else {"patience_ms": timeout_ms, "functions": functions}
-    )
+    fields: dict[str, object] = {"patience_ms": timeout_ms}
+    if functions is not None:
+        fields["functions"] = functions
+    if host:
+        fields["host"] = host
     return {workflows.process_key(service, worker): encoding.encode(fields)}

@@ -7,8 +7,8 @@ It may be behind the store. So it only suggests what a worker should ask for, an
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from itertools import islice
 from math import inf
 from sys import intern
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Change, Item
-from coordinator.storage.workflows import Queue, Run
+from coordinator.storage.workflows import Queue, Run, RunState
 from coordinator.workflows import machine
 from coordinator.workflows.leases import Heartbeat, LeaseClock
 from coordinator.workflows.locks import Locks
@@ -37,9 +37,14 @@ def free_slots(run: Run, queue: Queue, now: int) -> float:
     )
 
 
+def _function_of(run: Run) -> str:
+    """Return the function of a workflow; "" if it is not known."""
+    return run.function or run.queue
+
+
 def _line_of(run: Run) -> tuple[str, bool]:
-    """Return the function of a workflow, or "" if it is not known, and whether it may need a slot."""
-    return run.function or run.queue, not run.starts or machine.needs_slot(run)
+    """Return the function of a workflow, and whether it may need a slot."""
+    return _function_of(run), not run.starts or machine.needs_slot(run)
 
 
 class Service:
@@ -51,6 +56,8 @@ class Service:
         """Workflows with damaged records. They get no hints, since a worker would ask for them forever."""
         self.heartbeats: dict[str, Heartbeat] = {}
         self.runs = Runs()
+        self.unfinished: Counter[str] = Counter()
+        """Their number for each function."""
         self.by_worker: dict[str, dict[str, Run]] = {}
         """Those that have an owner."""
         self._unread: dict[str, float] = {}
@@ -59,6 +66,8 @@ class Service:
         """Those that wait for a worker, in the order of arrival, by `_line_of`."""
         self._queued_children: dict[str, Run] = {}
         """Those of them that have a parent and may need a slot."""
+        self._given_up: dict[str, Run] = {}
+        """Those that have no owner, and that some or all workers must not resume."""
         self.flagged: set[str] = set()
         """Those with `Run.is_flagged`."""
         self.locks = Locks()
@@ -130,6 +139,29 @@ class Service:
             return machine.is_barred(run, caller)
         workers = self.workers_for(run.function)
         return run.is_stopped or (bool(workers) and all(worker in run.tried for worker in workers))
+
+    def state_of(self, gid: str) -> RunState:
+        run = self.runs[gid]
+        if run.process:
+            return RunState.RUNNING if self.is_alive(run.process) else RunState.QUEUED
+        if run.is_suspended:
+            return RunState.QUEUED if self.is_ready(gid) else RunState.WAITING
+        return RunState.HALTED if self.is_halted_for(run, "") else RunState.QUEUED
+
+    def groups(self) -> Iterator[tuple[str, RunState, Collection[str]]]:
+        """Yield all workflows that are not waiting, in groups with the same function and `state_of`."""
+        found: defaultdict[tuple[str, RunState], set[str]] = defaultdict(set)
+        for owner, runs in self.by_worker.items():
+            state = RunState.RUNNING if self.is_alive(owner) else RunState.QUEUED
+            for gid, run in runs.items():
+                found[_function_of(run), state].add(gid)
+        for gid, run in self._given_up.items():
+            if self.is_halted_for(run, ""):
+                found[_function_of(run), RunState.HALTED].add(gid)
+        for (function, _), line in self._ready.items():
+            halted = found.get((function, RunState.HALTED))
+            yield function, RunState.QUEUED, line.keys() - halted if halted else line
+        yield from ((function, state, gids) for (function, state), gids in found.items())
 
     def is_over_for(self, caller: str, gid: str) -> bool:
         """Return whether a process can stop waiting for a workflow, and should ask about it: it has ended, is
@@ -245,8 +277,12 @@ class Service:
             self.runs.remove(gid)
             return
         self.runs.put(gid, run, stored)
+        if before is None or _function_of(run) != _function_of(before):
+            self.unfinished[_function_of(run)] += 1
         if run.queue:
             self.limited[run.queue] += 1
+        if (run.is_stopped or run.tried) and not (run.process or run.is_suspended):
+            self._given_up[gid] = run
         if run.is_flagged:
             self.flagged.add(gid)
         self._tickets += len(run.locks)
@@ -263,10 +299,11 @@ class Service:
 
     def _forget(self, gid: str, before: Run, run: Run | None) -> None:
         """Remove the traces of a workflow's former state. It keeps its place in a line that it stays in."""
+        if run is None or _function_of(run) != _function_of(before):
+            _count_down(self.unfinished, _function_of(before))
         if before.queue:
-            self.limited[before.queue] -= 1
-            if not self.limited[before.queue]:
-                del self.limited[before.queue]
+            _count_down(self.limited, before.queue)
+        self._given_up.pop(gid, None)
         self.flagged.discard(gid)
         self._tickets -= len(before.locks)
         self.locking_children.discard(gid)
@@ -311,10 +348,20 @@ class Service:
         else:
             fields = encoding.decode(item.value)
             self.heartbeats[worker] = Heartbeat(
-                item.revision, fields["patience_ms"], self._clock.now_s, fields.get("functions")
+                item.revision,
+                fields["patience_ms"],
+                self._clock.now_s,
+                fields.get("functions"),
+                fields.get("host", ""),
             )
         if not self.is_alive(worker) and worker in self.by_worker:
             self.changed.set()
+
+
+def _count_down(counts: Counter[str], name: str) -> None:
+    counts[name] -= 1
+    if not counts[name]:
+        del counts[name]
 
 
 def _remove(groups: dict[Any, Any], group: object, member: str) -> None:

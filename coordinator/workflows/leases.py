@@ -21,6 +21,11 @@ class Heartbeat(NamedTuple):
     seen_s: float
     functions: Functions | None = None
     """None if it announces none, like a worker of release 7a785aa. Then it may get any workflow."""
+    host: str = ""
+
+    def is_overdue(self, now_s: float) -> bool:
+        """Return whether the lease has expired in real time. The clock of leases stops in an idle cluster."""
+        return (now_s - self.seen_s) * 1000 >= self.timeout_ms
 
 
 class LeaseClock:

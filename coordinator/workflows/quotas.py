@@ -15,7 +15,6 @@ from coordinator.execution.calls import Tools
 from coordinator.storage import workflows
 from coordinator.storage.kv import Write
 from coordinator.workflows.index import MINUTE_MS, Index, Service
-from coordinator.workflows.leases import Heartbeat
 
 SERVICES_MAX: Final = 1_000
 """Services that have a worker, an unfinished workflow or a schedule."""
@@ -63,7 +62,8 @@ class Quotas:
             return
         self.check_service(service)
         # Dead workers must not count: they keep their workflows until a new worker takes them over.
-        if sum(not self._is_silent(each) for each in heartbeats.values()) >= WORKERS_MAX:
+        now_s = self._tools.clock.monotonic_s()
+        if sum(not each.is_overdue(now_s) for each in heartbeats.values()) >= WORKERS_MAX:
             raise TooMany(f"{service} has reached its limit of {WORKERS_MAX} workers")
 
     def check_workflow(self, service: str, queue: str) -> None:
@@ -75,10 +75,6 @@ class Quotas:
             raise TooMany(
                 f"{service} has reached its limit of {QUEUES_MAX} functions with at_once or per_minute"
             )
-
-    def _is_silent(self, heartbeat: Heartbeat) -> bool:
-        """Return whether a lease has expired in real time. The clock of leases stops in an idle cluster."""
-        return (self._tools.clock.monotonic_s() - heartbeat.seen_s) * 1000 >= heartbeat.timeout_ms
 
     async def sweep(self, *, is_full: bool = False) -> None:
         """Delete idle queues, and the leases of services whose workers are all gone, unless that was done
@@ -97,8 +93,8 @@ class Quotas:
         for function, queue in service.queues.items():
             if function not in service.limited and all(now - at >= MINUTE_MS for at in queue.begun):
                 yield workflows.queue_key(name, function), service.queue_revisions[function]
-        leases = service.heartbeats
-        if all(self._is_silent(leases[each]) if is_full else not service.is_alive(each) for each in leases):
+        leases, now_s = service.heartbeats, self._tools.clock.monotonic_s()
+        if all(leases[each].is_overdue(now_s) if is_full else not service.is_alive(each) for each in leases):
             for worker in leases:
                 if worker not in service.by_worker:
                     yield workflows.process_key(name, worker), leases[worker].revision

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -14,13 +14,14 @@ from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, journals, keys, records, workflows
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.records import Stored
-from coordinator.storage.workflows import Run
+from coordinator.storage.workflows import Run, RunState
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Attempt, Status, Transaction
 from coordinator.workflows import machine
+from coordinator.workflows.census import Census, in_state
 from coordinator.workflows.dtm import DtmRequests
 from coordinator.workflows.heartbeats import Heartbeats
-from coordinator.workflows.index import Index, free_slots
+from coordinator.workflows.index import Index, Service, free_slots
 from coordinator.workflows.machine import Append, Decision, Lease
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
@@ -452,20 +453,43 @@ class Workflows:
 
     # --- what operators see ---------------------------------------------------------------------------------
 
+    def census(self, scope: Scope = UNBOUND, only: str = "") -> Iterator[Census]:
+        """Yield the workers and functions of each service, or `only` of one, as this node has them."""
+        scheduled, now_s = self.schedules.functions(), self.tools.clock.monotonic_s()
+        for name, service in self._services(scope, only, also=scheduled):
+            yield Census(name, service, now_s, scheduled.get(name, {}))
+
+    def in_state(self, state: RunState, function: str, scope: Scope, only: str) -> Callable[[str], bool]:
+        """Return a test of the ids of workflows, for a search (`census.in_state`)."""
+        return in_state([service for _, service in self._services(scope, only)], state, function)
+
+    def _services(self, scope: Scope, only: str, also: Iterable[str] = ()) -> Iterator[tuple[str, Service]]:
+        for name in sorted({*self.index.services, *also}):
+            if scope.reaches(name) and only in ("", name):
+                yield name, self._service_now(name)
+
+    def _service_now(self, name: str) -> Service:
+        """Return a service with the timers that are due. Otherwise only a worker's heartbeat finds those."""
+        service = self.index.service(name)
+        service.wake_due(self.tools.clock.steady.at_least())
+        return service
+
     def whereabouts(self, gid: str) -> Whereabouts | None:
         """Return where an unfinished workflow runs, as this node has it; None if there is none."""
         found = self.index.find(gid)
         if found is None:
             return None
         name, run = found
-        service = self.index.service(name)
-        limited = service.with_limits(run)
+        service = self._service_now(name)
+        limited, worker = service.with_limits(run), run.process if service.is_alive(run.process) else ""
         where = Whereabouts(
             name,
-            run.process if service.is_alive(run.process) else "",
+            worker,
             locks=run.locks,
             blocked_by=tuple(service.locks.ahead_of(gid, run.locks)),
             blocks=tuple(service.locks.behind(gid, run.locks, BLOCKED_SHOWN_MAX)),
+            state=service.state_of(gid),
+            host=service.heartbeats[worker].host if worker else "",
         )
         if run.is_stopped:
             return where._replace(waits_for="operator")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from coordinator.storage.journals import Entry
-from coordinator.storage.workflows import Run
+from coordinator.storage.workflows import Run, RunState
 from coordinator.transaction import Transaction
 
 
@@ -71,3 +71,6 @@ class Whereabouts(NamedTuple):
     """The workflows that are first for those that it waits for."""
     blocks: Sequence[str] = ()
     """The next few that wait for one of its keys."""
+    state: RunState = RunState.RUNNING
+    host: str = ""
+    """That of the worker, if it has told."""

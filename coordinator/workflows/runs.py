@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
-from coordinator.storage import workflows
+from coordinator.storage import encoding, workflows
 from coordinator.storage.workflows import Run
 
 
@@ -47,6 +47,13 @@ class Runs(Mapping[str, Run]):
     def remove(self, gid: str) -> None:
         self._active.pop(gid, None)
         self.suspended.pop(gid, None)
+
+    def suspended_of(self, function: str) -> Callable[[str], bool]:
+        """Return a test for the suspended workflows of a function, or with "" of any. It decodes none."""
+        if not function:
+            return self.suspended.__contains__
+        field = encoding.encode({"function": function})[1:-1]
+        return lambda gid: field in self.suspended.get(gid, b"")
 
     @property
     def next_deadline(self) -> int | None:

@@ -118,7 +118,7 @@ async def test_a_worker_that_cannot_resume_a_workflow_leaves_it_to_others() -> N
         assert await renew(world, "p1", "p2") == [[], ["g"]]
         await append(world, await begin(world, "p2"), attention="no JSON", halt="everywhere")
         assert await renew(world, "p1", "p2", "p3") == [[], [], []]
-        assert world.client.workflows.whereabouts("g") == Whereabouts("shop", "", "operator")
+        assert world.client.workflows.whereabouts("g") == Whereabouts("shop", "", "operator", state="halted")
         await world.client.retry("g", "ada")
         assert (await world.client.get("g")).attention() == ""
         assert await renew(world, "p1", "p2") == [["g"], ["g"]]

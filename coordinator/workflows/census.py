@@ -1,0 +1,111 @@
+"""What operators see of a service: its workers, and how many workflows of each function are in each state.
+
+A state is never stored. It follows from where a workflow is in a node's index (`index.py`), which keeps all
+but the waiting ones in small groups. Those that wait may be millions, so they are never read: their number is
+what remains of a function's total.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from coordinator.storage.workflows import RunState
+from coordinator.workflows.index import Service
+from coordinator.workflows.leases import Heartbeat
+
+
+class LiveWorker(NamedTuple):
+    service: str
+    id: str
+    host: str
+    """"Empty if it has not told."""
+    functions: tuple[str, ...] | None
+    """None if it announces none, and so may get any workflow."""
+    running: int
+    silent_s: float
+    """The time since its last heartbeat."""
+
+
+class FunctionLoad(NamedTuple):
+    """A workflow function that a worker defines, or that an unfinished workflow or a schedule needs."""
+
+    service: str
+    function: str
+    """"Empty for the workflows that release 7a785aa has written last."""
+    workers: int
+    """How many live workers can run it."""
+    workflows: Mapping[RunState, int]
+    schedules: int
+    """Those that start it, and are not paused."""
+    at_once: int
+    per_minute: int
+
+    @property
+    def is_unserved(self) -> bool:
+        return not self.workers
+
+
+class Census:
+    """A snapshot of one service. Use it before the next `await`."""
+
+    def __init__(self, name: str, service: Service, now_s: float, scheduled: Mapping[str, int]) -> None:
+        """`now_s` is the monotonic time. `scheduled` has the number of schedules of each function."""
+        self._name = name
+        self._service = service
+        self._now_s = now_s
+        self._scheduled = scheduled
+
+    def workers(self) -> Iterator[LiveWorker]:
+        for worker, heartbeat in self._heartbeats():
+            functions = None if heartbeat.functions is None else tuple(sorted(heartbeat.functions))
+            running = len(self._service.by_worker.get(worker, ()))
+            yield LiveWorker(
+                self._name, worker, heartbeat.host, functions, running, self._now_s - heartbeat.seen_s
+            )
+
+    def functions(self) -> Iterator[FunctionLoad]:
+        announced = [heartbeat.functions for _, heartbeat in self._heartbeats()]
+        limits = {name: each for functions in announced for name, each in (functions or {}).items()}
+        defining = Counter(name for functions in announced for name in functions or ())
+        take_any = announced.count(None)
+        counts: defaultdict[str, Counter[RunState]] = defaultdict(Counter)
+        for function, state, gids in self._service.groups():
+            counts[function][state] += len(gids)
+        for function in sorted({*limits, *self._service.unfinished, *self._scheduled}):
+            found = counts[function]
+            found[RunState.WAITING] = self._service.unfinished[function] - found.total()
+            yield FunctionLoad(
+                self._name,
+                function,
+                defining[function] + take_any if function else len(announced),
+                {state: found[state] for state in RunState},
+                self._scheduled.get(function, 0),
+                *limits.get(function, (0, 0)),
+            )
+
+    def _heartbeats(self) -> Iterator[tuple[str, Heartbeat]]:
+        """Yield those of the live workers. Without unfinished workflows the cluster may be idle, and then no
+        lease expires. So real time decides."""
+        service = self._service
+        for worker in service.workers():
+            if service.runs or not service.heartbeats[worker].is_overdue(self._now_s):
+                yield worker, service.heartbeats[worker]
+
+
+def in_state(services: Collection[Service], state: RunState, function: str) -> Callable[[str], bool]:
+    """Return a quick test of whether a workflow is in a state. With a `function`, it also rules out most
+    workflows of other functions."""
+    groups = [group for service in services for group in service.groups()]
+    if state is not RunState.WAITING:
+        return _union(
+            gids for name, its, gids in groups if its is state and (not function or name in (function, ""))
+        ).__contains__
+    woken = _union(gids for _, _, gids in groups)
+    tests = [service.runs.suspended_of(function) for service in services if service.runs.suspended]
+    return lambda gid: gid not in woken and any(test(gid) for test in tests)
+
+
+def _union(groups: Iterable[Collection[str]]) -> set[str]:
+    return set[str]().union(*groups)
