@@ -37,6 +37,7 @@ from coordinator.transaction import (
     Transaction,
 )
 from coordinator.workflows import Whereabouts, Workflows
+from coordinator.workflows.census import FunctionLoad
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +83,9 @@ class Statistics:
     counts: Counts
     unreadable: Mapping[str, str] = field(default_factory=dict)
     """The damaged records that this node has met: their keys and problems."""
+    workers: Mapping[str, int] = field(default_factory=dict)
+    """The number of live workers of each service that has or needs some."""
+    functions: Sequence[FunctionLoad] = ()
 
 
 class Runtime:
@@ -142,7 +146,7 @@ class Runtime:
         """Follow the store's changes and execute transactions for as long as the context is open."""
         unfollow = self._kv.follow(keys.PREFIX, self._receive, keys.SEARCH_INDEXES)
         await self._load()
-        repairing = (self._index_repair.run, self._replace_format)
+        repairing = (self._index_repair.run, self._replace_format, self._watch_workflows)
         tasks = [
             asyncio.create_task(_supervise(work))
             for work in (self._executor.run, self._reload, self._attention.run, *repairing)
@@ -178,13 +182,16 @@ class Runtime:
         tools, state = self._tools, self.state()
         oldest_s = await self._oldest_s()
         is_silent = min(tools.clock.silence_ms() / 1000, oldest_s) > HALTED_S
+        unreadable, services = await self.unreadable(), [*self.workflows.census()]
         return Statistics(
             state=state,
             is_halted=is_silent and not state.is_paused,
             unfinished=self._timers.by_status(),
             oldest_s=oldest_s,
             counts=tools.counts,
-            unreadable=await self.unreadable(),
+            unreadable=unreadable,
+            workers={census.name: len([*census.workers()]) for census in services},
+            functions=[load for census in services for load in census.functions()],
         )
 
     async def unreadable(self) -> Mapping[str, str]:
@@ -262,6 +269,9 @@ class Runtime:
                 written = await self._kv.write(complete)
             if written is not None or not (is_first and self._format_revision):
                 return written
+
+    async def _watch_workflows(self) -> None:
+        await self.workflows.heartbeats.watchdog.run(lambda: self.is_primary)
 
     async def _replace_format(self) -> None:
         """Wait until the key `format` is damaged or deleted, and write it again. A cluster that is restored

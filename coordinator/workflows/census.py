@@ -52,7 +52,7 @@ class Census:
 
     def __init__(self, name: str, service: Service, now_s: float, scheduled: Mapping[str, int]) -> None:
         """`now_s` is the monotonic time. `scheduled` has the number of schedules of each function."""
-        self._name = name
+        self.name = name
         self._service = service
         self._now_s = now_s
         self._scheduled = scheduled
@@ -62,7 +62,7 @@ class Census:
             functions = None if heartbeat.functions is None else tuple(sorted(heartbeat.functions))
             running = len(self._service.by_worker.get(worker, ()))
             yield LiveWorker(
-                self._name, worker, heartbeat.host, functions, running, self._now_s - heartbeat.seen_s
+                self.name, worker, heartbeat.host, functions, running, self._now_s - heartbeat.seen_s
             )
 
     def functions(self) -> Iterator[FunctionLoad]:
@@ -77,7 +77,7 @@ class Census:
             found = counts[function]
             found[RunState.WAITING] = self._service.unfinished[function] - found.total()
             yield FunctionLoad(
-                self._name,
+                self.name,
                 function,
                 defining[function] + take_any if function else len(announced),
                 {state: found[state] for state in RunState},

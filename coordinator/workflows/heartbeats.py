@@ -57,7 +57,7 @@ class Heartbeats:
         self._quotas = quotas
         self._write = write
         self._long_polls = 0
-        self._watchdog = Watchdog(index, store)
+        self.watchdog = Watchdog(tools, index, store)
 
     async def renew(
         self, service: str, worker: str, timeout_ms: int, functions: Functions | None = None, host: str = ""
@@ -80,7 +80,7 @@ class Heartbeats:
         await self._write(Write(puts=heartbeat, is_periodic=True))
         await self._clean_up(service)
         await self._schedules.begin_due(service)
-        await self._watchdog.check()
+        await self.watchdog.check()
         await self._quotas.sweep()
 
     async def release(self, service: str, worker: str) -> None:

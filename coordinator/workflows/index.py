@@ -242,14 +242,16 @@ class Service:
     def unserved(self) -> Iterator[tuple[str, Iterable[str]]]:
         """Yield each function that no running worker defines, with workflows that wait for it."""
         announced = [self.functions_of(worker) for worker in self.workers()]
-        if not announced or None in announced:
+        if None in announced:
             return
-        known = {"", *(function for functions in announced for function in functions or ())}
+        known = {function for functions in announced for function in ("", *(functions or ()))}
         yield from ((function, line) for (function, _), line in self._ready.items() if function not in known)
+        orphans: defaultdict[str, list[str]] = defaultdict(list)
         for owner, runs in self.by_worker.items():
             for gid, run in () if self.is_alive(owner) else runs.items():
                 if run.function not in known and run.has_journal:
-                    yield run.function, [gid]
+                    orphans[run.function].append(gid)
+        yield from orphans.items()
 
     # --- changes --------------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from coordinator.errors import BadRequest
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import index_cursors
 from coordinator.storage.workflows import RunState, Schedule
+from coordinator.workflows.watchdog import NO_WORKER_S
 from quorumlog import Run, WorkflowClient
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.world import PATIENCE_S, Process, World, until, virtually
@@ -185,3 +186,27 @@ async def test_a_schedule_needs_a_worker_unless_it_is_paused(world: World) -> No
     assert await functions(world) == {"shop/report": {"unserved": True, "schedules": 1}}
     await schedules.pause("nightly", "ada")
     assert await functions(world) == {}
+
+
+@virtually
+async def test_workflows_need_attention_while_no_worker_runs(world: World) -> None:
+    async def needing_attention() -> list[str]:
+        return await search(world, "attention=true")
+
+    async with connected(world) as shop:
+        async with serving(world, work, wait, nap, suspend_after_s=1) as worker:
+            for function in work, wait, nap:
+                await shop.start(function, function.__name__)
+            await until(lambda: world.state("nap").is_suspended and world.state("wait").is_suspended)
+            worker.kill()
+        await shop.start(work, "new")
+        await asyncio.sleep(NO_WORKER_S - 5)
+        assert await needing_attention() == []
+        await asyncio.sleep(15)
+        assert await needing_attention() == ["new", "work"]
+        assert "no running worker of shop has a workflow called work" in await world.attention("new")
+        await asyncio.sleep(30)
+        assert await needing_attention() == ["nap", "new", "work"]
+        async with serving(world, work, wait, nap, limits={"at_once": 1}, grace_s=0):
+            await asyncio.sleep(5)
+            assert await needing_attention() == []
