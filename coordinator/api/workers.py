@@ -58,6 +58,8 @@ WATCHED_MAX: Final = 2_000
 """Workflows that one long poll names."""
 FUNCTIONS_MAX: Final = 1_000
 """Workflow functions of one worker."""
+HOST_CHARACTERS_MAX: Final = 255
+"""As in DNS. A longer name is cut, since it must not cost a worker its lease."""
 LOCK_KEYS_MAX: Final = 100
 """The write that ends a workflow deletes them all, and etcd allows 128 changes."""
 PROGRESS_BYTES_MAX: Final = 65_536
@@ -112,6 +114,7 @@ class Workers:
             worker.id,
             body.number("patience_ms", PATIENCE_MS_MAX),
             _read_functions(body) if "functions" in body.names else None,
+            body.text("host")[:HOST_CHARACTERS_MAX],
         )
         news = await flows.heartbeats.wait_for(
             worker.service, lambda known: flows.heartbeats.news(known, worker.id, own, capacity), wait_s

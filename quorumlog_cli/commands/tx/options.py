@@ -26,6 +26,7 @@ _TOKEN_CHARACTERS_MAX: Final = 4096
 _TOKEN_FILE_BYTES_MAX: Final = 4 * _TOKEN_CHARACTERS_MAX
 """The size of such a file in UTF-16, with line ends."""
 _STATUSES: Final = ("prepared", "submitted", "aborting", "succeed", "failed")
+_STATES: Final = ("running", "waiting", "queued", "halted")
 
 
 def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
@@ -80,6 +81,13 @@ def add_filters(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"), help="only those of this type"
     )
+    parser.add_argument("--service", metavar="NAME", type=filter_text, help="only those of this service")
+    parser.add_argument(
+        "--function", metavar="NAME", type=filter_text, help="only the workflows of this function"
+    )
+    parser.add_argument(
+        "--state", type=word, choices=_STATES, help="only the unfinished workflows in this state"
+    )
     parser.add_argument("--tag", metavar="TEXT", help="only those with exactly this tag")
     parser.add_argument(
         "--since", metavar="TIME", type=_time, help="only those that began at this time or later"
@@ -94,6 +102,13 @@ def add_filters(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--attention", action="store_true", help="only those that need an operator's intervention"
     )
+
+
+def filter_text(text: str) -> str:
+    """Refuse an empty value, as from a shell variable that is not set. It would select everything."""
+    if not text or not text.isprintable():
+        raise argparse.ArgumentTypeError(f"{text!r} is not a name")
+    return text
 
 
 def _status(text: str) -> str:
@@ -139,6 +154,9 @@ def filters(args: argparse.Namespace) -> list[tuple[str, str]]:
     given = {
         "status": args.status,
         "type": args.type,
+        "service": args.service,
+        "function": args.function,
+        "state": args.state,
         "tag": args.tag,
         "since": args.since,
         "until": args.until,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context
@@ -166,7 +167,7 @@ class Worker(ServiceClient):
                 await asyncio.sleep(POLL_DELAY_S)
 
     async def _heartbeat(self, wait_s: float, own: list[str]) -> Answer:
-        """Also announce the functions, and how many more workflows this worker wants."""
+        """Also announce the host and the functions, and how many more workflows this worker wants."""
         settings, capacity = self._settings, 0 if self._is_leaving else self._capacity()
         if not capacity:  # there may soon be room
             wait_s = min(wait_s, POLL_DELAY_S)
@@ -176,6 +177,7 @@ class Worker(ServiceClient):
             "own": own,
             "functions": {name: each.limits for name, each in settings.functions.items()},
             "capacity": capacity,
+            "host": socket.gethostname(),
         }
         news = await self.connection.heartbeat(body)
         gone = {gid for gid in own if gid not in self.executions}  # most have ended here meanwhile
