@@ -1,4 +1,4 @@
-"""The web page for operators. It uses only the /v1/ API."""
+"""The web page for operators. It uses only the /v1/ API. `static/page.js` explains its modules."""
 
 from __future__ import annotations
 
@@ -7,15 +7,11 @@ from typing import Final, NamedTuple
 
 _STATIC: Final = Path(__file__).parent / "static"
 
-_FILES: Final = {
-    "/": ("index.html", "text/html"),
-    "/page.css": ("page.css", "text/css"),
-    "/page.js": ("page.js", "text/javascript"),
-}
+_MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 
 HEADERS: Final = {
-    # Nothing is loaded from other servers, and only page.js runs, not a script that somebody has written
-    # into the id of a transaction.
+    # Nothing is loaded from other servers, and only these files run, not a script that somebody has
+    # written into the id of a transaction.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -32,6 +28,7 @@ class File(NamedTuple):
 def files() -> dict[str, File]:
     """Return the files by the paths under which to serve them, with `HEADERS`."""
     return {
-        path: File((_STATIC / name).read_bytes(), f"{media_type}; charset=utf-8")
-        for path, (name, media_type) in _FILES.items()
+        f"/{file.name}".removesuffix("index.html"): File(file.read_bytes(), f"{media_type}; charset=utf-8")
+        for file in _STATIC.iterdir()
+        if (media_type := _MEDIA_TYPES.get(file.suffix))
     }

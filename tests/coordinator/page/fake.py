@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+from dataclasses import asdict, replace
 from typing import Any
 
 from aiohttp import web
 
 from coordinator import page
+from coordinator.cluster import Cluster, Member
 
 NOW = "Sun, 20 Dec 2026 03:12:00 GMT"
 """The time on the clock of the fake."""
@@ -194,12 +196,28 @@ def cluster_status(**fields: Any) -> dict[str, Any]:
     return made | fields
 
 
+def member(name: str, **fields: Any) -> Member:
+    urls = [f"http://{name}.example:36789"]
+    healthy = Member(name=name, role="voter", is_reachable=True, lag_entries=0, coordinator_urls=urls)
+    return replace(healthy, **fields)
+
+
+HEALTHY = Cluster(
+    node="n1",
+    leader="n2",
+    term=3,
+    commit_index=1200,
+    members=[member("n1"), member("n2", role="leader"), member("n3")],
+)
+
+
 class FakeCoordinator:
     """Serves in a separate thread, so that tests may block."""
 
     def __init__(self, *, token: str = "") -> None:
         self.transactions: dict[str, dict[str, Any]] = {}
         self.status = cluster_status()
+        self.cluster = HEALTHY
         self.schedules: dict[str, dict[str, Any]] = {}
         self.requests: list[tuple[str, str]] = []
         """The method and the path with its query, in order."""
@@ -238,6 +256,7 @@ class FakeCoordinator:
                 web.post("/v1/schedules/{name}/{change}", self._schedules),
                 web.post("/v1/resume", self._resume),
                 web.get("/v1/status", self._status),
+                web.get("/v1/cluster", self._cluster),
                 web.get("/v1/export", self._export),
             ]
         )
@@ -314,6 +333,9 @@ class FakeCoordinator:
 
     async def _status(self, request: web.Request) -> web.Response:
         return _json(self.status)
+
+    async def _cluster(self, request: web.Request) -> web.Response:
+        return _json(asdict(self.cluster))
 
     async def _export(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson", "Date": NOW})

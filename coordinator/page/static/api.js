@@ -1,0 +1,57 @@
+// Requests to the /v1/ API of the node that served the page.
+
+import { input, labelled, question } from "./dialog.js";
+import { make } from "./dom.js";
+import { setNow } from "./time.js";
+
+const ANSWER_MS_MAX = 15_000;
+
+let token = "";
+let tokenAsked = null;
+
+/** The node has not answered, so the outcome of a change is unknown. */
+export class NoAnswer extends Error {}
+
+export const pathOf = (gid) => `/v1/transactions/${encodeURIComponent(gid)}`;
+
+/** Read this node's own copy of the store, which works without a majority. The alerts say when it may be old. */
+export function get(path, timeoutMs = ANSWER_MS_MAX) {
+  return request(path, { headers: { "Quorumlog-Consistency": "serializable" } }, timeoutMs);
+}
+
+export function post(path, body) {
+  return request(path, { method: "POST", body: body && JSON.stringify(body) }, ANSWER_MS_MAX);
+}
+
+/** Return the body of the response. Throws Declined, NoAnswer, or an Error with the message and the `applied`
+ * of the API. */
+async function request(path, options, timeoutMs) {
+  for (;;) {
+    const sent = token;
+    const headers = { ...options.headers, ...(sent && { Authorization: `Bearer ${sent}` }) };
+    let answer;
+    let body;
+    try {
+      answer = await fetch(path, { ...options, headers, signal: AbortSignal.timeout(timeoutMs) });
+      body = await answer.json();
+    } catch {
+      throw Object.assign(new NoAnswer("This node does not answer"), { applied: "unknown" });
+    }
+    setNow(Date.parse(answer.headers.get("Date")) || Date.now());
+    if (answer.ok) return body;
+    if (answer.status !== 401) throw Object.assign(new Error(body.error), { applied: body.applied });
+    if (sent !== token) continue;
+    // Several requests may want a token at once; one question is enough.
+    tokenAsked ??= askToken(sent ? "This token is invalid." : "This node requires a token.").finally(() => {
+      tokenAsked = null;
+    });
+    await tokenAsked;
+  }
+}
+
+async function askToken(why) {
+  const field = input("token", { id: "token", type: "password", pattern: "[ -~]*" }); // what a header can hold
+  const text = [make("p", {}, why), labelled("Token", field)];
+  await question({ title: "Token", text, yes: "Continue", isDangerous: false, focus: field });
+  token = field.value.trim();
+}

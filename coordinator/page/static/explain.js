@@ -1,0 +1,104 @@
+// Says in words what state a transaction is in, what happens next, and what an operator can do.
+
+import { badge, make } from "./dom.js";
+import { baseOf, problem } from "./participants.js";
+import { ago, clock, now, until } from "./time.js";
+
+export const COMPENSATIONS = ["compensate", "cancel", "rollback"];
+
+// A status: its sign, its tone, and its meaning.
+const STATUSES = {
+  prepared: ["…", "idle", "begun, and not decided yet"],
+  submitted: ["→", "busy", "going forward"],
+  aborting: ["←", "warn", "being rolled back"],
+  succeed: ["✓", "good", "everything was done"],
+  failed: ["✕", "bad", "nothing more will be done"],
+};
+
+export const isOver = (transaction) => ["succeed", "failed"].includes(transaction.status);
+export const stepName = ({ branch, op }) => `${branch}/${op}`;
+
+export function statusBadge({ status }) {
+  const [sign, tone] = STATUSES[status];
+  return badge(tone, make("span", { "aria-hidden": "true" }, sign), ` ${status}`);
+}
+
+export function statusMeaning({ status, stopped }) {
+  return stopped ? "stopped by an operator, nothing was compensated" : STATUSES[status][2];
+}
+
+/** Say for which participant a transaction waits, and why; "" if it waits for none. */
+export function holdUp({ waits_for: participant }) {
+  if (!participant) return "";
+  const busy = `is busy, with ${participant.waiting} queued`;
+  return `waits for ${participant.address}, which ${participant.failing_since ? problem(participant) : busy}`;
+}
+
+/** Say what an operator can do about a transaction that needs attention. */
+export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
+  if (runsIn?.waits_for === "operator") return "“Retry now” retries the step, and “Roll back” compensates the others.";
+  if (runsIn?.waits_for === "lock") return "Roll back one of the workflows that wait for each other.";
+  if (runsIn) return `Repair the service ${runsIn.service}. “Retry now” then retries at once.`;
+  const failing = calls.filter((call) => call.failures).sort((a, b) => b.failures - a.failures);
+  if (failing.some((call) => call.last_result === "forbidden")) {
+    return `Start all nodes with a --participant-allow rule for ${baseOf(failing[0].url)}.`;
+  }
+  const url = participant?.failing_since ? participant.address : failing[0]?.url;
+  return `Repair ${url ? baseOf(url) : "the participant"}. Once it works, “Retry now” skips the backoff.`;
+}
+
+/** Say what happens next. Works without `calls`, as in a list. */
+export function nextEvent(transaction) {
+  if (isOver(transaction)) return `ended ${ago(transaction.finished)}`;
+  if (transaction.runs_in) {
+    const { service, process, waits_for: need, blocked_by: ahead } = transaction.runs_in;
+    if (need === "operator") return "waits for an operator";
+    if (need === "turn") return "queued behind the concurrency or rate limit of its function";
+    if (need === "lock") return `waits for a lock, behind ${ahead.join(", ")}`;
+    if (need === "wait") return "suspended until its timer, event, message or child wakes it";
+    return process ? `runs in worker ${process} of ${service}` : `resumes when a worker of ${service} can run it`;
+  }
+  const open = (transaction.calls ?? []).filter((call) => call.status === "prepared");
+  const running = open.filter((call) => call.running);
+  if (running.length) return `waits for the answer of ${running.map(stepName).join(", ")}`;
+  const waiting = open.filter((call) => call.next_attempt);
+  const participant = transaction.waits_for;
+  if (participant && !waiting.some((call) => Date.parse(call.next_attempt) > now)) {
+    if (!participant.failing_since) return "continues when it leaves the queue";
+    return `continues when the participant recovers; its circuit breaker allows a probe ${until(participant.paused_until)}`;
+  }
+  if (waiting.length) {
+    const first = waiting.reduce((a, b) => (Date.parse(b.next_attempt) < Date.parse(a.next_attempt) ? b : a));
+    return `${first.attempts ? "retries" : "calls"} ${stepName(first)} ${until(first.next_attempt)}`;
+  }
+  if (transaction.type === "workflow") {
+    const again = transaction.next_attempt ? `, which is called back ${until(transaction.next_attempt)}` : "";
+    return `runs in its service${again}`;
+  }
+  if (transaction.status === "prepared") {
+    const limit = transaction.next_attempt ? `, until ${clock(transaction.next_attempt)}` : "";
+    return `waits for its initiator to submit or abort${limit}`;
+  }
+  return `continues ${transaction.next_attempt ? until(transaction.next_attempt) : "now"}`;
+}
+
+/** Say what is known of one step. */
+export function stepState(call, transaction) {
+  if (call.status === "succeed") return "done";
+  // It was refused, or abandoned for its fallback.
+  if (call.status === "failed") return call.last_result === "refused" ? "refused" : `given up: ${call.last_result}`;
+  if (call.running) return "called, no answer yet";
+  if (!call.attempts) return isOver(transaction) ? "never called" : "not called yet";
+  if (isOver(transaction)) return `given up: ${call.last_result}`;
+  return call.failures ? `${call.last_result}, ${call.failures} in a row` : call.last_result;
+}
+
+/** Omit the calls that were not made and, as things stand, never will be, and the empty compensation of a
+ * step that has none. */
+export function relevantCalls(transaction) {
+  const goesBack = ["aborting", "failed"].includes(transaction.status);
+  const isWorkflow = transaction.type === "workflow"; // its steps run in a worker, and need no URL
+  return transaction.calls
+    .filter((call) => call.attempts || call.status !== "prepared" || COMPENSATIONS.includes(call.op) === goesBack)
+    .filter((call) => call.url || isWorkflow || !COMPENSATIONS.includes(call.op));
+}

@@ -1,0 +1,71 @@
+// The first view: what needs attention, a search of all transactions, the participants and the schedules.
+
+import { get } from "./api.js";
+import { $, fillList, link, make, minor, urgent } from "./dom.js";
+import { holdUp, nextEvent, statusBadge } from "./explain.js";
+import { showParticipants } from "./participants.js";
+import { reload } from "./refresh.js";
+import { showSchedules } from "./schedules.js";
+import { ago } from "./time.js";
+
+const PAGE = 25;
+const PAGE_MAX = 1000; // the limit of the API
+const URGENT_MAX = 5; // keeps the search in sight
+
+let limit = PAGE;
+
+const filterFields = () => [...$("filters").elements].filter((field) => field.name);
+
+/** Return the parameters of the view that are filters of the API. */
+function filterOf(parameters) {
+  const given = filterFields().filter(({ name }) => parameters.get(name));
+  return new URLSearchParams(given.map(({ name }) => [name, parameters.get(name)]));
+}
+
+export const overview = {
+  id: "overview",
+  title: () => "Transactions",
+  load: (parameters) =>
+    Promise.all([
+      get(`/v1/transactions?attention=true&order=oldest&limit=${URGENT_MAX}`),
+      get(`/v1/transactions?limit=${limit}&${filterOf(parameters)}`),
+      get("/v1/schedules"),
+    ]),
+  show([stuck, found, schedules], status) {
+    const items = stuck.transactions.map(transactionItem);
+    const others = status.attention - items.length;
+    if (stuck.next_cursor) items.push(make("li", {}, link({ attention: true }, `and ${others.toLocaleString()} more`)));
+    fillList("attention", items, "No transaction needs attention.");
+    fillList("found", found.transactions.map(transactionItem), "No transaction matches.");
+    $("more").hidden = !found.next_cursor || limit >= PAGE_MAX;
+    showSchedules(schedules);
+    showParticipants(status.participants);
+  },
+  enter(parameters) {
+    for (const field of filterFields()) field.value = parameters.get(field.name) ?? "";
+  },
+};
+
+function transactionItem(transaction) {
+  const { gid, type, created, attention, rollback_reason: reason } = transaction;
+  const next = [holdUp(transaction) || nextEvent(transaction), reason].filter(Boolean).join(": ");
+  return make(
+    "li",
+    {},
+    link({ tx: gid }, gid),
+    statusBadge(transaction),
+    make("span", {}, type),
+    minor(`begun ${ago(created)}`),
+    attention ? urgent(attention) : minor(next),
+  );
+}
+
+$("filters").addEventListener("submit", (event) => {
+  event.preventDefault();
+  limit = PAGE;
+  location.hash = new URLSearchParams([...new FormData(event.target)].filter(([, value]) => value));
+});
+$("more").addEventListener("click", () => {
+  limit = Math.min(2 * limit, PAGE_MAX);
+  reload();
+});
