@@ -50,6 +50,8 @@ class Attempts:
         self.only_waits = work.only_waits
         self.timeout: Timeout | None = None
         """That of the current attempt."""
+        self.completion: Entry | None = None
+        """The outcome that an operator has given. It counts unless an attempt succeeds or refuses."""
         self._overdue: set[asyncio.Task[Any]] = set()
         self._work = work
         self._name = operation.entry.undo if undo else operation.entry.name
@@ -74,12 +76,24 @@ class Attempts:
     def has_ended(self) -> bool:
         return self.task.done()
 
+    @property
+    def outcome(self) -> Entry | None:
+        """Once the task has ended without an error: the entry to append, if there is one."""
+        own = None if self.task.cancelled() else self.task.result()
+        return own if own and own.kind != "failed" else self.completion or own
+
     def stop(self, *, interrupt: bool = False) -> None:
         """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
         self._is_stopped = True
         if (interrupt or self.only_waits or self._backoff) and not self._is_interrupted:
             self._is_interrupted = True
             self.task.cancel()
+
+    def complete(self, result: str) -> None:
+        """Begin no further attempt, since an operator has done the work. `result` is JSON."""
+        fields = {} if self.is_undo else {"kind": "done", "data": result}
+        self.completion = self._outcome(self.execution.world.unix_ms(), 0, fields)
+        self.stop()
 
     def retry_now(self) -> None:
         self._failures = 0

@@ -65,9 +65,13 @@ class Step(NamedTuple):
         gid, options, returns = self.execution.gid, self.options, step_result_type(function)
         bind = partial if kind == "step" else _after_handle
         kept = snapshot(arguments, self.execution.function, function) if undo else ()
+        entry = Entry(
+            "begun", self.id, kind, *identify(function, options.name), undo=identify(undo)[0] if undo else ""
+        )
+        branch_id = self.execution.actions.branch_id(entry)
 
         def act() -> Awaitable[Any]:
-            return call(bind(function, *arguments), partial(Barrier, gid, KIND, self.id, "action"), returns)
+            return call(bind(function, *arguments), partial(Barrier, gid, KIND, branch_id, "action"), returns)
 
         def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
             named = (
@@ -75,12 +79,9 @@ class Step(NamedTuple):
                 if _wants_result(undo)
                 else {}
             )
-            barrier = partial(Barrier, gid, KIND, self.id, "compensate", action_done=is_done)
+            barrier = partial(Barrier, gid, KIND, branch_id, "compensate", action_done=is_done)
             return call(bind(undo, *kept, **named), barrier, UNKNOWN)
 
-        entry = Entry(
-            "begun", self.id, kind, *identify(function, options.name), undo=identify(undo)[0] if undo else ""
-        )
         work = Work(act, returns, undo and partial(compensate, undo), False, options.retry, options.timeout_s)
         return entry, work
 
@@ -105,9 +106,12 @@ class Step(NamedTuple):
         """The HTTP client applies the timeout, also to the compensation."""
         timeout_s, retry, name = self.options
         assert timeout_s is not None
+        identity = (name, NAMED) if name else (_without_query(url), "")
+        entry = Entry("begun", self.id, "post", *identity, undo=undo and _without_query(undo))
+        branch_id = self.execution.actions.branch_id(entry)
 
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
-            params = {"gid": self.execution.gid, "trans_type": KIND, "branch_id": self.id, "op": op}
+            params = {"gid": self.execution.gid, "trans_type": KIND, "branch_id": branch_id, "op": op}
             params |= {ACTION_DONE: "1"} if action_done else {}
             reply = await self.execution.world.post(url, params, content, timeout_s)
             found = verdict(reply.status, reply.text)
@@ -127,8 +131,6 @@ class Step(NamedTuple):
         def compensate(data: str, is_done: bool) -> Awaitable[Any]:
             return call(undo, "compensate", action_done=is_done)
 
-        identity = (name, NAMED) if name else (_without_query(url), "")
-        entry = Entry("begun", self.id, "post", *identity, undo=undo and _without_query(undo))
         return entry, Work(lambda: call(url, "action"), returns, compensate if undo else None, retry=retry)
 
 

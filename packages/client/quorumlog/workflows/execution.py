@@ -6,6 +6,7 @@ returns                            the workflow has succeeded, unless a cancel c
 raises Refused or StepFailed,      running steps end, children are cancelled, steps are compensated in
 or is cancelled                    reverse order, and it has failed
 continues as new                   running steps end, and any worker begins it again, with a new journal
+is rewound by an operator          running steps end, later ones are compensated, and it is replayed
 only waits, for long               it is suspended (`suspension.py`), and replayed when the wait is over
 raises anything else, or diverges  it halts, and waits for a worker with other code or for an operator
 """
@@ -24,8 +25,11 @@ from typing import Any, Final, NoReturn, TypeVar
 from weakref import proxy
 
 from ..errors import NeedsAttention
-from ..values import NotStorable, to_json
+from ..redaction import redact
+from ..values import InvalidValue, NotStorable, from_json_strict, to_json
+from .actions import Actions
 from .attempts import Attempts, uncancelled
+from .children import CALLER
 from .connection import Answer, Connection
 from .entries import Entry
 from .health import Health
@@ -49,12 +53,18 @@ STALL_S: Final = 10.0
 UNWIND_S: Final = 5.0
 """How long a cancelled function has to end, before its steps are compensated all the same."""
 
+_CLEARING_KINDS: Final = frozenset(("cancel", "retry", "complete", "rewind"))
+"""With these entries, the coordinator clears the reason for attention."""
 _OVERDUE: Final = (
     "it waits for the step {name}, which has timed out but is still running. A thread cannot be"
     " stopped: end what it waits for, or restart the worker"
 )
 
 logger = logging.getLogger("quorumlog.workflows")
+
+
+class _Rewind(BaseException):
+    """Interrupts an execution, wherever it waits for its function or for its end."""
 
 
 class Execution:
@@ -78,6 +88,7 @@ class Execution:
         self.attempts_max = attempts_max
         self.journal = Journal(connection, gid, claimed, proxy(self))
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
+        self.actions = Actions()
         self.home: object = None
         """Identifies the cluster. Only a workflow with the same one can be its child."""
         self.function: Callable[..., Any] | None = None
@@ -98,6 +109,7 @@ class Execution:
         """Whether it has asked to be suspended, and that has not been declined."""
         self.on_progress: Callable[[Execution], None] = lambda _: None
         self._is_open = self._is_leaving = self._has_begun = self._has_ended = False
+        self._must_rewind = False
         self._halted: Exception | None = None
         self._children: dict[str, bool] = {}
         """The workflows that it has waited for, and whether the journal has each."""
@@ -150,6 +162,8 @@ class Execution:
     async def open(self) -> None:
         """Read the journal. Raises Gone."""
         legacy, recorded = await self.journal.open()
+        if recorded:
+            recorded = self.actions.open(recorded)
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
                 self._bytes += len(entry.data)
@@ -196,6 +210,19 @@ class Execution:
         replay.schedule()
         if replay.is_replaying:
             self._check_for_stall(-1)
+        if self.actions.rewind is not None and not replay.has_rollback:
+            self._begin_rewind()
+        try:
+            await self._end(task, returns, cancel_child)
+        except _Rewind:
+            await self._rewind()
+            await self._end(task, returns, cancel_child)
+
+    async def _end(
+        self, task: asyncio.Task[Any], returns: Any, cancel_child: Callable[[str], Coroutine[Any, Any, bool]]
+    ) -> NoReturn:
+        """Wait for the function or for a cancel, and end the workflow. Raises Gone once that is stored."""
+        replay = self.replay
         await self._until(lambda: task.done() or replay.rollback is not None)
         self._has_ended = replay.is_paused = True
         await self._until(lambda: replay.is_caught_up)
@@ -275,6 +302,10 @@ class Execution:
     def leave(self) -> None:
         """Start no further step, because the worker is shutting down."""
         self._is_leaving = True
+        self._pause()
+
+    def _pause(self) -> None:
+        """Start no further step or attempt."""
         if self._is_open:
             self.replay.is_paused = True
             for each in self.replay.operations.values():
@@ -353,6 +384,9 @@ class Execution:
         found = []
         for number, operation in enumerate(self.replay.operations.values()):
             position, outcome = self.replay.outcomes.get(operation.id, (inf, None))
+            is_unsure = outcome is None or outcome.kind == "failed"
+            if is_unsure and operation.entry.undo and (result := self._given_result(operation, "action")):
+                outcome = Entry("done", data=result)
             is_done = outcome is not None and outcome.kind == "done"
             if operation.id in self._undone or not (
                 is_done or (outcome.unsure if outcome else operation.may_have_run)
@@ -376,6 +410,65 @@ class Execution:
         await self._until(lambda: not self._is_leaving)
         self._track(Attempts(self, operation, Work(partial(operation.work.undo, data, is_done))))
         await self._until(lambda: operation.id in self._undone and self.journal.is_idle)
+
+    # --- what operators ask for -----------------------------------------------------------------------------
+
+    def _begin_rewind(self) -> None:
+        self._must_rewind = self._has_ended = True
+        self._pause()
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    async def _rewind(self) -> None:
+        """Compensate the later steps. Raises Gone once that is stored, and returns if a cancel came first."""
+        replay, self._must_rewind = self.replay, False
+        for attempts in self.running.values():  # an earlier step may have no further attempt
+            attempts.stop(interrupt=self._is_later(attempts.operation))
+        await self._until(
+            lambda: replay.rollback is not None or not any(each.is_working for each in self.running.values())
+        )
+        self._stop_steps(interrupt=True)
+        await self._until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
+        self._stop_function()
+        for operation in replay.operations.values():  # or the function's end would stop their compensations
+            replay.give_up(operation)
+        await self._wait_for_overdue()
+        for operation, data, is_done in self._compensations():
+            if replay.rollback is None and self._is_later(operation):
+                await self._compensate(operation, data, is_done=is_done)
+        self.journal.end_rewind()
+        await self._until(lambda: replay.rollback is not None)
+
+    def _is_later(self, operation: Operation) -> bool:
+        assert self.actions.rewind is not None
+        return self.replay.recorded.get(operation.id, operation.entry).seen >= self.actions.rewind.seen
+
+    def _complete(self, attempts: Attempts) -> None:
+        """Stop the attempts of a step if an operator has completed it."""
+        if result := self._given_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
+            attempts.complete(result)
+
+    def _given_result(self, operation: Operation, op: str) -> str:
+        """Return the result with which an operator has completed a step, as JSON; "" if none has.
+
+        One that the function could not use needs attention instead. As an outcome, it would be final.
+        """
+        request = self.actions.completions.get((operation.id, op))
+        if request is None or operation.work is None:
+            return ""
+        is_known = operation.is_begun or operation.id in self.replay.recorded
+        if not is_known and request.name != redact(operation.entry.name):  # new code has another step here
+            return ""
+        if op == "compensate":
+            return "null"
+        try:
+            value = from_json_strict(request.data, operation.work.returns)
+            return self.encode(value, "it", operation.work.returns)
+        except (InvalidValue, Halted) as error:
+            call = f"{operation.id}/action, {redact(operation.entry.name)}"
+            self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {error}")
+            return ""
 
     # --- what the function asks for -------------------------------------------------------------------------
 
@@ -442,6 +535,8 @@ class Execution:
             self._children[gid] = False
             self.journal.append(entry)
         await self._until(lambda: self._children[gid], unless_halted=False)
+        if gid in self.actions.late_children and (caller := CALLER.get()):  # the rewind would miss it
+            await caller.wait_for_child(self._until(lambda: False, unless_halted=False))
 
     @contextmanager
     def awaiting(self, child: str) -> Iterator[None]:
@@ -516,8 +611,11 @@ class Execution:
 
     def receive(self, entries: Sequence[Entry]) -> None:
         self._children |= {entry.name: True for entry in entries if entry.kind == "child"}
-        if any(entry.kind in ("cancel", "retry") for entry in entries):
+        if any(entry.kind in _CLEARING_KINDS for entry in entries):
             self.health.note_cleared()
+            self._receive_actions(entries)
+        elif self.actions.rewind is not None:
+            self.actions.receive(entries)
         if self.is_suspending and not self.is_over:  # the coordinator has declined
             self.is_suspending, self.replay.is_paused = False, self._is_leaving or self._has_ended
             self.replay.schedule()
@@ -526,9 +624,19 @@ class Execution:
         else:
             self.progressed()
 
+    def _receive_actions(self, entries: Sequence[Entry]) -> None:
+        self.actions.receive(entries)
+        for entry in entries if not self.is_over else ():
+            if entry.kind == "rewind" and self._has_begun:
+                self._begin_rewind()
+            elif entry.kind == "complete" and entry.id in self.running:
+                self._complete(self.running[entry.id])
+
     def _track(self, attempts: Attempts) -> None:
         self.running[attempts.operation.id] = attempts
         attempts.task.add_done_callback(lambda _: self._finish(attempts))
+        if self.actions.completions:
+            self._complete(attempts)
 
     def _finish(self, attempts: Attempts) -> None:
         operation, task = attempts.operation, attempts.task
@@ -538,7 +646,7 @@ class Execution:
             self.halt(
                 error if isinstance(error, Halted) else Halted(f"step {operation.id} has raised {error!r}")
             )
-        elif entry := None if task.cancelled() else task.result():
+        elif entry := attempts.outcome:
             self.journal.append(entry)
             if attempts.is_undo:
                 self._undone.add(operation.id)
@@ -581,6 +689,8 @@ class Execution:
                 raise Gone
             if unless_halted and self._halted is not None:
                 raise self._halted
+            if unless_halted and self._must_rewind:
+                raise _Rewind
             if condition():
                 return
             waiter = asyncio.get_running_loop().create_future()

@@ -173,6 +173,13 @@ class Journal:
         dropped = {"entries": self._seen, "messages": inbox.received, "bytes": inbox.received_bytes}
         self._send(restart=dropped, data=arguments)
 
+    def end_rewind(self) -> None:
+        """Say that the later steps are compensated, and give the workflow up, so that they run again.
+
+        The coordinator declines after a cancel. Then the journal stays open.
+        """
+        self._send(rewound=True)
+
     def release(self, where: Literal["here", "everywhere"]) -> None:
         """Give the workflow up, since this worker or every worker is unable to resume it."""
         self._send(halt=where)
@@ -216,7 +223,7 @@ class Journal:
         elif answer["is"] == "error" and answer["status"] not in (404, 410) and "halt" not in command:
             self._number -= "number" in command
             self._entries.clear()
-            for name in ("status", "restart"):
+            for name in ("status", "restart", "rewound"):
                 self._fields.pop(name, None)
             self._reader.halt(Halted(f"the coordinator has refused a request: {answer['error']}"))
         else:
