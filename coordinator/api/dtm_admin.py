@@ -21,6 +21,7 @@ from coordinator.participants.protocol import check_query
 from coordinator.storage.queries import Query
 from coordinator.storage.topics import Topic
 from coordinator.transaction import Transaction
+from coordinator.workflows.inspection import as_shown, is_hidden
 from kvstore.text.words import plain
 
 PAGE_MAX: Final = 1_000
@@ -72,8 +73,10 @@ class Admin:
         if transaction is None:
             return dtm_answer({"transaction": None, "branches": []})
         request.scope.check(transaction)
-        view = self._view(transaction)
-        if transaction.model == "workflow":
+        view = await self._view(transaction)
+        if await is_hidden(self._coordinator.workflows, transaction):
+            branches = []
+        elif transaction.model == "workflow":
             result, steps = await self._coordinator.workflows.dtm.progress(transaction)
             view |= {"result": result} if result else {}
             branches = views.dtm_steps(transaction, steps)
@@ -94,11 +97,12 @@ class Admin:
             scope=request.scope,
         )
         page = await self._coordinator.find(query)
-        found = [self._view(transaction) for transaction in page.transactions]
+        found = [await self._view(transaction) for transaction in page.transactions]
         return dtm_answer({"transactions": found, "next_position": page.next_cursor})
 
-    def _view(self, transaction: Transaction) -> views.Json:
-        return views.dtm_transaction(transaction, self._coordinator.unix_ms(transaction.due))
+    async def _view(self, transaction: Transaction) -> views.Json:
+        shown = await as_shown(self._coordinator.workflows, transaction)
+        return views.dtm_transaction(shown, self._coordinator.unix_ms(transaction.due))
 
     # --- intervening ----------------------------------------------------------------------------------------
 

@@ -19,7 +19,6 @@ from coordinator.errors import NotFound
 from coordinator.scope import Scope
 from coordinator.storage.failures import Failure
 from coordinator.storage.journals import Entry
-from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey
 from coordinator.workflows import Whereabouts
 from coordinator.workflows.inspection import Inspection, inspect, peek
@@ -50,8 +49,7 @@ class Stories:
         transaction = await self._coordinator.get(gid)
         if transaction is None or transaction.model != "workflow":
             raise NotFound(f"there is no workflow {gid}")
-        with TRANSLATING_ERRORS:
-            found = await inspect(self._coordinator.workflows, transaction)
+        found = await inspect(self._coordinator.workflows, transaction)
         steps = [step for step in found.story.steps if step_id in ("", step.key.branch_id, str(step.key))]
         if step_id and not steps:
             raise NotFound(f"workflow {gid} has no step {step_id}")
@@ -102,6 +100,7 @@ class _View:
             "service": transaction.service or None,
             "function": found.function or None,
             "worker": (where and where.process) or None,
+            "host": (where and where.host) or None,
             "generation": found.generation,
             "values_hidden": found.is_hidden,
             "arguments": self._value(found.arguments),
@@ -134,7 +133,6 @@ class _View:
     def step(self, step: Step, *, is_whole: bool) -> Json:
         result, is_action = self._value(step.result), step.key.op == "action"
         is_cut = not is_whole and len(result or "") > VALUE_CHARACTERS_MAX
-        has_last_attempt = step.state in (State.DONE, State.REFUSED, State.RUNNING) and bool(step.failures)
         return {
             "id": step.key.branch_id,
             "op": step.key.op,
@@ -145,7 +143,7 @@ class _View:
             "ended": _time(step.ended),
             "until": _time(step.until),
             "worker": step.worker or None,
-            "attempts": max(step.attempts, step.failure_count + has_last_attempt),
+            "attempts": step.attempt_count,
             "result": result[:VALUE_CHARACTERS_MAX] if result and is_cut else result,
             "truncated": is_cut,
             "reason": self._text(step.reason),

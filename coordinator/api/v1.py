@@ -25,6 +25,8 @@ from coordinator.repairs import REPAIRS
 from coordinator.scope import Scope
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Transaction
+from coordinator.workflows.inspection import as_shown, inspect, without_values
+from coordinator.workflows.timeline import with_steps
 
 PAGE_MAX: Final = 1_000
 EXPORT_MAX: Final = 10**9
@@ -61,7 +63,8 @@ class V1:
             read_query(Params(request, FILTERS), request.scope, limit=100, limit_max=PAGE_MAX)
         )
         context = self._context(request.scope)
-        found = [views.summary(transaction, context) for transaction in page.transactions]
+        flows = self._coordinator.workflows
+        found = [views.summary(await as_shown(flows, each), context) for each in page.transactions]
         return answer({"transactions": found, "next_cursor": page.next_cursor})
 
     async def show(self, request: Request) -> Response:
@@ -154,9 +157,14 @@ class V1:
         self, transaction: Transaction, scope: Scope, *, with_payloads: bool = False
     ) -> views.Json:
         timeline = await self._coordinator.timeline(transaction.gid)
-        if transaction.model == "workflow":
-            timeline = await self._coordinator.workflows.with_steps(transaction, timeline)
-        return views.details(transaction, timeline, self._context(scope), with_payloads=with_payloads)
+        context = self._context(scope)
+        if transaction.model != "workflow":
+            return views.details(transaction, timeline, context, with_payloads=with_payloads)
+        found = await inspect(self._coordinator.workflows, transaction)
+        shown = without_values(transaction) if found.is_hidden else transaction
+        with_calls, timeline = with_steps(shown, found.story.steps, timeline, is_hidden=found.is_hidden)
+        details = views.details(with_calls, timeline, context, with_payloads=with_payloads)
+        return details | views.summary(shown, context)  # its worker decides when failures need attention
 
 
 def _reason(request: Request) -> str:

@@ -8,7 +8,7 @@ knows may be lost there.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -44,7 +44,7 @@ from coordinator.errors import (
     Unavailable,
     Unreadable,
 )
-from coordinator.storage import encoding, journals, workflows
+from coordinator.storage import encoding, failures, journals, workflows
 from coordinator.storage.journals import Entry
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Restart, Taken, Worker
@@ -70,9 +70,11 @@ ANSWER_BYTES_MAX: Final = 4 << 20
 _COPIED_KINDS: Final = frozenset(("event", "message"))
 """A worker copies these for the next run of a workflow that continues as new."""
 _STEP_KINDS: Final = frozenset(("begun", "attempt", "done", "refused", "failed", "undone"))
-_ENTRY_KINDS: Final = _STEP_KINDS | _COPIED_KINDS | {"timer", "wait", "lock", "closed", "child", "rollback"}
+_ENTRY_KINDS: Final = (
+    _STEP_KINDS | _COPIED_KINDS | {"timer", "wait", "lock", "closed", "child", "rollback", "error"}
+)
 _ENTRY_TEXTS: Final = frozenset(
-    ("kind", "id", "type", "name", "origin", "undo", "data", "error", "timer", "patches")
+    ("kind", "id", "type", "name", "origin", "undo", "data", "error", "timer", "patches", "traceback")
 )
 _ENTRY_NUMBERS: Final = frozenset(("seen", "began", "ended", "attempts", "unsure", "after_ms", "deadline"))
 
@@ -116,6 +118,8 @@ class Workers:
             _read_functions(body) if "functions" in body.names else None,
             body.text("host")[:HOST_CHARACTERS_MAX],
         )
+        if "hide_values" in body.names:
+            await flows.hide_values(worker.service, _read_hidden(body))
         news = await flows.heartbeats.wait_for(
             worker.service, lambda known: flows.heartbeats.news(known, worker.id, own, capacity), wait_s
         )
@@ -235,12 +239,15 @@ class _Batch:
             parse(progress, "progress")
         if len(progress) > PROGRESS_BYTES_MAX:
             raise BadRequest(f"progress may have {PROGRESS_BYTES_MAX} bytes")
+        journaled, errors = _read_entries(entries)
+        if errors and restart is not None:
+            raise BadRequest("a command that continues a workflow as new must report no failed attempts")
         request = Append(
             self._worker.id,
             claim=fields.number("claim", TIME_MAX),
             seen=fields.number("seen", TIME_MAX),
             number=fields.number("number", TIME_MAX),
-            entries=[*map(_read_entry, entries)],
+            entries=journaled,
             dropped_timers=fields.texts("dropped_timers"),
             is_healthy=fields.flag("healthy"),
             attention=fields.text("attention")[:REASON_CHARACTERS_MAX]
@@ -253,7 +260,7 @@ class _Batch:
             restart=restart,
             is_stopped=fields.flag("stopped"),
         )
-        found = await self._flows.append(self._worker.service, gid, request, progress)
+        found = await self._flows.append(self._worker.service, gid, request, progress, errors)
         if isinstance(found, Ended):
             return await self._describe(found)
         if not found.run.process:
@@ -278,7 +285,7 @@ class _Batch:
 
     async def _describe(self, found: Claimed | Ended | Busy | Taken) -> Json:
         if isinstance(found, Busy):
-            return {"is": "busy", "trouble": found.trouble}
+            return {"is": "busy", "trouble": found.trouble, "needs_attention": found.needs_attention}
         if isinstance(found, Taken):
             return (
                 {"is": "taken", "arguments": found.arguments}
@@ -350,6 +357,17 @@ _COMMANDS: Final[Mapping[str, Callable[[_Batch, str, Fields], Awaitable[Json]]]]
 }
 
 
+def _read_entries(values: Iterable[object]) -> tuple[list[Entry], list[Entry]]:
+    """Return the entries for the journal, and the reports of failed attempts."""
+    entries: list[Entry] = []
+    errors: list[Entry] = []
+    for entry in map(_read_entry, values):
+        (errors if entry["kind"] == "error" else entries).append(entry)
+    if len(errors) > failures.IN_COMMAND_MAX:
+        raise BadRequest(f"a command may report {failures.IN_COMMAND_MAX} failed attempts")
+    return entries, errors
+
+
 def _read_entry(value: object) -> Entry:
     fields = Fields(value, "entry")
     entry: Entry = {}
@@ -378,6 +396,14 @@ def _read_ids(fields: Fields, name: str) -> list[str]:
     if len(ids := fields.texts(name)) > WATCHED_MAX:
         raise BadRequest(f"{name} may have {WATCHED_MAX} ids")
     return ids
+
+
+def _read_hidden(body: Fields) -> dict[str, bool]:
+    """Return whether to hide the values of each function. The name "" stands for all others."""
+    announced = Fields(body.mapping("hide_values"), "hide_values")
+    if len(announced.names) > FUNCTIONS_MAX + 1:
+        raise BadRequest(f"hide_values may name {FUNCTIONS_MAX} functions")
+    return {name: announced.flag(name) for name in announced.names if len(name) <= NAME_CHARACTERS_MAX}
 
 
 def _read_functions(body: Fields) -> Functions:

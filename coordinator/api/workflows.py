@@ -167,7 +167,7 @@ def read_halt(body: Fields, field: str) -> Literal["", "here", "everywhere"]:
 
 def describe_step(step: Step) -> Json:
     """Return an outcome that a workflow stored without a journal."""
-    key, outcome, revision, _ = step
+    key, outcome, revision = step
     return {
         "branch": key.branch_id,
         "op": key.op,

@@ -14,7 +14,6 @@ Entries never change. `Run.length` says how many there are, and `Run.first` at w
 from __future__ import annotations
 
 import json
-from collections import Counter
 from hashlib import sha256
 from typing import Any, TypeAlias
 
@@ -22,8 +21,6 @@ from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.kv import KV, prefix_end
-from coordinator.storage.workflows import Outcome, Step
-from coordinator.transaction import CallKey, CallStatus, Result
 
 Entry: TypeAlias = dict[str, Any]
 """A JSON object with a `kind`. Fields that are empty are left out."""
@@ -108,75 +105,3 @@ async def read_all(kv: KV, gid: str) -> list[Entry]:
     prefix = f"{keys.group(gid)}journal/"
     chunks = await kv.range(prefix, prefix_end(prefix))
     return [entry for chunk in chunks for entry in encoding.decode(chunk.value)]
-
-
-async def steps(kv: KV, gid: str) -> list[Step]:
-    """Return the steps in a journal that have ended, in that order, as operators see them."""
-    prefix = f"{keys.group(gid)}journal/"
-    found, waits = [], _Waits()
-    claim: Entry = {}
-    for item in await kv.range(prefix, prefix_end(prefix)):
-        for entry in encoding.decode(item.value):
-            kind = entry["kind"]
-            if "worker" in entry:  # a claim, or the first entry of the worker that has started it
-                claim = entry
-            if kind in ("done", "refused", "failed", "undone") or (
-                kind == "timer" and "deadline" not in entry
-            ):
-                found.append(_step(entry, claim, item.revision))
-            elif kind in ("wait", "lock", "event", "message", "fired", "granted"):
-                found += [_step(each, claim, item.revision) for each in waits.ended_by(entry)]
-    return found
-
-
-class _Waits:
-    """Finds the ends of the waits for events, messages and locks, which have no entry of their own."""
-
-    def __init__(self) -> None:
-        self._waits: dict[str, Entry] = {}
-        self._events: set[str] = set()
-        self._messages: Counter[str] = Counter()
-        self._over: set[str] = set()
-        """The timers that have fired, and the locks that were granted."""
-
-    def ended_by(self, entry: Entry) -> list[Entry]:
-        match entry["kind"]:
-            case "wait" | "lock":
-                self._waits[entry["id"]] = entry
-            case "event":
-                self._events.add(entry["name"])
-            case "message":
-                self._messages[entry["name"]] += 1
-            case _:
-                self._over.add(entry["id"])
-        ended = [wait["id"] for wait in self._waits.values() if self._take(wait)]
-        return [self._waits.pop(each) | {"ended": entry.get("at", 0)} for each in ended]
-
-    def _take(self, wait: Entry) -> bool:
-        if wait.get("timer", wait["id"]) in self._over:
-            return True
-        if wait.get("type") == "message" and self._messages[wait["name"]]:
-            self._messages[wait["name"]] -= 1
-            return True
-        return wait.get("type") == "event" and wait["name"] in self._events
-
-
-def _step(entry: Entry, claim: Entry, revision: int) -> Step:
-    began: int = entry.get("began", 0)
-    outcome = Outcome(
-        kind=entry.get("type", ""),
-        name=entry.get("name", ""),
-        status=CallStatus.FAILED if entry["kind"] in ("refused", "failed") else CallStatus.SUCCEED,
-        data=entry.get("data", ""),
-        began_unix_ms=began,
-        ended_unix_ms=max(began, entry.get("ended", 0)),
-        process=claim.get("worker", ""),
-        attempts=entry.get("attempts", 1),
-        start=claim.get("start", 1),
-        undo=entry.get("undo", ""),
-    )
-    key = CallKey(entry["id"], "compensate" if entry["kind"] == "undone" else "action")
-    if entry["kind"] != "failed":
-        return Step(key, outcome, revision)
-    is_timeout = entry.get("error") == "builtins:TimeoutError"
-    return Step(key, outcome, revision, Result.TIMEOUT if is_timeout else Result.BAD_ANSWER)

@@ -165,6 +165,12 @@ _RUN: Final = _object(
     **_all(_TEXTS, "tried children locks"),
     timers=_map(int),
 )
+_FAILURE: Final = _object(
+    _all(str, "id op type name worker error message traceback")
+    | _all(_MS, "began_unix_ms ended_unix_ms retry_unix_ms")
+    | {"number": int},
+    same_traceback_as=int,
+)
 _QUEUE: Final = _object({"running": _TEXTS, "begun": _list(int)})
 _SCHEDULE: Final = _object(
     _all(str, "service function arguments cron zone") | {"missed": _one_of(MISSED)},
@@ -225,6 +231,10 @@ _KINDS: Final = (
     _essential("g/NAME/(?:result|event|message|sent)/NAME", None),
     _essential("g/NAME/arguments", list),
     Kind("g/NAME/progress", lambda _: True),
+    Kind("g/NAME/parent", None),
+    Kind(r"g/NAME/failure/NAME/NAME/\d+", _FAILURE),
+    Kind("g/NAME/failures", int, b"0"),
+    Kind("hidden/NAME", _map(bool), b'{"":true}'),
     Kind("lock/NAME/NAME/NAME", None, b""),
     _essential(r"g/NAME/attempt/\d{8,}", _ATTEMPT),
     _essential(r"g/NAME/call/\d{8,}", _map(_either(_CALL, _NULL))),

@@ -18,7 +18,7 @@ uses these keys:
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
@@ -30,7 +30,7 @@ from coordinator.errors import Conflict
 from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KV, Item, prefix_end
 from coordinator.storage.records import Stored
-from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Result, Status, Transaction
+from coordinator.transaction import CallKey, CallStatus, Status, Transaction
 
 SERVICES: Final = keys.PREFIX + "service/"
 SCHEDULES: Final = keys.PREFIX + "schedule/"
@@ -299,8 +299,6 @@ class Step(NamedTuple):
     outcome: Outcome
     revision: int
     """Steps have ended in this order."""
-    failure: Result = Result.REFUSED
-    """Why it has not succeeded, if so. Only a refusal means that its last attempt had no effect."""
 
 
 def _known(kind: type, fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -356,37 +354,3 @@ async def result(kv: KV, stored: Stored) -> str:
         return transaction.results[encoding.WORKFLOW]
     found = await kv.get(keys.result_key(transaction.gid, encoding.WORKFLOW))
     return "" if found is None else found.value.decode()
-
-
-def show(transaction: Transaction, steps: Iterable[Step]) -> list[Attempt]:
-    """Add the steps to a workflow as if the coordinator had called them, and return them for its timeline."""
-    urls: dict[str, dict[str, str]] = {}
-    attempts = []
-    for number, (stored, outcome, _, failure) in enumerate(steps, 1):
-        key = CallKey(stored.branch_id or "00", stored.op)  # DTM's client in Go leaves out the first one
-        ops = urls.setdefault(key.branch_id, {"compensate": outcome.undo} if outcome.undo else {})
-        ops[key.op] = outcome.name
-        is_done = outcome.status is CallStatus.SUCCEED
-        result = Result.DONE if is_done else failure
-        transaction.calls[key] = Call(
-            outcome.status,
-            outcome.attempts,
-            number,
-            last_result=result,
-            ended_unix_ms=outcome.ended_unix_ms,
-        )
-        attempts.append(
-            Attempt(
-                number,
-                key.branch_id,
-                key.op,
-                outcome.process,
-                outcome.start,
-                outcome.began_unix_ms,
-                outcome.ended_unix_ms - outcome.began_unix_ms,
-                result,
-                detail=outcome.kind if is_done else outcome.data,
-            )
-        )
-    transaction.branches += [Branch(branch_id, urls[branch_id]) for branch_id in sorted(urls)]
-    return attempts

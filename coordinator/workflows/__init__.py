@@ -12,6 +12,8 @@
     slots        gives out the slots of functions with limits, many with one write
     locks        the queues of the keys that workflows lock
     watchdog     flags workflows that would wait forever; deadlocks finds those that wait in a circle
+    story        turns a workflow's records into steps for people; timeline, into calls and attempts
+    inspection   reads those records, and says whether their values are hidden
     responses    what workers are answered
     legacy       the adapter for workers of release 7a785aa
     dtm          workflows that are run by DTM's clients

@@ -140,6 +140,16 @@ class Service:
         workers = self.workers_for(run.function)
         return run.is_stopped or (bool(workers) and all(worker in run.tried for worker in workers))
 
+    def is_stuck_for(self, run: Run, caller: str) -> bool:
+        """Like `is_halted_for`, but also if it is flagged because no running worker defines its function.
+
+        While the service has no worker at all, callers wait, as they do through any other outage.
+        """
+        if run.is_flagged and (announced := [*map(self.functions_of, self.workers())]):
+            if all(functions is not None and run.function not in functions for functions in announced):
+                return True
+        return self.is_halted_for(run, caller)
+
     def state_of(self, gid: str) -> RunState:
         run = self.runs[gid]
         if run.process:
@@ -166,9 +176,9 @@ class Service:
     def is_over_for(self, caller: str, gid: str) -> bool:
         """Return whether a process can stop waiting for a workflow, and should ask about it: it has ended, is
         halted, or belongs to another service."""
-        if gid in self.runs.suspended:
+        if gid in self.runs.suspended and gid not in self.flagged:
             return False
-        return gid not in self.runs or self.is_halted_for(self.runs[gid], caller)
+        return gid not in self.runs or self.is_stuck_for(self.runs[gid], caller)
 
     def unread_of(self, worker: str) -> list[str]:
         """Return the workflows of a worker that have news for it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from coordinator.errors import Unreadable
@@ -13,6 +14,7 @@ from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.story import Records, Story, tell
+from quorumlog.redaction import MASK
 
 
 class Inspection(NamedTuple):
@@ -32,6 +34,12 @@ class Inspection(NamedTuple):
 
 
 async def inspect(flows: Workflows, transaction: Transaction) -> Inspection:
+    """Raises CoordinatorError."""
+    with TRANSLATING_ERRORS:
+        return await _inspect(flows, transaction)
+
+
+async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
     kv, gid = flows.tools.kv, transaction.gid
     call = workflows.call_of(transaction)
     state = await kv.get(workflows.run_key(call.service, gid)) if call else None
@@ -52,7 +60,7 @@ async def inspect(flows: Workflows, transaction: Transaction) -> Inspection:
         transaction,
         tell(found, deadlines, now.unix_ms, has_ended=transaction.status.is_final),
         function=call.function if call else next(iter(transaction.tags), ""),
-        is_hidden=await is_hidden(kv, transaction),
+        is_hidden=await is_hidden(flows, transaction),
         arguments=latest_arguments or (call.arguments if call else _data_for_dtm(transaction)),
         progress=await _text(kv, journals.progress_key(gid)),
         result=result,
@@ -69,11 +77,23 @@ async def peek(flows: Workflows, gid: str) -> Transaction | None:
     return None
 
 
-async def is_hidden(kv: KV, transaction: Transaction) -> bool:
+async def is_hidden(flows: Workflows, transaction: Transaction) -> bool:
     """Return whether the service of a workflow hides its values."""
-    call = workflows.call_of(transaction)
-    service = call.service if call else transaction.service
-    return bool(service) and await hidden.is_hidden(kv, service, call.function if call else None)
+    with TRANSLATING_ERRORS:
+        if call := workflows.call_of(transaction):
+            return await hidden.is_hidden(flows.tools.kv, call.service, call.function)
+        is_tombstone = transaction.model == "workflow" and not transaction.tags  # it has lost its function
+        return is_tombstone and await hidden.is_hidden(flows.tools.kv, transaction.service, None)
+
+
+def without_values(workflow: Transaction) -> Transaction:
+    """Return a workflow without its arguments, and without the reason of its rollback."""
+    return replace(workflow, custom_data="", rollback_reason=workflow.rollback_reason and MASK)
+
+
+async def as_shown(flows: Workflows, transaction: Transaction) -> Transaction:
+    """Return a transaction as operators may see it."""
+    return without_values(transaction) if await is_hidden(flows, transaction) else transaction
 
 
 def _data_for_dtm(transaction: Transaction) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -11,12 +11,13 @@ from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, R
 from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.scope import UNBOUND, Scope
-from coordinator.storage import encoding, journals, keys, records, workflows
+from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
+from coordinator.storage.journals import Entry
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Run, RunState
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import Attempt, Status, Transaction
+from coordinator.transaction import Status, Transaction
 from coordinator.workflows import machine
 from coordinator.workflows.census import Census, in_state
 from coordinator.workflows.dtm import DtmRequests
@@ -77,6 +78,7 @@ class Workflows:
         whether the index has missed no change."""
         self.tools = tools
         self.cluster = cluster
+        self._write = write
         self._existing = existing
         self._is_loaded = is_loaded
         self.index = Index(tools.clock.monotonic_s, unreadable)
@@ -241,8 +243,8 @@ class Workflows:
         return free_slots(run, self.index.service(service).queue(run.queue), self.tools.clock.now()) <= 0
 
     def _busy(self, caller: Worker, run: Run, transaction: Transaction) -> Busy:
-        is_halted = self.index.service(caller.service).is_halted_for(run, caller.id)
-        return Busy(transaction.last_error if is_halted else "")
+        is_stuck = self.index.service(caller.service).is_stuck_for(run, caller.id)
+        return Busy(transaction.last_error if is_stuck else "", bool(transaction.last_error))
 
     def _token(self, workflow: Workflow) -> int:
         """Return the fencing token if a workflow waits for a lock that it can have now; otherwise 0."""
@@ -264,14 +266,21 @@ class Workflows:
         known = service.heartbeats.get(owner)
         return service.lease(owner) if known and known.revision == item.revision else Lease.HELD
 
-    async def append(self, service: str, gid: str, request: Append, progress: str = "") -> Appended | Ended:
-        """Apply a request of a workflow's owner, which may publish its `progress`. Raises Replaced."""
+    async def append(
+        self, service: str, gid: str, request: Append, progress: str = "", errors: Sequence[Entry] = ()
+    ) -> Appended | Ended:
+        """Apply a request of a workflow's owner, which may publish its `progress` and report failed attempts.
+
+        Raises Replaced.
+        """
 
         async def decide(workflow: Workflow) -> Decision:
             if not workflow.run.has_journal:
                 raise Replaced(f"workflow {gid} has no journal: it was restored from a backup")
             if progress and request.number == workflow.run.appended + 1:
                 workflow.puts[journals.progress_key(gid)] = progress.encode()
+            if errors and request.number == workflow.run.appended + 1:
+                workflow.puts |= await failures.puts_for(self.tools.kv, gid, request.worker, errors)
             is_alive = self.index.service(service).is_alive
             return machine.append(workflow.run, request, self.now(), is_alive, self._token(workflow))
 
@@ -296,6 +305,15 @@ class Workflows:
                 service, gid, Append(request.worker, request.claim, request.seen)
             )  # grants it
         return Appended(run, decision.entries)
+
+    async def hide_values(self, service: str, announced: Mapping[str, bool]) -> None:
+        """Store which functions' values a service hides. A worker announces that with every heartbeat."""
+        with TRANSLATING_ERRORS:
+            while (write := await hidden.write_for(self.tools.kv, service, announced)) is not None:
+                if await self._write(write) is None:
+                    await self.store.catch_up()
+                else:
+                    return
 
     async def _outcome(self, worker: Worker, gid: str) -> Ended | Busy:
         """Return the outcome of a workflow that was not running. Raises NotFound."""
@@ -500,12 +518,3 @@ class Workflows:
         if self._must_queue(name, limited):
             return where._replace(waits_for="turn")
         return where
-
-    async def with_steps(self, transaction: Transaction, timeline: Sequence[Attempt]) -> list[Attempt]:
-        """Add its steps to a workflow that is to be shown, and to its timeline."""
-        kv, gid = self.tools.kv, transaction.gid
-        attempts = workflows.show(
-            transaction, [*await workflows.steps(kv, gid), *await journals.steps(kv, gid)]
-        )
-        found = sorted([*attempts, *timeline], key=lambda attempt: attempt.started_unix_ms)
-        return [replace(attempt, number=number) for number, attempt in enumerate(found, 1)]

@@ -38,6 +38,7 @@ class Busy(NamedTuple):
 
     trouble: str = ""
     """If this worker must not resume it: why."""
+    needs_attention: bool = False
 
 
 class Taken(NamedTuple):

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 from coordinator.errors import CoordinatorError, NotFound, TooMany
 from coordinator.execution.calls import Tools
 from coordinator.models.workflow import NEVER
-from coordinator.storage import encoding, journals, keys, records, workflows
+from coordinator.storage import encoding, failures, journals, keys, records, workflows
 from coordinator.storage.kv import KV, Item, Write, together
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Run
@@ -68,6 +68,8 @@ class Workflow:
         if decision.status is not None and decision.status.is_final:
             deletes.append(self._item.key)
             locks = ()
+            if run.parent and run.has_journal:
+                puts[journals.parent_key(self.gid)] = run.parent.encode()
         elif run != self.run and (run.has_journal or run.encode() != self.run.encode()):
             puts[self._item.key] = run.encode()
         if decision.entries and run.has_journal:
@@ -78,10 +80,12 @@ class Workflow:
             deletes += (workflows.ticket_key(self.service, key, self.gid) for key in self.run.locks)
         if run.generation != self.run.generation:
             puts[journals.arguments_key(self.gid)] = decision.text.encode()
-            dropped = [
-                (journals.chunk_key(self.gid, self.run.first), journals.chunk_key(self.gid, run.first))
-            ]
-        return Write(self._conditions, puts, deletes, dropped if run.first != self.run.first else ())
+            dropped = [failures.key_range(self.gid)]
+            if run.first != self.run.first:
+                dropped.append(
+                    (journals.chunk_key(self.gid, self.run.first), journals.chunk_key(self.gid, run.first))
+                )
+        return Write(self._conditions, puts, deletes, dropped)
 
 
 class Applied(NamedTuple):

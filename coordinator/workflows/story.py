@@ -76,6 +76,11 @@ class Step:
     def failure_count(self) -> int:
         return self.failures[-1].number if self.failures else 0
 
+    @property
+    def attempt_count(self) -> int:
+        has_answer = bool(self.failures) and self.state in (State.DONE, State.REFUSED)
+        return max(self.attempts, self.failure_count + has_answer)
+
 
 class Records(NamedTuple):
     """What is stored of one workflow."""
@@ -104,24 +109,35 @@ def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended:
         reader.read_outcome(outcome, now)
     for name, data in records.mailbox:
         reader.read({"kind": "event", "name": name, "data": data})
-    closures = defaultdict(list)
-    for entry in records.entries:
+    entries, closures = _without_void(records.entries), defaultdict(list)
+    for entry in entries:
         if entry["kind"] == "closed":  # it is recorded later than it has happened
             closures[entry.get("seen", 0)].append(entry.get("id", ""))
-    for position, entry in enumerate(records.entries):
+    for position, entry in enumerate(entries):
         for scope in closures.get(position, ()):
             reader.close(scope)
         reader.read(entry)
+    failures: dict[CallKey, list[Failure]] = {}
     for failure in sorted(records.failures, key=lambda each: (each.number, each.began_unix_ms)):
-        if failure.key != FUNCTION:
-            reader.read_failure(failure)
+        failures.setdefault(failure.key, []).append(failure)
+    of_function = failures.pop(FUNCTION, [])
+    for of_step in failures.values():
+        reader.read_failures(of_step)
     steps = [*reader.steps.values()]
     for step in steps:
         if step.state.is_open and (has_ended or (reader.is_aborting and step.key.op != "compensate")):
             is_working = not has_ended and step.state is State.RUNNING  # the rollback waits for it
             step.state = State.RUNNING if is_working else State.CANCELLED
-    of_function = [each for each in records.failures if each.key == FUNCTION]
     return Story(steps, [*reader.children], reader.unreceived(), of_function)
+
+
+def _without_void(journal: Sequence[Entry]) -> list[Entry]:
+    """Replace the entries that a rewind has made void. The others keep their positions."""
+    entries = [*journal]
+    for rewound in (entry for entry in journal if entry["kind"] == "rewound"):
+        for start, end in json.loads(rewound.get("data", "[]")):
+            entries[start:end] = [each | {"kind": "void"} for each in entries[start:end]]
+    return entries
 
 
 class _Reader:
@@ -148,7 +164,7 @@ class _Reader:
         """By type and name: a heap of events or messages, each with its number and its position."""
         self._delivered: set[tuple[str, str]] = set()
         self._received_events: set[str] = set()
-        self._position = 0
+        self._position = self._rewound_at = 0
 
     def read(self, entry: Entry) -> None:
         self._position += 1
@@ -181,6 +197,8 @@ class _Reader:
             case "cancel" | "rollback":
                 self.is_aborting = True
                 self._waits.clear()
+            case "rewound":
+                self._rewound_at = entry.get("at", 0)
 
     def read_outcome(self, stored: workflows.Step, now: int) -> None:
         """Read what release 7a785aa or a client of DTM has stored. A sleep is stored when it begins."""
@@ -207,15 +225,19 @@ class _Reader:
         elif key.op != "compensate":
             step.result = outcome.data or None
 
-    def read_failure(self, failure: Failure) -> None:
-        step = self.steps.get(failure.key)
+    def read_failures(self, failures: list[Failure]) -> None:
+        """Read those of one step. They outlast a rewind, but then say nothing about its state."""
+        failure = failures[-1]
+        step, is_current = self.steps.get(failure.key), failure.ended_unix_ms >= self._rewound_at
+        if step is None and not is_current:
+            return
         if step is None:
             is_cancelled = any(_is_in(failure.id, scope, is_exact=True) for scope in self._closed)
             state = State.CANCELLED if is_cancelled else State.RETRYING
             step = self.steps[failure.key] = Step(failure.key, failure.type, failure.name, state)
-        step.failures.append(failure)
-        step.began = min(step.began or failure.began_unix_ms, failure.began_unix_ms)
-        if step.state in (State.RUNNING, State.RETRYING):
+        step.failures, first_began = failures, failures[0].began_unix_ms
+        step.began = min(step.began or first_began, first_began)
+        if is_current and step.state in (State.RUNNING, State.RETRYING):
             step.state, step.worker = State.RETRYING, failure.worker
 
     def close(self, scope: str) -> None:

@@ -15,7 +15,7 @@ from coordinator.alerts import Alerts, Recipient
 from coordinator.api.app import Settings, api_routes
 from coordinator.api.messages import Request
 from coordinator.errors import NotFound, Unreadable
-from coordinator.storage import checked_kv, encoding, keys, schema, workflows
+from coordinator.storage import checked_kv, encoding, journals, keys, schema, workflows
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.queries import Query
 from coordinator.storage.workflows import Outcome, Run
@@ -29,6 +29,7 @@ from tests.coordinator.world import Node, World, saga, tcc, tcc_branch, virtuall
 
 P = keys.PREFIX
 LOCK = {"kind": "lock", "id": "02", "name": '["a"]'}
+ERROR = {"kind": "error", "id": "03", "name": "pay", "error": "builtins:KeyError"}
 VALUES = [
     b"30 3 * * *",
     b"[1]",
@@ -80,7 +81,9 @@ async def populate(world: World) -> None:
     first = await begin(world, gid="flow", limits=Run("", 0, queue="order", at_once=2))
     await append(world, first, restart=Restart(0, 0, 0), text="[]")
     second = await claim(world, "p1", "flow")
-    await flows.append("shop", "flow", Append("p1", second.run.starts, 0, 1, [DONE, LOCK]), progress="1")
+    await flows.append("shop", "flow", Append("p1", second.run.starts, 0, 1, [DONE, LOCK]), "1", [ERROR])
+    await flows.hide_values("shop", {"other": True})
+    world.disk.write(Write(puts={journals.parent_key("flow"): b"legacy"}))
     await flows.send("flow", "paid", "1")
     await flows.start(Worker("shop", "old", reads_journals=False), order("legacy"))
     await flows.send("legacy", "paid", "1")

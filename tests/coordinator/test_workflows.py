@@ -114,7 +114,7 @@ async def test_a_worker_that_cannot_resume_a_workflow_leaves_it_to_others() -> N
     async with World(3) as world:
         await append(world, await begin(world), attention="changed", halt="here")
         assert (await world.client.get("g")).attention() == "changed"
-        assert await begin(world) == Busy("changed")
+        assert await begin(world) == Busy("changed", needs_attention=True)
         assert await renew(world, "p1", "p2") == [[], ["g"]]
         await append(world, await begin(world, "p2"), attention="no JSON", halt="everywhere")
         assert await renew(world, "p1", "p2", "p3") == [[], [], []]

@@ -53,6 +53,7 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
         yield f"GET {DTM}/{path}", None
     yield f"GET {DTM}/queryKV?cat=topics&key={gid}", None
     yield f"GET /v1/transactions/{gid}?payloads=true", None
+    yield f"GET /v1/transactions/{gid}/story", None
     yield from initiator_requests(gid)
     yield from worker_requests(gid, service)
     for how in "retry", "rollback", "stop":

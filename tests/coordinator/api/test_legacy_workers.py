@@ -8,6 +8,8 @@ from contextlib import asynccontextmanager
 
 from coordinator.storage import records
 from coordinator.testing.cluster import UNIX_MS
+from coordinator.workflows.inspection import inspect
+from coordinator.workflows.timeline import with_steps
 from tests.coordinator.conversion.stage import Stage, staged
 from tests.coordinator.world import virtually
 
@@ -154,5 +156,6 @@ async def test_operators_see_the_steps_of_both_workers_and_how_long_a_wait_took(
         await asyncio.sleep(3)
         await new("send", event="paid")
         flows = new.stage.coordinator.workflows
-        timeline = await flows.with_steps((await records.read(flows.tools.kv, "w")).transaction, [])
+        found = await inspect(flows, (await records.read(flows.tools.kv, "w")).transaction)
+        _, timeline = with_steps(found.transaction, found.story.steps, [], is_hidden=False)
         assert [(each.node, each.duration_ms // 1000) for each in timeline] == [("old", 0), ("new", 3)]

@@ -266,9 +266,8 @@ async def test_operators_see_the_steps_of_a_journal(url: str, tmp_path: Path) ->
     assert [(call["branch"], call["op"], call["url"], call["attempts"]) for call in shown["calls"]] == [
         ("01", "compensate", "put_back", 1),
         ("01", "action", "take", 1),
-        ("02", "action", "pause", 1),
         ("03", "action", "paid", 1),
         ("04", "action", "pay", 1),
     ]
-    assert [each["result"] for each in shown["timeline"]] == ["done", "done", "done", "refused", "done"]
+    assert [each["result"] for each in shown["timeline"]] == ["done", "done", "refused", "done"]
     assert {each["node"].partition("-")[0] for each in shown["timeline"]} == {str(os.getpid())}
