@@ -1,22 +1,28 @@
 """Cron expressions: when a schedule is due. Pure functions, on whole seconds of Unix time.
 
     30 3 * * mon-fri    minute, hour, day of the month, month, day of the week, as in crontab(5)
-    @daily              or @hourly, @weekly, @monthly, @yearly
+    @daily              or @hourly, @midnight, @weekly, @monthly, @yearly, @annually
     @every 10m          when Unix time is a multiple of that
 
 With daylight saving time, the clocks skip an hour once a year, and repeat one once a year. A schedule that
 names specific hours is still due exactly once: after the skipped hour, or in the first of the two repeated
 hours. A schedule that is due in every hour follows elapsed time.
+
+cronsim parses the fields and finds the matching dates. It never sees a time zone, because its rules for
+daylight saving time differ from these (ADR 0033).
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, get_args
 from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
 
 from kvstore.text.durations import duration_s
 
@@ -27,17 +33,25 @@ MISSED: Final[Sequence[str]] = get_args(Missed)
 ON_TIME_S: Final = 60
 """A run that is at most this late does not count as missed. A restart of the service takes less."""
 INTERVAL_S_MAX: Final = 366 * 86_400
-DAYS_MAX: Final = 8 * 366 + 1
-"""How far to search for a matching day. A 29 February comes after eight years at the latest."""
-_MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-_DAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
-_SHORT: Final = {
+_NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
+_SYNONYMS: Final = {"@midnight": "@daily", "@annually": "@yearly"}
+_FIELDS: Final = {
+    "minute": "0 to 59",
+    "hour": "0 to 23",
+    "day of the month": "1 to 31",
+    "month": "1 to 12, or jan to dec",
+    "day of the week": "0 to 7, or sun to sat",
+}
+_TERM: Final = re.compile(r"(\*|(\d\d?|[a-z]{3})(-(\d\d?|[a-z]{3}))?)(/\d+)?")
+"""What crontab(5) allows between two commas. cronsim also takes `L` and `#`, which older nodes do not."""
+_UNTIL_SUNDAY: Final = re.compile(r"\b(0?[1-7]|mon|tue|wed|thu|fri|sat)-(00?|sun)\b", re.I)
+_EPOCH: Final = datetime(1970, 1, 1)
 
 
 class Times(Protocol):
@@ -50,6 +64,14 @@ class Times(Protocol):
         ...
 
 
+def normalize(text: str) -> str:
+    """Return an expression as it is stored: in a spelling that nodes of release 7a785aa understand, too."""
+    words = text.split()
+    if len(words) == len(_FIELDS):
+        words[-1] = _UNTIL_SUNDAY.sub(r"\1-7", words[-1])
+    return " ".join(_SYNONYMS.get(word.lower(), word) for word in words)
+
+
 @lru_cache(maxsize=1_000)
 def parse(text: str, zone: str) -> Times:
     """Return the times that an expression means in a time zone. Raises ValueError with a user-facing text."""
@@ -57,52 +79,63 @@ def parse(text: str, zone: str) -> Times:
         place = ZoneInfo(zone)
     except (LookupError, OSError, ValueError):
         raise ValueError(f"there is no time zone {zone!r} here: write e.g. UTC or Europe/Berlin") from None
-    words = text.lower().split()
-    if words[:1] == ["@every"]:
-        seconds = duration_s(" ".join(words[1:]))
+    line = normalize(text).lower()
+    fields = _NICKNAMES.get(line, line).split()
+    if fields[:1] == ["@every"]:
+        seconds = duration_s(" ".join(fields[1:]))
         if not 1 <= seconds <= INTERVAL_S_MAX or seconds % 1:
             raise ValueError(f"{text!r}: an interval has whole seconds, at least one, and at most a year")
         return _Interval(int(seconds))
-    fields = _SHORT.get(" ".join(words), " ".join(words)).split()
-    if len(fields) != 5:
-        raise ValueError(
-            f"{text!r} does not have five fields: minute, hour, day of the month, month, day of the week."
-            " `@daily` and `@every 10m` also work"
-        )
-    minutes, hours = _numbers(fields[0], 0, 59), _numbers(fields[1], 0, 23)
-    days, months = _numbers(fields[2], 1, 31), _numbers(fields[3], 1, 12, _MONTHS, 1)
-    weekdays = frozenset(day % 7 for day in _numbers(fields[4], 0, 7, _DAYS))
-    is_either = not fields[2].startswith("*") and not fields[4].startswith("*")
-    cron = _Cron(minutes, hours, days, months, weekdays, is_either, place)
+    _check_form(text, fields)
+    for name, field in zip(_FIELDS, fields, strict=True):
+        for term in field.split(","):
+            _check_term(term, name)
     try:
-        cron.after(0)
-    except LookupError:
+        parsed = CronSim(" ".join(fields), _EPOCH)
+    except CronSimError:  # each field is valid, so none of the months has such a day
         raise ValueError(f"{text!r} matches no date") from None
-    return cron
+    return _Cron(frozenset(parsed.minutes), frozenset(parsed.hours), " ".join(fields[2:]), place)
 
 
-def _numbers(field: str, low: int, high: int, names: Sequence[str] = (), first: int = 0) -> frozenset[int]:
-    """Return the values that a cron field matches. `first` is the value of the first of `names`."""
+def _check_form(text: str, fields: Sequence[str]) -> None:
+    """Raise ValueError unless there are five fields. A line of a crontab may have more than the times."""
+    first = fields[0] if fields else ""
+    if first.startswith(("tz=", "cron_tz=")):
+        raise ValueError(f"{text!r} begins with a time zone: pass that as `zone`")
+    if first.startswith("@"):
+        known = ", ".join([*_NICKNAMES, *_SYNONYMS])
+        raise ValueError(f"{text!r} is not one of {known}, or an interval such as `@every 10m`")
+    if len(fields) != len(_FIELDS):
+        advice = "Leave out seconds, years and commands. " * (len(fields) > len(_FIELDS))
+        raise ValueError(
+            f"{text!r} does not have five fields: {', '.join(_FIELDS)}. {advice}`@daily` and `@every 10m`"
+            " also work"
+        )
 
-    def number(text: str) -> int:
-        if text in names:
-            return names.index(text) + first
-        if not (text.isascii() and text.isdecimal() and len(text) < 3 and low <= int(text) <= high):
-            raise ValueError(f"{text!r} in {field!r} is not a number from {low} to {high}")
-        return int(text)
 
-    found: set[int] = set()
-    for part in field.split(","):
-        span, has_step, step = part.partition("/")
-        begin, has_end, end = span.partition("-")
-        numbers = range(low, high + 1)
-        if span != "*":
-            last = number(end) if has_end else high if has_step else number(begin)
-            numbers = range(number(begin), last + 1)
-        if not numbers or (has_step and not (step.isascii() and step.isdecimal() and int(step[:9]))):
-            raise ValueError(f"{part!r} matches no value")
-        found.update(numbers[:: int(step[:9]) if has_step else 1])
-    return frozenset(found)
+def _check_term(term: str, name: str) -> None:
+    """Raise ValueError unless `term` is valid in the field of this name."""
+    if _is_valid(term, name):
+        return
+    span, _, step = term.partition("/")
+    first, _, last = span.partition("-")
+    if _is_valid(f"{last}-{first}", name):
+        problem = "the range runs backward. Write two ranges, with a comma between them"
+    elif _is_valid(span, name):
+        problem = f"the step {step!r} is not a number above 0"
+    else:
+        problem = f"write {_FIELDS[name]}"
+    raise ValueError(f"{term!r} is not a valid {name}: {problem}")
+
+
+def _is_valid(term: str, name: str) -> bool:
+    if not _TERM.fullmatch(term):
+        return False
+    try:
+        CronSim(" ".join(term if each == name else "*" for each in _FIELDS), _EPOCH)
+    except CronSimError:
+        return False
+    return True
 
 
 @dataclass(frozen=True)
@@ -120,32 +153,23 @@ class _Interval:
 class _Cron:
     minutes: frozenset[int]
     hours: frozenset[int]
-    days: frozenset[int]
-    months: frozenset[int]
-    weekdays: frozenset[int]
-    is_either: bool
-    """Whether a day matches by either its day of the month or its weekday, as when both are restricted."""
+    dates: str
+    """The last three fields."""
     zone: ZoneInfo
 
     def after(self, unix_s: int) -> int:
-        return next(at for day in self._days(unix_s, 1) for at in day if at > unix_s)
+        return next(at for day in self._days(unix_s, reverse=False) for at in day if at > unix_s)
 
     def until(self, unix_s: int) -> int:
-        return next(at for day in self._days(unix_s, -1) for at in reversed(day) if at <= unix_s)
+        return next(at for day in self._days(unix_s, reverse=True) for at in reversed(day) if at <= unix_s)
 
-    def _days(self, unix_s: int, step: int) -> Iterator[Sequence[int]]:
-        """Yield the times of each day, beginning with this one. Raises LookupError when none can follow."""
-        first = datetime.fromtimestamp(unix_s, self.zone).date()
-        for number in range(DAYS_MAX):
-            day = first + timedelta(number * step)
-            if self._has(day):
-                yield _times_of(self, day)
-        raise LookupError
-
-    def _has(self, day: date) -> bool:
-        is_day, is_weekday = day.day in self.days, day.isoweekday() % 7 in self.weekdays
-        is_right = is_day or is_weekday if self.is_either else is_day and is_weekday
-        return is_right and day.month in self.months
+    def _days(self, unix_s: int, *, reverse: bool) -> Iterator[Sequence[int]]:
+        """Yield the times of each matching day. Going forward, begin with yesterday: if the clocks skipped
+        its last hour, the times of that hour are due today."""
+        today = datetime.combine(datetime.fromtimestamp(unix_s, self.zone).date(), time())
+        start = today + timedelta(1 if reverse else -2)  # exclusive
+        for midnight in CronSim(f"0 0 {self.dates}", start, reverse=reverse):
+            yield _times_of(self, midnight.date())
 
 
 @lru_cache(maxsize=64)  # what is due every minute has 1,440 times a day

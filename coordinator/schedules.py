@@ -151,7 +151,7 @@ class Schedules:
             times = cron.parse(schedule.cron, schedule.zone)
         except ValueError as error:
             raise BadRequest(str(error)) from None
-        key = schedule_key(name)
+        key, schedule = schedule_key(name), replace(schedule, cron=cron.normalize(schedule.cron))
         while True:
             known, revision = await self._find_replaceable(name, scope)
             due = times.after(self._now())
@@ -161,7 +161,7 @@ class Schedules:
                 self._check_room(schedule.service)
             elif known.service != schedule.service:
                 raise NameTaken(f"{known.service} has a schedule {name} already. Give this another name")
-            elif (known.cron, known.zone) == (schedule.cron, schedule.zone):
+            elif (cron.normalize(known.cron), known.zone) == (schedule.cron, schedule.zone):
                 # Missed runs stay due. The stored time is later than `due` only if a clock was wrong.
                 due = min(due, known.due)
             wanted = replace(schedule, due=due, paused=known.paused if known else "")

@@ -19,6 +19,8 @@ from coordinator.errors import BadRequest
 from coordinator.storage.workflows import Schedule
 
 ONE: Final = "/v1/schedules/{name}"
+CRON_CHARACTERS_MAX: Final = 256
+"""Enough to list every minute and every hour."""
 
 
 class Schedules:
@@ -50,7 +52,7 @@ class Schedules:
             read_name(body, "service"),
             read_name(body, "function"),
             body.text("arguments"),
-            read_name(body, "cron"),
+            _cron(body),
             read_name(body, "zone"),
             missed,  # type: ignore[arg-type]
             *read_limits(body),
@@ -89,6 +91,13 @@ def _name(body: Fields) -> str:
     if " " in name or "/" in name:
         raise BadRequest("the name of a schedule must have neither spaces nor slashes: ids begin with it")
     return name
+
+
+def _cron(body: Fields) -> str:
+    line = body.text("cron")
+    if not 0 < len(line) <= CRON_CHARACTERS_MAX:
+        raise BadRequest(f"cron must have 1 to {CRON_CHARACTERS_MAX} characters")
+    return line
 
 
 def view(name: str, schedule: Schedule) -> Json:

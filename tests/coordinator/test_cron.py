@@ -38,6 +38,13 @@ def following(cron: str, after: str, count: int = 1, zone: str = "UTC") -> list[
         ("0 0 29 2 *", ["2028-02-29T00:00", "2032-02-29T00:00"]),
         ("0 0 1 jan,Dec *", ["2027-01-01T00:00", "2027-12-01T00:00"]),
         ("@weekly", ["2026-12-27T00:00", "2027-01-03T00:00"]),
+        ("@midnight", ["2026-12-23T00:00", "2026-12-24T00:00"]),
+        ("@annually", ["2027-01-01T00:00", "2028-01-01T00:00"]),
+        (" 30\t3  *\t* *\n", ["2026-12-23T03:30", "2026-12-24T03:30"]),
+        ("0 9 * * Sat-Sun", ["2026-12-26T09:00", "2026-12-27T09:00"]),
+        ("0 9 * * 6-0", ["2026-12-26T09:00", "2026-12-27T09:00"]),
+        ("0 9 * * sun-sun", ["2026-12-27T09:00", "2027-01-03T09:00"]),
+        ("0 0 29 2 */7", ["2032-02-29T00:00", "2060-02-29T00:00"]),  # if that is a Sunday
         ("@every 1h30m", ["2026-12-22T10:30", "2026-12-22T12:00"]),
     ],
 )
@@ -60,6 +67,11 @@ def test_when_the_clocks_change(cron: str, after: str, times: list[str]) -> None
     assert following(cron, after, 2, "Europe/Berlin") == times
 
 
+def test_a_skipped_time_before_midnight_is_due_on_the_next_day() -> None:
+    """At 23:00 on 27 March it is midnight, which is 01:00 in UTC."""
+    assert following("30 23 * * *", "2027-03-28T01:10Z", 1, "America/Nuuk") == ["2027-03-28T01:30"]
+
+
 def test_every_minute_of_a_year_is_due_or_not_as_its_clock_says() -> None:
     """Compared with the simplest way to find them."""
     dice = random.Random(1)
@@ -80,10 +92,20 @@ def test_every_minute_of_a_year_is_due_or_not_as_its_clock_says() -> None:
     ("cron", "zone", "problem"),
     [
         ("* * * *", "UTC", "does not have five fields"),
-        ("60 * * * *", "UTC", "'60' in '60' is not a number from 0 to 59"),
-        ("* * 0 * *", "UTC", "not a number from 1 to 31"),
-        ("*/0 * * * *", "UTC", "'[*]/0' matches no value"),
-        ("5-1 * * * *", "UTC", "'5-1' matches no value"),
+        ("60 * * * *", "UTC", "'60' is not a valid minute: write 0 to 59"),
+        ("* * 0 * *", "UTC", "'0' is not a valid day of the month: write 1 to 31"),
+        ("*/0 * * * *", "UTC", "'[*]/0' is not a valid minute: the step '0' is not a number above 0"),
+        ("5-1 * * * *", "UTC", "'5-1' is not a valid minute: the range runs backward"),
+        ("0 9 * * fri-mon", "UTC", "'fri-mon' is not a valid day of the week: the range runs backward"),
+        ("0 9 * * 1,monday", "UTC", "'monday' is not a valid day of the week: write 0 to 7, or sun to sat"),
+        ("0 9 L * *", "UTC", "'l' is not a valid day of the month"),
+        ("0 9 * * 1#2", "UTC", "'1#2' is not a valid day of the week"),
+        ("0~30 9 * * *", "UTC", "'0~30' is not a valid minute"),  # nodes would disagree on a random time
+        ("30 3 * * * /bin/backup", "UTC", "Leave out seconds, years and commands"),
+        ("CRON_TZ=UTC 30 3 * * *", "UTC", "pass that as `zone`"),
+        ("@reboot", "UTC", "'@reboot' is not one of @hourly, "),
+        (" ", "UTC", "does not have five fields"),
+        ("0 0 31 2,4 */2", "UTC", "matches no date"),
         ("0 0 30 2 *", "UTC", "matches no date"),
         ("@every 0s", "UTC", "at least one"),
         ("@every 367d", "UTC", "at most a year"),  # nobody could show when a much longer one is due

@@ -158,6 +158,17 @@ async def test_a_clock_that_was_wrong_blocks_no_schedule() -> None:
 
 
 @virtually
+async def test_another_spelling_of_the_same_times_keeps_a_missed_run() -> None:
+    async with World(1) as world:
+        schedules = world.client.workflows.schedules
+        await schedules.put("r", TENTH)
+        await schedules._change("r", lambda known: replace(known, cron="0  9 * * sat-7", due=1))
+        await schedules.put("r", replace(TENTH, cron="0\t9\t*\t*\tsat-sun"))
+        stored = (await schedules.all())["r"]
+        assert (stored.cron, stored.due) == ("0 9 * * sat-7", 1)
+
+
+@virtually
 async def test_what_is_refused() -> None:
     async with World(1) as world:
         schedules = world.client.workflows.schedules

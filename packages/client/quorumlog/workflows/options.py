@@ -86,8 +86,9 @@ class Schedule(NamedTuple):
 
     Attributes:
         cron: A cron expression such as `30 3 * * mon-fri`: minute, hour, day of the month, month and day of
-            the week. Also `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`, or an interval such as
-            `@every 10m`, which is due whenever Unix time is a multiple of it.
+            the week, as in crontab(5). Also `@hourly`, `@daily` or `@midnight`, `@weekly`, `@monthly`,
+            `@yearly` or `@annually`, or an interval such as `@every 10m`, which is due whenever Unix time is
+            a multiple of it.
         zone: An IANA time zone, such as "Europe/Berlin". Defaults to "UTC". A time that daylight saving skips
             or repeats is due once.
         missed: The catch-up policy after no worker, or no cluster, ran for over a minute: start only the
