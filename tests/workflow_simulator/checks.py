@@ -13,6 +13,7 @@ ROUNDING_S = 0.002
 def check_write(simulation, gid, before):
     """Check a write that has changed the `Run` of a workflow, which was `before`."""
     history = simulation.history
+    _check_start(history, gid, before)
     _check_children(history, gid, before)
     _check_owner(simulation, gid, before)
     _check_lock(history, gid)
@@ -20,6 +21,13 @@ def check_write(simulation, gid, before):
     running = [gid for gid in limited if history.records[gid].has_slot]
     if len(running) > simulation.at_once:
         history.fail("limit", f"{', '.join(running)} run at once")
+
+
+def _check_start(history, gid, before):
+    record = history.records[gid]
+    record.beginnings += before is None
+    if record.beginnings > 1:
+        history.fail("start", f"{gid} begins a second time")
 
 
 def _check_children(history, gid, before):
@@ -37,7 +45,8 @@ def _check_children(history, gid, before):
 def _check_owner(simulation, gid, before):
     history = simulation.history
     run, function = history.records[gid].run, history.programs[gid].function
-    if run and run.process and function not in simulation.worker_ids[run.process].functions:
+    new_owner = run and simulation.worker_ids.get(run.process)  # a relay has no id
+    if run and run.process and not (new_owner and function in new_owner.functions):
         history.fail("functions", f"{gid} is given to {run.process}, which does not define {function}")
     if before and before.process and run and run.process != before.process:
         owner = simulation.worker_ids[before.process]

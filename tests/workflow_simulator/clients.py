@@ -15,6 +15,7 @@ class Clients:
         self._simulation = simulation
         self._history = simulation.history
         self._random = simulation.random
+        self._outbox = simulation.outbox
         self._from_web = self._random.choice((0.0, 0.5, 1.0))
         """The share of requests that come from a process without a worker."""
 
@@ -22,7 +23,9 @@ class Clients:
         """Make all requests. They are idempotent, so this is repeated after a restore."""
         later, random = self._simulation.later, self._random
         for gid, program in self._history.programs.items():
-            if not program.parent:
+            if gid in self._outbox.gids:
+                later(0, self._call, gid, self._outbox.start(gid))
+            elif not program.parent:
                 later(random.random() / 10, self._call, gid)
             for name in program.events:
                 later(0, self._send, gid, name)
@@ -56,9 +59,13 @@ class Clients:
                         return task.result()
             await asyncio.sleep(0.2)
 
-    async def _call(self, gid):
+    async def _call(self, gid, row_id=None):
+        """`row_id` is that of the workflow's start, if that is in the outbox."""
         history, cluster = self._history, self._simulation.cluster
-        if self._random.random() < 0.3:
+        if row_id:
+            await self._outbox.until_sent(gid, row_id)
+            outcome = await self._request(gid, "result")
+        elif self._random.random() < 0.3:
             await self._request(gid, "start")
             outcome = await self._request(gid, "result")
         else:
@@ -98,11 +105,14 @@ class Clients:
 
     async def _send_messages(self, gid, name, count):
         """Send the numbers from 0 in order, and some of them again."""
-        random = self._random
-        for newest in range(count) if await self._exists(gid) else ():
+        random, has_outbox = self._random, gid in self._outbox.gids
+        for newest in range(count) if has_outbox or await self._exists(gid) else ():
             await self._pause(gid, random.choice((0, 0.1, 3 * SENDING_S / count)))
             for number in (newest, random.randint(0, newest))[: random.choice((1, 1, 2))]:
                 self._history.note(f"{name}{number} is sent to {gid}")
+                if has_outbox:
+                    self._outbox.send_message(gid, name, number)
+                    continue
                 answer = await self._request(gid, "send_message", name, number, message_id=f"{name}{number}")
                 if not self._is_accepted(gid, answer):
                     return

@@ -63,6 +63,7 @@ class Record:
     attention: str = ""
     result: str = ""
     run: workflows.Run | None = None
+    beginnings: int = 0
     claims: int = 0
     has_slot: bool = False
     """Whether it would count against a limit of its function."""

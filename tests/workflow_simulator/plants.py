@@ -11,7 +11,9 @@ from coordinator.workflows import leases, machine, slots, store, watchdog
 from coordinator.workflows.index import Index, Service
 from coordinator.workflows.locks import Locks
 from coordinator.workflows.requests import Workflows
-from quorumlog.workflows import attempts, execution, signals, suspension
+from quorumlog.outbox.table import AttemptResult
+from quorumlog.outbox.workflows import WorkflowRequests
+from quorumlog.workflows import attempts, execution, signals, suspension, transactional
 from quorumlog.workflows.attempts import Attempts
 from quorumlog.workflows.inbox import Inbox
 from quorumlog.workflows.journal import Journal
@@ -299,3 +301,32 @@ def lock_waiters_not_woken():
 def deadlocks_unreported():
     """A child that waits for its parent's lock or slot does not need attention."""
     return patch.object(watchdog, "find_deadlocked", lambda index: {})
+
+
+@plant
+def outbox_without_keys():
+    """The start of a workflow and its messages are unordered in the outbox."""
+    return _wrapped(transactional, "store", lambda original, *arguments, key: original(*arguments, key=""))
+
+
+@plant
+def outbox_commits_early():
+    """A start is committed at once, and not with the caller's transaction."""
+
+    def store(original, connection, *arguments, key):
+        row_id = original(connection, *arguments, key=key)
+        connection.commit()
+        return row_id
+
+    return _wrapped(transactional, "store", store)
+
+
+@plant
+def unanswered_start_dropped():
+    """The relay takes a request to which it got no answer as delivered."""
+
+    async def deliver(original, requests, message):
+        result = await original(requests, message)
+        return AttemptResult("SUCCESS") if "no definite answer" in result.reason else result
+
+    return _wrapped(WorkflowRequests, "deliver", deliver)

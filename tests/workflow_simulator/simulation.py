@@ -26,6 +26,7 @@ from tests.workflow_simulator.cluster import Cluster
 from tests.workflow_simulator.faults import Faults
 from tests.workflow_simulator.history import History, Violation
 from tests.workflow_simulator.loop import PROCESS, ProcessLoop, end_all, now, report_unretrieved_exceptions
+from tests.workflow_simulator.outbox import Outbox, RelayProcess
 from tests.workflow_simulator.replays import check_replays
 from tests.workflow_simulator.services import Shop
 from tests.workflow_simulator.workers import CheckedExecution, ClientProcess, WorkerProcess
@@ -76,6 +77,7 @@ class Simulation(logging.Handler):
         self._tasks = []
         self._lacks_a_function = False
         """Whether a function gets its first worker only when a workflow needs attention for that."""
+        self.outbox = Outbox(self)
         self._clients = Clients(self)
 
     @contextmanager
@@ -91,6 +93,7 @@ class Simulation(logging.Handler):
                 patch.object(connection, "_new_worker_id", self._new_worker_id),
                 patch.object(suspension, "SWEEP_S", SWEEP_S),
                 patch.object(Worker, "execution_class", CheckedExecution),
+                self.outbox.isolated(),
             ):
                 yield
         finally:
@@ -232,6 +235,13 @@ class Simulation(logging.Handler):
             sets = [programs.COMMON] * 3 if self._lacks_a_function else [programs.COMMON, second, both]
         for functions in sets[: self.random.choice((2, 2, 3))]:
             self.start_worker(functions)
+        self.outbox.open()
+
+    def start_relay(self):
+        if not self.history.is_closed:
+            relay = RelayProcess(self, f"r{sum(type(each) is RelayProcess for each in self._processes) + 1}")
+            self._processes.append(relay)
+            relay.spawn(relay.run())
 
     def start_worker(self, functions, changed=()):
         worker = WorkerProcess(self, f"p{len(self.workers) + 1}", functions, changed)
@@ -261,6 +271,7 @@ class Simulation(logging.Handler):
         for worker in self.workers:
             worker.may_lose_claims = True
         await self._start_cluster(cluster)
+        self.outbox.gids.clear()  # a message there would hold up a new start of a workflow that was lost
         self._clients.plan()
 
     async def operate(self, path):

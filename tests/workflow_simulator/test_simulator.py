@@ -18,6 +18,7 @@ SEEDS_MAX = 5_000
 PAGE = Path(__file__).parents[2] / "docs" / "internals" / "planted-bugs.md"
 
 SUSPENDS = "suspend_after_s"
+OUTBOX = "'outbox': True"
 SYMPTOMS = {
     "unordered-replay": ("replay", "Race"),
     "unrecorded-closures": ("replay effects", "Race"),
@@ -50,6 +51,9 @@ SYMPTOMS = {
     "constant-token": ("token", "(Lock.*){2}"),
     "lock-waiters-not-woken": ("hangs", "(Lock.*){2}"),
     "deadlocks-unreported": ("hangs", "Lock.*Child.*Lock"),
+    "outbox-without-keys": ("overtaken", OUTBOX, "Receive"),
+    "outbox-commits-early": ("outbox", OUTBOX),
+    "unanswered-start-dropped": ("outbox", OUTBOX),
 }
 """For each bug: the kinds of violations that show it, and patterns for the programs and settings it needs."""
 
@@ -57,7 +61,9 @@ SYMPTOMS = {
 def _seeds_with(patterns):
     for seed in range(SEEDS_MAX):
         simulation = Simulation(seed, None)
-        text = repr((simulation.history.programs, simulation.settings))
+        text = repr(
+            (simulation.history.programs, simulation.settings, {"outbox": bool(simulation.outbox.gids)})
+        )
         if all(re.search(pattern, text) for pattern in patterns):
             yield seed
 

@@ -1,6 +1,6 @@
 """An in-memory stand-in for the coordinator, which speaks the protocol of workers and clients.
 
-It has no limits, queues or schedules, and a lease lasts until its worker leaves. Every request is answered
+It has no limits, queues or schedules, and a lease lasts until its worker leaves. Every append is answered
 exactly once, so it does not look for duplicates. It omits the fields that only operators see. A test sends
 the same requests to it and to the real coordinator, and compares the answers.
 """
@@ -95,6 +95,14 @@ class Coordinator:
             if record.owner == worker:
                 record.owner = ""
         self._announce()
+
+    def start(self, request: Answer) -> None:
+        """Accept a start from the relay of an outbox. Raises Rejected."""
+        gid, answer = request["gid"], self._start(request["service"], "relay", {**request, "parent": ""})
+        if answer["is"] == "error":
+            raise Rejected(gid, answer["error"])
+        if answer["is"] == "taken" and json.loads(answer["arguments"]) != json.loads(request["arguments"]):
+            raise Rejected(gid, f"there is another transaction with the id {gid}: other arguments")
 
     def send(self, gid: str, name: str, data: str) -> None:
         """Accept an event. Raises Rejected."""

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from ..databases import Source
 from ..transactions import Saga
 from ..workflows import Run, SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from .faults import Fault, faults_at, stops_during_rollback
@@ -25,6 +26,8 @@ def everywhere(
     workers: Sequence[Workflows | SyncWorkflows] = (),
     rounds: int | None = None,
     cancels: bool = False,
+    outbox: Source | None = None,
+    start: Callable[[], object] | None = None,
 ) -> int:
     """Run a workflow or saga many times, with a crash or other fault at every point, and check each outcome.
 
@@ -57,6 +60,10 @@ def everywhere(
             only waits for an event or a message that will not come. By default, it must end.
         cancels: Whether to also cancel the workflow at every point. It is then rolled back even after a step
             that has no compensation. False by default.
+        outbox: Your database, as for `outbox.Relay`. A simulated relay then delivers the messages of its
+            outbox. That crashes before and after each delivery, and loses responses. None by default.
+        start: A function that starts the workflow in place of `*arguments`, as with `start_in_transaction`.
+            It runs after `fresh`, may be `async`, and must use the same id each time. None by default.
 
     Returns:
         The number of runs.
@@ -71,7 +78,7 @@ def everywhere(
     if not isinstance(what, (Workflow, SyncWorkflow, Saga)):
         raise TypeError("pass a workflow, such as a function with @flows.workflow, or a saga")
     workflow = Workflows("saga").workflow(_steps_of(what)) if isinstance(what, Saga) else what
-    setup = set_up(workflow, arguments, services, events, messages, workers, rounds)
+    setup = set_up(workflow, arguments, services, events, messages, workers, rounds, outbox, start)
     runner = Runner(setup._replace(is_saga=isinstance(what, Saga)), fresh)
     faults = [*faults_at(runner.run_without_faults(check).events, cancels=cancels)]
     single = _run_each(runner, ([fault] for fault in faults), check)

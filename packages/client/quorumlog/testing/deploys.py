@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from ..databases import Source
 from ..values import InvalidValue, result_type
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from ..workflows.arguments import decode_result
@@ -53,6 +54,8 @@ def across_deploy(
     workers: Sequence[Workflows | SyncWorkflows] = (),
     rounds: int | None = None,
     cancels: bool = False,
+    outbox: Source | None = None,
+    start: Callable[[], object] | None = None,
 ) -> int:
     """Stop a workflow's old code at every point, and check that the new code brings it to an end.
 
@@ -66,7 +69,7 @@ def across_deploy(
         new: The workflow after the deploy. It belongs to another `Workflows` with the same service name.
         *arguments: The arguments with which the old code starts the workflow.
         check: Called with the `Outcome` after each deploy, as for `everywhere`. By default, any end is right.
-        fresh, services, events, messages, workers, rounds: As for `everywhere`.
+        fresh, services, events, messages, workers, rounds, outbox, start: As for `everywhere`.
         cancels: Whether `check` also gets the runs in which the test cancels the workflow. Those must not get
             stuck in any case. False by default.
 
@@ -85,14 +88,14 @@ def across_deploy(
     before, after = asynchronous(old)._flows, asynchronous(new)._flows
     if before is after or before._settings.service != after._settings.service:
         raise ValueError("the old and the new workflow must belong to two `Workflows` with the same name")
-    setup = set_up(old, arguments, services, events, messages, workers, rounds)
+    setup = set_up(old, arguments, services, events, messages, workers, rounds, outbox, start)
     runner = Runner(setup._replace(successor=asynchronous(new)), fresh)
     for faults in _deploys(runner):
         is_checked = cancels or faults[0].kind != "cancel"
         run = runner.run(faults, check if is_checked else None)
         if run.error is not None:
             raise AssertionError(_report(faults, run, run.error)) from run.error
-        if run.outcome is not None and (resumed := after._functions.get(setup.call.name)):
+        if run.outcome is not None and (resumed := after._functions.get(setup.workflow.name)):
             _check_result(run.outcome, resumed.function)
     return runner.runs
 

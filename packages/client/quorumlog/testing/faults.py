@@ -1,7 +1,8 @@
 """The points of a run at which faults are injected, and the trace that records them.
 
 A step has two events, its beginning and its end. So has each write to the journal: it is sent, and it is
-stored. The worker can crash at any event, and another one resumes later.
+stored. The worker can crash at any event, and another one resumes later. `relay.py` adds the events
+of an outbox.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from ..workflows.connection import Answer
 Kind: TypeAlias = Literal[
     "crash",
     "deploy",
+    "relay crash",
     "cancel",
     "refusal",
     "failure",
@@ -65,6 +67,8 @@ class Event(NamedTuple):
     """Whether the step has a limit of attempts, and so can fail for good."""
     is_timed: bool = False
     """Whether a step with a timeout begins here."""
+    is_relay: bool = False
+    """Whether the relay of an outbox is here, which can also crash on its own."""
     repeats: int = 0
     """How often it has happened before in this run."""
 
@@ -80,6 +84,8 @@ def faults_at(events: Sequence[Event], *, cancels: bool) -> Iterator[Fault]:
     """Yield every single fault that is possible in a run with these events."""
     for event in events:
         kinds: list[Kind] = ["crash", "cancel"] if cancels else ["crash"]
+        if event.is_relay:
+            kinds.append("relay crash")
         if event.is_step:
             kinds += ["refusal", "failure"]
         if event.is_sent:
@@ -145,6 +151,8 @@ class Injector:
         elif kind == "deploy":
             self.trace[-1] += " <- the old code stops here"
             self._crash()
+        elif kind == "relay crash":
+            self.trace[-1] += " <- the relay crashes here"
         elif kind == "cancel":
             self.trace[-1] += " <- the workflow is cancelled here"
             self._cancel()

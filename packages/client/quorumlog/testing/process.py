@@ -22,6 +22,7 @@ from ..workflows.service_client import ServiceClient
 from ..workflows.signals import Gone
 from ..workflows.worker import Worker
 from .faults import Action, Event, Kind, writes_of
+from .relay import SimulatedRelay
 from .world import TIMED, TimedAttempt
 
 if TYPE_CHECKING:
@@ -50,6 +51,13 @@ class Process:
         self._coordinator = simulation.coordinator
         self.killed: asyncio.Future[None] = simulation.loop.create_future()
         self._worker_ids: set[str] = set()
+        self.relay = (
+            None if simulation.setup.outbox is None else SimulatedRelay(self, simulation.setup.outbox)
+        )
+
+    def wake_relay(self) -> None:
+        if self.relay is not None:
+            self.relay.wake()
 
     def worker_of(self, flows: Workflows) -> Worker:
         """Return the worker of a service, after starting it if necessary."""
@@ -214,6 +222,7 @@ class _Observed(Execution):
             raise
         finally:
             process.steps.discard(task)
+            process.wake_relay()
         injector.after_step(step, process.reach(step._replace(text=f"{name} is done", is_finished=is_call)))
         return result
 

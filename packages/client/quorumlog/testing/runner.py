@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from ..databases import Source, check_source
 from ..errors import NeedsAttention
 from ..values import to_json
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
@@ -66,6 +67,8 @@ def set_up(
     messages: Mapping[str, Sequence[Any]] | None,
     workers: Sequence[Workflows | SyncWorkflows],
     rounds: int | None,
+    outbox: Source | None,
+    start: Callable[[], object] | None,
 ) -> Setup:
     """Check and encode the arguments of a test. Raises TypeError and ValueError."""
     if not all(isinstance(values, list | tuple) for values in (messages or {}).values()):
@@ -74,15 +77,20 @@ def set_up(
         raise TypeError("`workers` is a list of `Workflows` and `SyncWorkflows`")
     if rounds is not None and rounds < 1:
         raise ValueError("`rounds` must be at least 1")
+    if outbox is not None:
+        check_source(outbox)
+    if start is not None and (arguments or not callable(start)):
+        raise TypeError("`start` is a function that starts the workflow, and also gives it its arguments")
     workflow = asynchronous(what)
     return Setup(
         workflow,
-        workflow._call(GID, arguments, {}),
+        start or workflow._call(GID, arguments, {}),
         services or {},
         {name: to_json(value, "an event", Any) for name, value in (events or {}).items()},
         [(name, to_json(each, "a message", Any)) for name, sent in (messages or {}).items() for each in sent],
         [each._flows if isinstance(each, SyncWorkflows) else each for each in workers],
         rounds,
+        outbox,
         is_saga=False,
     )
 
@@ -97,6 +105,7 @@ class Runner:
         self.runs = 0
         self._setup = setup
         self._fresh = fresh
+        self._gid = ""
         self._loop = shared_loop()
 
     def run_without_faults(self, check: Callable[[Outcome], object] | None) -> RunResult:
@@ -119,6 +128,7 @@ class Runner:
         was_disabled, logger.disabled = logger.disabled, True  # the trace has the same information
         try:
             outcome = _outcome_of(simulation.run())
+            self._check_id(simulation.gid)
             if check is not None and self._resolve("`check`", check(outcome)) is False:
                 raise AssertionError(f"`check` returned False for {outcome}")
         except Exception as raised:
@@ -136,6 +146,12 @@ class Runner:
         ):
             trace.append("It diverged on replay. Only the results of steps are the same after a crash.")
         return RunResult(simulation.injector.events, "\n".join(trace), error, outcome)
+
+    def _check_id(self, gid: str) -> None:
+        """Faults are placed by the ids of steps, so a workflow with another id would meet none."""
+        self._gid = self._gid or gid
+        if gid != self._gid:
+            raise ValueError(f"`start` must use the same workflow id in each run, not {self._gid} and {gid}")
 
     def _resolve(self, name: str, result: object) -> object:
         """Return the result of a test's callback, after awaiting it if necessary."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from math import inf
 from typing import Any, Final, NamedTuple, NoReturn
 from unittest.mock import patch
 
+from ..databases import Source
 from ..errors import Rejected
 from ..workflows import SyncWorkflows, Workflow, WorkflowClient, Workflows, background, journal
 from ..workflows.service_client import Call
@@ -23,6 +24,7 @@ from .faults import Fault, Injector
 from .io_loop import IoLoop, WaitsForever
 from .process import Process
 from .records import Record
+from .relay import outbox_clock
 from .renaming import Renaming
 from .world import Service, SimulatedWorld
 
@@ -36,7 +38,8 @@ class Setup(NamedTuple):
     """What all runs of a test have in common."""
 
     workflow: Workflow[..., Any]
-    call: Call
+    start: Call | Callable[[], object]
+    """The request that starts it, or the function of the test that does."""
     services: Mapping[str, Service]
     events: Mapping[str, str]
     """As JSON, by name."""
@@ -45,6 +48,7 @@ class Setup(NamedTuple):
     workers: Sequence[Workflows]
     """Those of other services."""
     rounds: int | None
+    outbox: Source | None
     is_saga: bool
     successor: Workflow[..., Any] | None = None
     """The workflow after a deploy."""
@@ -56,9 +60,11 @@ class Simulation:
     def __init__(self, loop: IoLoop, setup: Setup, faults: Iterable[Fault]) -> None:
         self.loop = loop
         self.setup = setup
+        self.gid = ""
+        """The id of the workflow under test, once that has begun."""
         self.world = SimulatedWorld(loop, setup.services, self.give_up)
         self.clocks = Clocks(self.world.unix_s)
-        self.coordinator = Coordinator(self.world.unix_ms, self._send_inputs, setup.rounds or inf)
+        self.coordinator = Coordinator(self.world.unix_ms, self._on_start, setup.rounds or inf)
         self.injector = Injector(faults, crash=lambda: self._process.kill(), cancel=self._cancel)
         self.context = copy_context()
         self._process = Process(self)
@@ -82,7 +88,12 @@ class Simulation:
                 raise
             finally:
                 self.loop.run(self._process.end())
-        return self.coordinator.records[GID]
+        if not self.gid:
+            raise AssertionError(
+                f"the workflow {self.setup.workflow.name} has not begun. `start` must commit its start in the"
+                " database `outbox`, or start it with a client"
+            )
+        return self.coordinator.records[self.gid]
 
     def _patch(self) -> None:
         """Redirect the library to this simulation, and give the workflow's module fake clocks."""
@@ -95,12 +106,17 @@ class Simulation:
             (time, "sleep", self.world.sleep),
         ):
             self._patches.enter_context(patch.object(owner, name, substitute))
+        if self.setup.outbox is not None:
+            self._patches.enter_context(outbox_clock(self.loop.time))
         for workflow in filter(None, (self.setup.workflow, self.setup.successor)):
             names = getattr(inspect.unwrap(workflow.function), "__globals__", {})
             self._patches.enter_context(self.clocks.replacing(names))
 
     async def _run(self) -> None:
         services, crashes = [self.setup.workflow._flows, *self.setup.workers], 0
+        if callable(self.setup.start):
+            with self.in_step("`start`"):
+                await self.world.call(self.setup.start)
         while not await self._process.run(self._work(services)):
             if self._error is not None:
                 raise self._error
@@ -118,9 +134,15 @@ class Simulation:
     async def _work(self, services: Sequence[Workflows]) -> None:
         """Start the workers, and wait for the workflow and all that it starts."""
         worker, *_ = map(self._process.worker_of, services)
-        if GID not in self.coordinator.records:
-            await worker.start(self.setup.call)
+        relay = self._process.relay
+        if relay is not None:
+            asyncio.create_task(relay.run())  # noqa: RUF006 - it ends with its process
+        if isinstance(self.setup.start, Call) and not self.gid:
+            await worker.start(self.setup.start)
         await self.coordinator.until(lambda: not self._unfinished())
+        while relay is not None and (self._unfinished() or not relay.is_idle.is_set()):
+            await relay.is_idle.wait()
+            await self.coordinator.until(lambda: not self._unfinished())
         if self._process.steps:  # the losers of a race may outlive their workflow
             await asyncio.wait(self._process.steps, timeout=GRACE_S)
 
@@ -139,7 +161,13 @@ class Simulation:
             with suppress(Exception), self.in_step(name):  # the caller is gone
                 await action()
 
-    def _send_inputs(self, gid: str) -> None:
+    def _on_start(self, gid: str) -> None:
+        """Recognize the workflow under test, and give each new one the events and messages of the test."""
+        record, workflow = self.coordinator.records[gid], self.setup.workflow
+        is_tested = (record.service, record.function) == (workflow._flows._settings.service, workflow.name)
+        if not self.gid and (is_tested if callable(self.setup.start) else gid == GID):
+            self.gid = gid
+        self._process.wake_relay()
         for name, data in self.setup.events.items():
             self.coordinator.send(gid, name, data)
         for number, (name, data) in enumerate(self.setup.messages):
@@ -169,8 +197,8 @@ class Simulation:
         raise Gone
 
     def _cancel(self) -> None:
-        with suppress(Rejected):  # it has succeeded
-            self.coordinator.cancel(GID, "injected by the test")
+        with suppress(Rejected):  # it has succeeded, or not begun
+            self.coordinator.cancel(self.gid, "injected by the test")
 
     # --- workflows that do not end --------------------------------------------------------------------------
 
@@ -198,7 +226,7 @@ class Simulation:
             (flows._settings.service, name) for flows in self._process.workers for name in flows._functions
         }
         for record in (each for each in self.coordinator.records.values() if not each.ended):
-            subject = "It" if record.gid == GID else f"Workflow {record.gid}"
+            subject = "It" if record.gid == self.gid else f"Workflow {record.gid}"
             for kind, name in dict.fromkeys(record.open_waits()):
                 if kind == "event":
                     yield f"{subject} waits for the event {name}, which is not in `events`."
