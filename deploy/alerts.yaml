@@ -22,3 +22,13 @@ groups:
       - alert: TransactionsPileUp
         expr: max by (job) (sum by (job, instance) (quorumlog_transactions_unfinished)) > 50000
         annotations: {summary: "At 100,000 unfinished transactions, new ones are refused: quorumlog tx top"}
+  - name: workflows
+    rules:
+      - alert: FunctionUnserved
+        expr: max by (job, service, function) (quorumlog_workflows_function_workers) == 0
+        for: 2m
+        annotations: {summary: "No running worker of {{ $labels.service }} defines {{ $labels.function }}: quorumlog tx functions --unserved"}
+      - alert: WorkflowsQueueUp
+        expr: max by (job, service, function) (quorumlog_workflows_unfinished{state="queued"}) > 1000
+        for: 15m
+        annotations: {summary: "{{ $value }} workflows of {{ $labels.function }} lack a worker or a slot: quorumlog tx functions"}

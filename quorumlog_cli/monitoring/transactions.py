@@ -1,4 +1,4 @@
-"""Metrics of distributed transactions. Their number does not grow with that of transactions or services."""
+"""Metrics of distributed transactions. The number of their series has a limit."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from coordinator.counts import BOUNDS_S, FINAL, Counts
 from coordinator.models import MODELS
 from coordinator.transaction import Result
 from quorumlog_cli.monitoring.metrics import gauge
+from quorumlog_cli.monitoring.workflows import workflow_metrics
 
 if TYPE_CHECKING:
     from coordinator.participants import Participant
@@ -49,6 +50,7 @@ def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
     yield from _unreadable(seen.unreadable)
     yield from _counts(seen.counts)
     yield from _participants(state.participants, unix_ms)
+    yield from workflow_metrics(seen.workers, seen.functions)
 
 
 def _unreadable(problems: Mapping[str, str]) -> Iterator[Metric]:

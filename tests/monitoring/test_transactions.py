@@ -8,9 +8,11 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coordinator.storage import keys
+from coordinator.storage import keys, workflows
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result
+from coordinator.workflows import Start, Worker
+from quorumlog_cli.monitoring import workflows as workflow_metrics
 from quorumlog_cli.monitoring.metrics import as_text
 from quorumlog_cli.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
 from tests.coordinator.world import World, message, saga, saga_at, tcc, virtually
@@ -28,6 +30,38 @@ async def samples(node) -> dict[tuple[str, ...], float]:
         (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
         for metric in text_string_to_metric_families(text)
         for sample in metric.samples
+    }
+
+
+async def queue(world: World, function: str, number: int) -> None:
+    """Start workflows of the shop as a client."""
+    for each in range(number):
+        transaction = workflows.new(f"{function}-{each}", "shop", function, "[[], {}]")
+        start = Start(transaction, workflows.Run("", 0, function=function))
+        await world.client.workflows.start(Worker("shop", "client"), start)
+
+
+@virtually
+async def test_the_functions_in_most_trouble_have_series_of_their_own(monkeypatch) -> None:
+    monkeypatch.setattr(workflow_metrics, "FUNCTIONS_MAX", 2)
+    async with World() as world:
+        served = {"idle": 0, "busy": 3, "quiet": 2, "rare": 1}
+        await world.client.workflows.heartbeats.renew("shop", "w", 60_000, dict.fromkeys(served, (0, 0)))
+        for function, number in (served | {"unserved": 1}).items():
+            await queue(world, function, number)
+        seen = {
+            (name.removeprefix("quorumlog_workflows_"), *labels): value
+            for (name, *labels), value in (await samples(world.nodes[0])).items()
+            if name.startswith("quorumlog_workflows_") and (value or not name.endswith("unfinished"))
+        }
+    assert seen == {
+        ("workers", "shop"): 1,
+        ("unserved_functions",): 1,
+        ("function_workers", "unserved", "shop"): 0,
+        ("function_workers", "busy", "shop"): 1,
+        ("unfinished", "unserved", "shop", "queued"): 1,
+        ("unfinished", "busy", "shop", "queued"): 3,
+        ("unfinished", "", "", "queued"): 3,
     }
 
 
@@ -97,6 +131,7 @@ async def test_every_alert_reads_metrics_that_exist() -> None:
         for number in range(10):
             await world.client.submit(saga_at(f"g{number}", "broken"))
         world.disk.write(Write(puts={keys.PREFIX + "stray": b""}))
+        await queue(world, "order", 1)
         await asyncio.sleep(60)
         text = as_text(
             [*transaction_metrics(await world.client.statistics(), world.nodes[0].tools.unix_ms())]
@@ -112,6 +147,6 @@ async def test_every_alert_reads_metrics_that_exist() -> None:
         read = re.findall(r"quorumlog_\w+", expression)
         grouped = {label for by in re.findall(r"by \((.*?)\)", expression) for label in by.split(", ")}
         assert read and all(grouped - {"job", "instance"} <= labels[name] for name in read), expression
-    documented = set(re.findall(r"quorumlog_(?:transactions|participants)_\w+", PAGE))
+    documented = set(re.findall(r"quorumlog_(?:transactions|participants|workflows)_\w+", PAGE))
     families = {re.sub("_(bucket|count|sum|created)$", "", name) for name in labels}
     assert documented == families
