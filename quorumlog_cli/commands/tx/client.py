@@ -126,6 +126,13 @@ class CoordinatorClient:
         """Return {"schedules": [...]}. Raises AskError."""
         return self._ask("GET", "/v1/schedules", wants="schedules")
 
+    def census(self, what: str, query: Query) -> Json:
+        """Return {what: [...], "more": ...}, for "workers" or "functions". Raises AskError."""
+        try:
+            return self._ask("GET", f"/v1/{what}?{urlencode(list(query))}", wants=what)
+        except UnknownTransaction:
+            raise AskError(f"the release of {self.address} does not list {what}", Exit.REFUSED) from None
+
     def change_schedule(self, name: str, how: str) -> Json:
         """Pause, resume or remove a schedule, and return all schedules. Raises AskError."""
         return self._ask("POST", f"/v1/schedules/{quote(name, safe='')}/{how}", wants="schedules")

@@ -16,6 +16,7 @@ from quorumlog_cli.commands.tx.options import (
     add_coordinator_options,
     add_filters,
     coordinator_urls,
+    filter_text,
     filters,
     token,
     transaction_id,
@@ -49,6 +50,7 @@ _LIST_EXAMPLES = """\
 examples:
   quorumlog tx list --attention                those that need an operator's intervention
   quorumlog tx list --stuck 5m                 unfinished after five minutes
+  quorumlog tx list --function order --state queued
   quorumlog tx list --tag customer=7 --since 2h
 """
 
@@ -222,6 +224,32 @@ examples:
   quorumlog tx list --tag nightly-report       the workflows that it has started
 """
 
+_WORKERS_HELP = """\
+List the live workers of workflows: their hosts, how many workflows each runs, and the functions that it
+defines. A worker's id begins with its process id.
+"""
+
+_WORKERS_EXAMPLES = """\
+example:
+  quorumlog tx workers --service shop --function order
+"""
+
+_FUNCTIONS_HELP = """\
+List the workflow functions, each with the number of live workers that define it, and of its unfinished
+workflows in each state:
+
+  running   in a live worker. It may be retrying a step, or in the first seconds of a wait
+  waiting   suspended until its timer, event, message, lock or child wakes it
+  queued    it could go on, but lacks a worker, or a slot of at_once or per_minute
+  halted    no worker can resume it until you retry it, or correct its code
+"""
+
+_FUNCTIONS_EXAMPLES = """\
+examples:
+  quorumlog tx functions --unserved
+  quorumlog tx list --function order --state halted     the workflows behind a number
+"""
+
 _TOP_HELP = """\
 Show transactions that need attention or are slow, the rate of new ones, and the state of the participants.
 The display is updated until Ctrl-C; without a terminal it is printed once.
@@ -297,6 +325,8 @@ def add_arguments(subparsers: Any) -> None:
     )
     schedules.add_argument("name", metavar="SCHEDULE", nargs="?")
 
+    _add_census(commands)
+
     top = _command(commands, "top", run_top, "watch the coordinator", _TOP_HELP, _TOP_EXAMPLES)
     top.add_argument(
         "--interval",
@@ -321,6 +351,22 @@ def _add_repairs(commands: Any) -> None:
         if name == "redirect":
             parser.add_argument("url", metavar="URL", help="the new URL of the call")
         parser.add_argument("--reason", metavar="TEXT", required=True, help="why; recorded in the timeline")
+
+
+def _add_census(commands: Any) -> None:
+    workers = _command(
+        commands, "workers", run_census, "list the workers of workflows", _WORKERS_HELP, _WORKERS_EXAMPLES
+    )
+    workers.add_argument("--function", metavar="NAME", type=filter_text, help="only those that can run it")
+    functions = _command(
+        commands, "functions", run_census, "count workflows by function", _FUNCTIONS_HELP, _FUNCTIONS_EXAMPLES
+    )
+    functions.add_argument("--unserved", action="store_true", help="only those that no live worker defines")
+    for parser in workers, functions:
+        parser.add_argument("--service", metavar="NAME", type=filter_text, help="only those of this service")
+        parser.add_argument(
+            "--limit", metavar="N", type=count, default=1_000, help="list at most N (default: 1000)"
+        )
 
 
 def _command(
@@ -524,6 +570,29 @@ def run_schedules(args: argparse.Namespace) -> Exit:
         rows = [*schedules.rows(found["schedules"], client.now)]
         for line in columns([schedules.HEADER, *rows]) if rows else ["There is no schedule."]:
             output.line(line)
+        return Exit.OK
+
+    return _run(args, action)
+
+
+def run_census(args: argparse.Namespace) -> Exit:
+    """Run workers or functions."""
+
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx import census
+
+        what = args.command.removeprefix("tx ")
+        given = {"service": args.service, "limit": str(args.limit)}
+        given |= {"function": args.function} if what == "workers" else {"unserved": args.unserved and "true"}
+        found = client.census(what, [(name, value) for name, value in given.items() if value])
+        if output.is_json:
+            output.json(found)
+            return Exit.OK
+        for line in census.lines(what, found[what], is_table=output.is_table):
+            output.line(line)
+        if found["more"]:
+            output.flush()
+            complain(f"quorumlog {args.command}", "there are more: raise --limit, or name a --service")
         return Exit.OK
 
     return _run(args, action)

@@ -26,7 +26,7 @@ _TOKEN_CHARACTERS_MAX: Final = 4096
 _TOKEN_FILE_BYTES_MAX: Final = 4 * _TOKEN_CHARACTERS_MAX
 """The size of such a file in UTF-16, with line ends."""
 _STATUSES: Final = ("prepared", "submitted", "aborting", "succeed", "failed")
-_STATES: Final = ("running", "waiting", "queued", "halted")
+STATES: Final = ("running", "waiting", "queued", "halted")
 
 
 def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
@@ -86,7 +86,7 @@ def add_filters(parser: argparse.ArgumentParser) -> None:
         "--function", metavar="NAME", type=filter_text, help="only the workflows of this function"
     )
     parser.add_argument(
-        "--state", type=word, choices=_STATES, help="only the unfinished workflows in this state"
+        "--state", type=word, choices=STATES, help="only the unfinished workflows in this state"
     )
     parser.add_argument("--tag", metavar="TEXT", help="only those with exactly this tag")
     parser.add_argument(

@@ -1,0 +1,39 @@
+"""Formats the live workers, and the workflow functions with their queues, as tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from kvstore.printable import printable
+from quorumlog_cli.commands.tx.client import Json
+from quorumlog_cli.commands.tx.format import columns, short
+from quorumlog_cli.commands.tx.options import STATES
+
+_WORKERS_HEADER: Final = ("SERVICE", "WORKER", "HOST", "RUNNING", "FUNCTIONS")
+_FUNCTIONS_HEADER: Final = ("SERVICE", "FUNCTION", "WORKERS", *map(str.upper, STATES), "REMARK")
+
+
+def lines(what: str, found: Sequence[Json], *, is_table: bool) -> Iterable[str]:
+    """Format the "workers" or the "functions"."""
+    header, row = (_WORKERS_HEADER, _worker_row) if what == "workers" else (_FUNCTIONS_HEADER, _function_row)
+    if not is_table:
+        return (", ".join(row(each)) for each in found)
+    return columns([header, *map(row, found)]) if found else [f"No {what.removesuffix('s')} matches."]
+
+
+def _worker_row(worker: Json) -> tuple[str, ...]:
+    functions = "any" if worker["functions"] is None else ", ".join(worker["functions"]) or "none"
+    names = (worker["service"], worker["id"], worker["host"] or "unknown")
+    return *map(printable, names), str(worker["running"]), short(functions)
+
+
+def _function_row(function: Json) -> tuple[str, ...]:
+    names = (function["service"], function["function"] or "(unknown)")
+    return *map(printable, names), *(str(function[name]) for name in ("workers", *STATES)), _remark(function)
+
+
+def _remark(function: Json) -> str:
+    if function["unserved"]:
+        return "NO WORKER DEFINES IT" + ", so its schedules start nothing" * bool(function["schedules"])
+    return ", ".join(f"{limit}={function[limit]}" for limit in ("at_once", "per_minute") if function[limit])
