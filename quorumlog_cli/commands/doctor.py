@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 
 _HELP = """\
 Examine a running cluster, or the data directory DIR of a member. Print what is wrong, and what to do about
-it. Nothing is changed. One endpoint is enough: it knows the other members.
+it. Nothing is changed. One endpoint is enough: it knows the other members. If it is a node of a local cluster
+and does not answer, the other nodes are asked.
 """
 _EPILOG = """\
 examples:
@@ -61,9 +62,15 @@ def _directory(args: argparse.Namespace) -> Exit:
 def _cluster(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
         from quorumlog_cli.doctor.cluster import diagnose
+        from quorumlog_cli.doctor.discovery import other_local_nodes
         from quorumlog_cli.doctor.examination import examine
 
-        facts = await examine(client, args.timeout, tls_context(args))
+        tls = tls_context(args)
+        facts = await examine(client, args.timeout, tls)
+        asked = [seen.endpoint for seen in facts.seen]
+        if not facts.members and (others := other_local_nodes(asked)):
+            async with client.elsewhere([*others, *asked]) as wider:
+                facts = await examine(wider, args.timeout, tls)
         found = diagnose(facts)
         _show(output, found, "all is well")
         return _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE

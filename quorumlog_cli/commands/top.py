@@ -24,7 +24,7 @@ from quorumlog_cli.commands.tx.format import columns
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from quorumlog_cli.doctor.cluster import Facts
+    from quorumlog_cli.doctor.facts import Facts
 
 _HELP = """\
 Show the members of a cluster, their request rates, the write latency, and whose disk is the slowest. One

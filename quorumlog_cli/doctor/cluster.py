@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from kvstore.client import Member, MemberStatus
+from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
 from quorumlog_cli.doctor.records import diagnose_records
+from quorumlog_cli.doctor.transactions import diagnose_transactions
 
 LAG_ENTRIES: int = 10_000
 """A member that is this far behind does not keep up. Under load, some hundred entries are normal."""
 CLOCKS_APART_S = 5.0
-FAILING_S = 300.0
-"""Once a service has been failing for this long, the transactions that wait for it need attention."""
 DESCRIPTORS_USED = 0.8
 CERTIFICATE_DAYS = 14
 """A certificate that expires sooner is mentioned."""
-CLIENTS = "clients"
-PEERS = "other members"
 
 NO_LEADER = "etcdserver: no leader"
 NO_CLUSTER_YET = "no cluster yet"
@@ -107,49 +105,6 @@ OTHER_CLUSTER = "this member belongs to cluster"
 """Members reply this to a peer that was given another --initial-cluster or backup."""
 
 
-@dataclass(frozen=True, slots=True)
-class Observation:
-    """What one endpoint answered."""
-
-    endpoint: str
-    status: MemberStatus | None = None
-    problem: str = ""
-    """Why it did not answer."""
-    metrics: Mapping[str, float] = field(default_factory=dict)
-    clock_ahead_s: float | None = None
-    """How far its clock is ahead of this machine's."""
-    certificates_left_s: Mapping[str, float] = field(default_factory=dict)
-    """How long its certificates are still accepted, for CLIENTS and PEERS."""
-    unreadable: Mapping[str, str] = field(default_factory=dict)
-    """The records that its coordinator has failed to read, as in `Facts`."""
-
-
-@dataclass(frozen=True, slots=True)
-class Failing:
-    """A service that distributed transactions cannot call: an address, or a single route."""
-
-    address: str
-    for_s: float
-    waiting: int
-    """How many transactions wait for it."""
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class Facts:
-    seen: Sequence[Observation]
-    members: Sequence[Member] = ()
-    """According to a member that answered."""
-    attention: int = 0
-    """The number of distributed transactions whose own calls keep failing. The metrics of members that run a
-    coordinator also count those that wait for a failing service."""
-    is_paused: bool = False
-    """Whether distributed transactions wait because they came from a backup."""
-    failing: Sequence[Failing] = ()
-    unreadable: Mapping[str, str] = field(default_factory=dict)
-    """The keys of the coordinator's damaged records, with their problems."""
-
-
 def diagnose(facts: Facts) -> list[Finding]:
     """Return what is wrong, most urgent first."""
     clusters: dict[int, list[str]] = {}
@@ -183,7 +138,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_descriptors(facts),
         *_certificates(facts),
         *_clocks_and_versions(facts),
-        *_transactions(facts),
+        *diagnose_transactions(facts),
         *diagnose_records(facts.unreadable),
     ]
     return sorted(found, key=lambda finding: not finding.is_urgent)
@@ -335,9 +290,14 @@ def _no_member_answers(facts: Facts) -> Finding:
     for seen in facts.seen:
         endpoints.setdefault(seen.problem, []).append(seen.endpoint)
     listed = "; ".join(f"{', '.join(those)}: {problem}" for problem, those in endpoints.items())
+    start = (
+        "Start the members."
+        if len(facts.seen) > 1
+        else "Other members may be running: name them with --endpoints. Otherwise, start the members."
+    )
     advice, section = _connection_advice(listed) or (
-        "Start the members. If one exits, its last log lines say why, and `quorumlog doctor DIR` examines "
-        "its data. If they are running, this may be the wrong address.",
+        f"{start} If one exits, its last log lines say why, and `quorumlog doctor DIR` examines its data. If "
+        "they are running, this may be the wrong address.",
         None,
     )
     return Finding("", f"no member answers at {listed}", advice, section)
@@ -549,37 +509,3 @@ def _clocks_and_versions(facts: Facts) -> Iterator[Finding]:
             Section.UPGRADE,
             is_urgent=False,
         )
-
-
-def _transactions(facts: Facts) -> Iterator[Finding]:
-    if facts.is_paused:
-        yield Finding(
-            "",
-            "distributed transactions are paused, since they came from a backup",
-            "Once no other copy of this cluster runs: quorumlog tx resume",
-            Section.TRANSACTIONS,
-        )
-        return  # anything else would describe the time of the backup
-    for service in facts.failing:
-        waiting = f", and {service.waiting:,} transactions wait for it" if service.waiting else ""
-        yield Finding(
-            service.address,
-            f"distributed transactions cannot call it: {service.reason}. It has failed for "
-            f"{_duration(service.for_s)}{waiting}",
-            "Repair that service. The coordinator keeps retrying with backoff; to retry now: quorumlog tx "
-            "retry --attention",
-            Section.TRANSACTIONS,
-            is_urgent=service.for_s >= FAILING_S,
-        )
-    counted = [int(seen.metrics.get("quorumlog_transactions_attention", 0)) for seen in facts.seen]
-    if attention := max(facts.attention, *counted, 0):
-        yield Finding(
-            "",
-            f"{attention:,} distributed transactions need attention",
-            "List them, with the reasons: quorumlog tx list --attention",
-            Section.TRANSACTIONS,
-        )
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds / 60:.0f} minutes" if seconds >= 120 else f"{seconds:.0f} seconds"

@@ -16,9 +16,11 @@ from coordinator.participants import Participant, Reports
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import Client, ClientError, MemberStatus
-from quorumlog_cli.doctor.cluster import CLIENTS, PEERS, Facts, Failing, Observation
+from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observation
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
+from quorumlog_cli.doctor.workers import reported_unserved
 from quorumlog_cli.member_status import ask_members
+from quorumlog_cli.monitoring.workflows import UNSERVED_FUNCTIONS
 
 _ANSWER_BYTES_MAX: Final = 4 << 20
 FAILING_MAX: Final = 10
@@ -78,6 +80,7 @@ async def _seen(
         clock_ahead_s=version.clock_ahead_s,
         certificates_left_s={whom: end_s - now_s for whom, end_s in expire_s.items() if end_s is not None},
         unreadable=reported_unreadable(metrics.text),
+        unserved=reported_unserved(metrics.text) if UNSERVED_FUNCTIONS in numbers else None,
     )
 
 

@@ -12,6 +12,7 @@ class Section(Enum):
     SLOW = "disks.md", "Writes are slow"
     CONNECTIONS = "operations.md", "Connections and open files"
     TRANSACTIONS = "transactions.md", "When a transaction needs attention"
+    WORKERS = "workers.md", "See workers and queues"
     RECORDS = "records.md", "Repair a record"
     GROWING = "members.md", "Add a member"
     SHRINKING = "members.md", "Remove a member"

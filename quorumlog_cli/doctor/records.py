@@ -8,13 +8,12 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
-from prometheus_client.parser import text_string_to_metric_families as parse_metrics
-
 from coordinator.storage import keys, schema
 from coordinator.storage.kv import prefix_end
 from coordinator.storage.workflows import SCHEDULES
 from kvstore.client import Client, ClientError, KeyValue
 from quorumlog_cli.doctor.findings import Finding, Section
+from quorumlog_cli.doctor.metrics import samples
 
 PAGE_KEYS: Final = 200
 RANGE_KEYS_MAX: Final = 20_000
@@ -74,12 +73,9 @@ async def _is_newer(client: Client, key: str) -> bool:
 
 def reported_unreadable(metrics: str) -> dict[str, str]:
     """Return the keys that a member's metrics name as unreadable, with their problems."""
-    lines = [line for line in metrics.splitlines() if line.startswith(_METRIC + "{")]
-    try:
-        labels = [each.labels for family in parse_metrics("\n".join(lines)) for each in family.samples]
-        return {each["key"]: each["problem"] for each in labels}
-    except (ValueError, KeyError):  # a proxy may have answered
-        return {}
+    return {
+        each.labels["key"]: each.labels["problem"] for each in samples(metrics, _METRIC, "key", "problem")
+    }
 
 
 def is_readable(record: KeyValue) -> bool:

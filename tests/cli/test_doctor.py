@@ -15,9 +15,10 @@ from kvstore.errors import DISK_LOST, LOG_STALLED, MISSING, RECOVERING
 from kvstore.server.differences import Differences
 from kvstore.server.room import Shortage
 from kvstore.server.room import reason as shortage_reason
-from quorumlog_cli.doctor.cluster import Facts, Failing, Observation, diagnose
+from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.directory import diagnose as diagnose_directory
 from quorumlog_cli.doctor.examination import _numbers
+from quorumlog_cli.doctor.facts import Facts, Failing, Observation
 from quorumlog_cli.doctor.findings import Section
 from quorumlog_cli.server.flags import ServeConfig
 from raft import Inspection, Verdict, inspect_directory
@@ -63,7 +64,8 @@ def test_nothing_is_wrong() -> None:
 @pytest.mark.parametrize(
     ("facts", "where", "what", "advice"),
     [
-        (Facts([silent(1)]), "", "no member answers at h1:2379: connection refused", "Start the members"),
+        (Facts([silent(1)]), "", "no member answers at h1:2379: connection refused", "Other members may be"),
+        (Facts([silent(1), silent(2)]), "", "no member answers at h1:2379, h2:2379", "Start the members"),
         (
             Facts(
                 [Observation("h1:2379", problem="its certificate is refused: unknown"), silent(2), silent(3)]

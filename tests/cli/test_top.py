@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.client import Header, Member, MemberStatus
 from quorumlog_cli.commands.top import compare, frame
-from quorumlog_cli.doctor.cluster import Facts, Observation
+from quorumlog_cli.doctor.facts import Facts, Observation
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.endpoints import refusing_endpoint
 

@@ -1,0 +1,66 @@
+"""What `quorumlog doctor` has observed in a running cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kvstore.client import Member, MemberStatus
+
+CLIENTS = "clients"
+PEERS = "other members"
+
+
+@dataclass(frozen=True, slots=True)
+class Unserved:
+    """A workflow function that no live worker defines, with the number of its workflows."""
+
+    service: str
+    function: str
+    queued: int
+    unfinished: int
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """What one endpoint answered."""
+
+    endpoint: str
+    status: MemberStatus | None = None
+    problem: str = ""
+    """Why it did not answer."""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    clock_ahead_s: float | None = None
+    """How far its clock is ahead of this machine's."""
+    certificates_left_s: Mapping[str, float] = field(default_factory=dict)
+    """How long its certificates are still accepted, for CLIENTS and PEERS."""
+    unreadable: Mapping[str, str] = field(default_factory=dict)
+    """The records that its coordinator has failed to read, as in `Facts`."""
+    unserved: Sequence[Unserved] | None = None
+    """None if it reports nothing about workers: it runs no coordinator, or an earlier release."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failing:
+    """A service that distributed transactions cannot call: an address, or a single route."""
+
+    address: str
+    for_s: float
+    waiting: int
+    """How many transactions wait for it."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    seen: Sequence[Observation]
+    members: Sequence[Member] = ()
+    """According to a member that answered."""
+    attention: int = 0
+    """The number of distributed transactions whose own calls keep failing. The metrics of members that run a
+    coordinator also count those that wait for a failing service."""
+    is_paused: bool = False
+    """Whether distributed transactions wait because they came from a backup."""
+    failing: Sequence[Failing] = ()
+    unreadable: Mapping[str, str] = field(default_factory=dict)
+    """The keys of the coordinator's damaged records, with their problems."""
