@@ -317,14 +317,7 @@ def add_arguments(subparsers: Any) -> None:
     )
     orphans.add_argument("source", metavar="SOURCE")
 
-    schedules = _command(
-        commands, "schedules", run_schedules, "list or change schedules", _SCHEDULES_HELP, _SCHEDULES_EXAMPLES
-    )
-    schedules.add_argument(
-        "how", metavar="CHANGE", nargs="?", choices=("pause", "resume", "remove"), help="%(choices)s"
-    )
-    schedules.add_argument("name", metavar="SCHEDULE", nargs="?")
-
+    _add_schedules(commands)
     _add_census(commands)
 
     top = _command(commands, "top", run_top, "watch the coordinator", _TOP_HELP, _TOP_EXAMPLES)
@@ -351,6 +344,16 @@ def _add_repairs(commands: Any) -> None:
         if name == "redirect":
             parser.add_argument("url", metavar="URL", help="the new URL of the call")
         parser.add_argument("--reason", metavar="TEXT", required=True, help="why; recorded in the timeline")
+
+
+def _add_schedules(commands: Any) -> None:
+    schedules = _command(
+        commands, "schedules", run_schedules, "list or change schedules", _SCHEDULES_HELP, _SCHEDULES_EXAMPLES
+    )
+    schedules.add_argument(
+        "how", metavar="CHANGE", nargs="?", choices=("pause", "resume", "remove"), help="%(choices)s"
+    )
+    schedules.add_argument("name", metavar="SCHEDULE", nargs="?")
 
 
 def _add_census(commands: Any) -> None:
