@@ -15,6 +15,7 @@ from tests.coordinator import world as cluster
 from tests.library.outbox.producer import largest_payload, until
 from tests.library.outbox.test_kafka import broker, read
 from tests.library.tracing.conftest import OTHER, PARENT, TRACE_ID, traceparent
+from tests.releases import BEFORE_JOURNALS, python_arguments, unpack
 
 __all__ = ["broker"]
 
@@ -130,6 +131,25 @@ async def test_a_kafka_record_has_it_unless_that_makes_it_too_large(producer, br
         traceparent(request).encode(),
         None,
     ]
+
+
+@pytest.mark.slow
+async def test_a_relay_of_the_last_release_ignores_it(participant, producer, sdk, tmp_path) -> None:
+    base = participant.url
+    with sdk.span("request"):
+        producer.add(f"{base}/plain", [1])
+        producer.add(f"{base}/fail", [1], reverse=f"{base}/undo", check_back=f"{base}/refuse", failures_max=1)
+    unpack(BEFORE_JOURNALS, tmp_path, "raft", "kvstore", "ngrpc", "coordinator", "quorumlog")
+    (tmp_path / "shop.py").write_text("import sqlite3\ndef connect(): return sqlite3.connect('producer.db')")
+    command = (*python_arguments(tmp_path, "quorumlog"), "outbox", "relay", "shop:connect")
+    relay = await asyncio.create_subprocess_exec(sys.executable, *command, cwd=tmp_path)
+    try:
+        await until(producer.is_done)
+    finally:
+        relay.terminate()
+        await relay.wait()
+    calls = ("/plain action", "/fail msg", "/refuse msg", "/undo action")
+    assert participant.parents() == dict.fromkeys(calls, "")
 
 
 def test_the_library_does_not_import_open_telemetry() -> None:

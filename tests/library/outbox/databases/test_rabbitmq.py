@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from contextvars import Context
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
 from quorumlog.outbox import leases
+from quorumlog.trace_context import TraceContext
+from quorumlog.tracing import resume_trace
 from tests.coordinator.databases.servers import Rabbitmq
 from tests.library.outbox.network import Endpoints, Proxy
 from tests.library.outbox.producer import Producer, largest_payload, until
@@ -50,6 +53,16 @@ async def bodies(broker: Rabbitmq, name: str) -> list[bytes]:
 
 def reasons(producer: Producer) -> str:
     return " ".join(each.reason for each in producer.status().stuck)
+
+
+async def test_the_trace_context_is_in_the_headers(producer: Producer, broker: Rabbitmq, name: str) -> None:
+    trace = TraceContext(f"00-{1:032}-{1:016}-01", "a=1")
+    context = Context()
+    context.run(resume_trace, trace)
+    context.run(producer.add, f"rabbitmq://{name}", [1])
+    async with producer.relay(rabbitmq=broker.url):
+        await until(producer.is_done)
+    assert [record.headers for record in await received(broker, name)] == [trace._asdict()]
 
 
 async def test_queues_and_exchanges(producer: Producer, broker: Rabbitmq, name: str) -> None:
