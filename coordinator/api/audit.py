@@ -26,7 +26,7 @@ REFUSALS_MAX: Final = 20
 requests without a valid token share one such limit, so they cannot hide the refusals of a known token."""
 INTERVAL_S: Final = 60.0
 TEXT_CHARACTERS_MAX: Final = 300
-_SUBJECTS: Final = ("topic", "step", "reason")
+_SUBJECTS: Final = ("topic", "step", "event", "message", "dry_run", "reason")
 """The parameters of an operator's request that are logged."""
 
 
@@ -55,8 +55,9 @@ class AuditLog:
         """Log a request that needs the role `operate`, with the status of its response."""
         params = Params(request)
         subjects = {name: redact(params.text(name)) for name in _SUBJECTS}
-        with suppress(BadRequest):  # most have no body
-            subjects["gid"] = bodies.read_body(request).text("gid")
+        if "gid" not in request.path_params:  # otherwise the body is a user's value
+            with suppress(BadRequest):  # most have no body
+                subjects["gid"] = bodies.read_body(request).text("gid")
         details = "".join(
             f" {name}={text[:TEXT_CHARACTERS_MAX]!r}" for name, text in subjects.items() if text
         )

@@ -9,6 +9,7 @@ from typing import Final
 
 from coordinator.api import views
 from coordinator.api.access import Role
+from coordinator.api.actions import WorkflowActions
 from coordinator.api.answers import answer
 from coordinator.api.bodies import CheckUrl
 from coordinator.api.dtm import REASON_CHARACTERS_MAX
@@ -23,6 +24,7 @@ from coordinator.errors import BadRequest, NotFound, Unreadable
 from coordinator.participants.protocol import check_query
 from coordinator.repairs import REPAIRS
 from coordinator.scope import Scope
+from coordinator.storage import workflows
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Transaction
 from coordinator.workflows.inspection import as_shown, inspect, without_values
@@ -40,6 +42,7 @@ class V1:
         self._coordinator = coordinator
         self._check_url = check_url
         self._version = version
+        self._actions = WorkflowActions(coordinator, self._changed)
 
     def routes(self) -> list[Route]:
         read, operate = Role.READ, Role.OPERATE
@@ -53,6 +56,7 @@ class V1:
                 Route("POST", f"{ONE}/{how}", operate, Rule.GID_IN_PATH, self._repairing(how))
                 for how in REPAIRS
             ),
+            *self._actions.routes(),
             Route("GET", "/v1/export", read, Rule.IN_HANDLER, self.export),
             Route("GET", "/v1/status", read, Rule.IN_HANDLER, self.status),
             Route("POST", "/v1/resume", operate, Rule.WHOLE_CLUSTER, self.resume),
@@ -92,6 +96,16 @@ class V1:
 
         async def repair(request: Request) -> Response:
             gid = request.path_params["gid"]
+            if how == "done":
+                transaction = await self._coordinator.get(gid)
+                if transaction and workflows.call_of(transaction):
+                    return await self._actions.complete(request)
+                if transaction and (
+                    request.body.strip() not in (b"", b"{}") or Params(request).flag("dry_run")
+                ):
+                    raise BadRequest(
+                        "only the steps of unfinished workflows take a result, or have a dry run"
+                    )
             params = Params(request, ("step", "reason", "url") if how == "redirect" else ("step", "reason"))
             branch_id, _, op = params.text("step").rpartition("/")
             reason, url = params.text("reason")[:REASON_CHARACTERS_MAX], params.text("url")

@@ -259,6 +259,7 @@ class _Batch:
             suspend=_read_ids(fields, "suspend") if "suspend" in fields.names else None,
             restart=restart,
             is_stopped=fields.flag("stopped"),
+            is_compensated=fields.flag("rewound"),
         )
         found = await self._flows.append(self._worker.service, gid, request, progress, errors)
         if isinstance(found, Ended):

@@ -152,13 +152,21 @@ _NEEDED_BY_KIND: Final = {
     ),
     **dict.fromkeys(("wait", "lock", "message"), frozenset(["id", "name"])),
     "event": frozenset(["name"]),
+    "complete": frozenset(["id", "type", "data"]),
 }
-_ENTRIES: Final = _list(
-    lambda entry: _ENTRY(entry) and entry.keys() >= _NEEDED_BY_KIND.get(entry["kind"], frozenset())
-)
+_RANGES: Final = _list(_pair(int, int))
+
+
+def _is_entry(entry: Any) -> bool:
+    if not (_ENTRY(entry) and entry.keys() >= _NEEDED_BY_KIND.get(entry["kind"], frozenset())):
+        return False
+    return entry["kind"] != "rewound" or _RANGES(encoding.decode(entry.get("data", "").encode()))
+
+
+_ENTRIES: Final = _list(_is_entry)
 _RUN: Final = _object(
     {"process": str},
-    **_all(str, "queue parent function lock_wait"),
+    **_all(str, "queue parent function lock_wait rewinds_to"),
     **_all(int, "starts at_once per_minute due length size appended expiries events event_bytes"),
     **_all(int, "messages generation first"),
     **_all(bool, "is_stopped is_flagged is_unread has_journal is_aborting is_suspended keeps_slot"),

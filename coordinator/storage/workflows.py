@@ -150,6 +150,8 @@ class Run(NamedTuple):
     """How often it has continued as new."""
     first: int = 0
     """The number of entries that this has dropped. They still count in the keys of the journal."""
+    rewinds_to: str = ""
+    """The step from which an operator has asked to run it again, until the later steps are compensated."""
 
     def encode(self) -> bytes:
         names = self._fields if self.has_journal else self._fields[: self._fields.index("has_journal")]

@@ -13,6 +13,7 @@ from coordinator.storage.workflows import Run
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
 from coordinator.workflows.requests import Workflows
+from coordinator.workflows.rewinds import without_void
 from coordinator.workflows.story import Records, Story, tell
 from quorumlog.redaction import MASK
 
@@ -50,7 +51,7 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
     found = Records(
         await workflows.steps(kv, gid) if is_first_run else (),
         await workflows.mailbox(kv, call.service, gid) if call and is_first_run else (),
-        await journals.read_all(kv, gid),
+        without_void(await journals.read_all(kv, gid)),
         await failures.read(kv, gid),
     )
     result = transaction.results.get(encoding.WORKFLOW) or await _text(

@@ -15,7 +15,8 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from coordinator.errors import Conflict, Replaced
 from coordinator.storage.journals import Entry
 from coordinator.storage.workflows import Run
-from coordinator.transaction import Status
+from coordinator.transaction import CallKey, Status
+from coordinator.workflows.rewinds import Rewind
 
 SUSPECT_FROM: Final = 3
 """A workflow that has lost this many workers in a row may be what kills them. A worker runs only one such
@@ -72,6 +73,8 @@ class Decision(NamedTuple):
     """Why it needs an operator from now on; "" if it no longer does."""
     is_stopped: bool = False
     """With the status `failed`: not everything was compensated."""
+    is_rewound: bool = False
+    """Whether it ends a rewind."""
 
 
 class Restart(NamedTuple):
@@ -110,6 +113,8 @@ class Append(NamedTuple):
     """Gives the workflow up, so that any worker begins it again with `text` as its arguments."""
     is_stopped: bool = False
     """With the status `failed`: an operator has stopped one of its children, whose steps therefore remain."""
+    is_compensated: bool = False
+    """It has compensated the later steps of a rewind."""
 
 
 # --- ownership ----------------------------------------------------------------------------------------------
@@ -205,6 +210,9 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool],
         run = run._replace(is_unread=False)
     if request.number != run.appended + 1:
         return end_waits(Decision(run), now, token)
+    if run.rewinds_to:  # the owner may not know yet, and the operator was first
+        entries = [entry for entry in request.entries if entry["kind"] != "rollback"]
+        request = request._replace(entries=entries, status=None, restart=None, suspend=None)
     decision = _record(run, request, now)
     run = decision.run
     if request.halt:
@@ -257,7 +265,8 @@ def _restarted(run: Run, dropped: Restart) -> Run:
 
 def _aborting(run: Run) -> Run:
     """A workflow that is rolled back keeps the lock that it has, and waits for none."""
-    return run._replace(is_aborting=True, locks=() if run.lock_wait else run.locks, lock_wait="")
+    locks = () if run.lock_wait else run.locks
+    return run._replace(is_aborting=True, locks=locks, lock_wait="", rewinds_to="")
 
 
 def _record(run: Run, request: Append, now: Now) -> Decision:
@@ -364,8 +373,59 @@ def cancel(run: Run, reason: str) -> Decision:
 
 def retry(run: Run) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff."""
-    retried = _notify(_unbarred(run)._replace(is_flagged=False), [{"kind": "retry"}])
-    return retried._replace(attention="")
+    return _ask_owner(run, {"kind": "retry"})
+
+
+def complete(run: Run, step: CallKey, name: str, result: str, now: Now) -> Decision:
+    """Have the owner end a step or a compensation with a result. Raises Conflict."""
+    if (size := len(result.encode())) > EVENT_BYTES_MAX:
+        raise Conflict(f"a result may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
+    entry = {"kind": "complete", "id": step.branch_id, "type": step.op, "name": name, "data": result}
+    return _ask_owner(_grown(run, size), entry | {"at": now.unix_ms})
+
+
+def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
+    """Have the owner compensate a step and all later ones. Raises Conflict."""
+    if run.is_aborting:
+        raise Conflict("it is being rolled back")
+    step = rewind.step["id"]
+    if run.rewinds_to == step:
+        return Decision(run)
+    if run.rewinds_to:
+        raise Conflict(f"it is going back to step {run.rewinds_to}. Try again when that is done")
+    rewind.check()
+    entry = {"kind": "rewind", "id": step, "seen": rewind.position, "at": now.unix_ms}
+    return _ask_owner(_grown(run, 0)._replace(rewinds_to=step), entry)
+
+
+def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_compensated: bool) -> Decision:
+    """Make the entries of the later steps void, and let any worker run these again. `journal` is without the
+    entries of the decision.
+
+    This happens once the owner says that they are compensated, or if there is no owner and none needs to be.
+    """
+    run, rewind = decision.run, Rewind([*journal, *decision.entries], decision.run.rewinds_to)
+    if not is_compensated and (run.process or rewind.to_undo()):
+        return decision
+    rewound = rewind.end()
+    timers = {timer: now.steady_ms + deadline - now.unix_ms for timer, deadline in rewound.deadlines.items()}
+    timers |= {timer: deadline for timer, deadline in run.timers.items() if timer in rewound.kept}
+    run = (_released(run) if run.process else run)._replace(rewinds_to="", timers=timers)
+    if not rewound.keeps_lock:
+        run = run._replace(locks=(), lock_wait="")
+    ended = _ask_owner(run, {"kind": "rewound", "data": rewound.void, "at": now.unix_ms})
+    return ended._replace(entries=[*decision.entries, *ended.entries], is_rewound=True)
+
+
+def _ask_owner(run: Run, entry: Entry) -> Decision:
+    """Append an operator's request, and let every worker try the workflow again."""
+    return _notify(_unbarred(run)._replace(is_flagged=False), [entry])._replace(attention="")
+
+
+def _grown(run: Run, size: int) -> Run:
+    if run.size + size > JOURNAL_BYTES_MAX * (1 + run.is_aborting):
+        raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB")
+    return run._replace(size=run.size + _ENTRY_BYTES + size)
 
 
 def _unbarred(run: Run) -> Run:

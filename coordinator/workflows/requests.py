@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced, TooNew
 from coordinator.execution.calls import Tools
+from coordinator.operators import Operator
 from coordinator.schedules import Schedules
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
@@ -282,7 +283,13 @@ class Workflows:
             if errors and request.number == workflow.run.appended + 1:
                 workflow.puts |= await failures.puts_for(self.tools.kv, gid, request.worker, errors)
             is_alive = self.index.service(service).is_alive
-            return machine.append(workflow.run, request, self.now(), is_alive, self._token(workflow))
+            decision = machine.append(workflow.run, request, self.now(), is_alive, self._token(workflow))
+            if decision.run.rewinds_to and (request.is_compensated or not decision.run.process):
+                journal = await workflow.journal()
+                return machine.end_rewind(
+                    decision, journal, self.now(), is_compensated=request.is_compensated
+                )
+            return decision
 
         try:
             before, decision, _ = await self.store.apply(service, gid, decide)
@@ -363,7 +370,9 @@ class Workflows:
         item = await self.tools.kv.get(journals.progress_key(gid))
         return "null" if item is None else item.value.decode()
 
-    async def send_message(self, service: str, gid: str, name: str, data: str, message_id: str) -> None:
+    async def send_message(
+        self, service: str, gid: str, name: str, data: str, message_id: str, operator: Operator | None = None
+    ) -> None:
         """Send a message to a workflow of `service`. An id that was used before must have an equal message.
         Raises Conflict."""
         key, digest = (
@@ -390,16 +399,17 @@ class Workflows:
             if oldest := await self.tools.kv.get(place):
                 workflow.deletes.append(journals.message_key(gid, oldest.value.decode()))
             workflow.puts |= {key: digest, place: message_id.encode()}
+            workflow.action = f"send message {name}"
             return decision
 
         try:
-            await self.store.apply(service, gid, decide)
+            await self.store.apply(service, gid, decide, operator)
         except NotRunning:
             await self.of_service(gid, service)
             if not await was_sent():
                 raise Conflict(f"workflow {gid} receives no more messages: it has ended") from None
 
-    async def send(self, gid: str, name: str, data: str) -> None:
+    async def send(self, gid: str, name: str, data: str, operator: Operator | None = None) -> None:
         """Send an event. A name that was used before must have an equal value. Raises Conflict."""
         digest = journals.event_digest(data)
 
@@ -412,6 +422,7 @@ class Workflows:
                 decision = machine.send_event(workflow.run, name, data, self.now())
             except Conflict as error:
                 raise Conflict(f"workflow {gid} did not get the event: {error}") from None
+            workflow.action = f"send event {name}"
             if workflow.run.has_journal:
                 workflow.puts[journals.event_key(gid, name)] = digest
                 return decision
@@ -428,7 +439,7 @@ class Workflows:
         if call is None:
             raise Conflict(f"transaction {gid} waits for no event: it is {transaction.status}")
         try:
-            await self.store.apply(call.service, gid, decide)
+            await self.store.apply(call.service, gid, decide, operator)
         except NotRunning:
             if not await self._was_sent(call.service, gid, name, digest):
                 raise Conflict(f"transaction {gid} waits for no event: it has ended") from None

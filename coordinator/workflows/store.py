@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from coordinator.errors import CoordinatorError, NotFound, TooMany
+from coordinator.errors import Conflict, CoordinatorError, NotFound, TooMany
 from coordinator.execution.calls import Tools
 from coordinator.models.workflow import NEVER
+from coordinator.operators import Operator
 from coordinator.storage import encoding, failures, journals, keys, records, workflows
+from coordinator.storage.journals import Entry
 from coordinator.storage.kv import KV, Item, Write, together
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Run
@@ -42,6 +45,8 @@ class Workflow:
         self.deletes: list[str] = []
         self.limits: Run | None = None
         """If the decision takes a slot: the state before it, with the limits that apply."""
+        self.action = ""
+        """If an operator has asked for the decision: what the timeline calls it."""
         self._item = item
         self._conditions = {item.key: item.revision}
         self._stored: Stored | None = None
@@ -60,6 +65,14 @@ class Workflow:
                 raise NotRunning(f"workflow {self.gid} has ended")
             self._stored, self._conditions[keys.state_key(self.gid)] = stored, stored.revision
         return self._stored
+
+    async def journal(self) -> list[Entry]:
+        """Read the entries that `run` counts. Raises Conflict if this node no longer has them."""
+        first, length = self.run.first, self.run.length
+        entries, _ = await journals.read(self._kv, self.gid, first, first + length, sys.maxsize)
+        if len(entries) < length:
+            raise Conflict("its journal has just been replaced. Try again")
+        return entries
 
     def write_for(self, decision: Decision) -> Write:
         """Return the write of the state and the entries. It has no operations if nothing has changed."""
@@ -85,6 +98,9 @@ class Workflow:
                 dropped.append(
                     (journals.chunk_key(self.gid, self.run.first), journals.chunk_key(self.gid, run.first))
                 )
+        elif decision.is_rewound:  # the steps that run again have not failed yet
+            dropped = [failures.key_range(self.gid)]
+            puts = {key: value for key, value in puts.items() if not key.startswith(dropped[0][0])}
         return Write(self._conditions, puts, deletes, dropped)
 
 
@@ -166,7 +182,11 @@ class WorkflowStore:
         return workflow
 
     async def apply(
-        self, service: str, gid: str, decide: Callable[[Workflow], Awaitable[Decision]]
+        self,
+        service: str,
+        gid: str,
+        decide: Callable[[Workflow], Awaitable[Decision]],
+        operator: Operator | None = None,
     ) -> Applied:
         """Decide on the state of a workflow and write the decision, until no other write comes between.
 
@@ -174,12 +194,18 @@ class WorkflowStore:
         after this node has caught up. A decision that takes a slot may also raise NoSlot.
 
         This node's requests for one workflow take turns, since all but one of concurrent writes would fail.
+
+        The same write records the action of an `operator`. A dry run writes nothing.
         """
         async with self._turns.setdefault(gid, asyncio.Lock()):
-            return await self._apply(service, gid, decide)
+            return await self._apply(service, gid, decide, operator)
 
     async def _apply(
-        self, service: str, gid: str, decide: Callable[[Workflow], Awaitable[Decision]]
+        self,
+        service: str,
+        gid: str,
+        decide: Callable[[Workflow], Awaitable[Decision]],
+        operator: Operator | None,
     ) -> Applied:
         is_current = False
         with TRANSLATING_ERRORS:
@@ -187,12 +213,12 @@ class WorkflowStore:
                 try:
                     workflow = await self.read(service, gid)
                     decision = await decide(workflow)
-                    write, changed = await self._write_for(workflow, decision)
+                    write, changed = await self._write_for(workflow, decision, operator)
                 except CoordinatorError:
                     if is_current:
                         raise
                 else:
-                    if not write.operations:
+                    if not write.operations or (operator and operator.is_dry_run):
                         if is_current:
                             return Applied(workflow, decision, 0)
                     elif revision := await self._store(workflow, write):
@@ -207,10 +233,13 @@ class WorkflowStore:
             return self._write(write)
         return self._slots.take(workflow.service, workflow.gid, workflow.limits, write)
 
-    async def _write_for(self, workflow: Workflow, decision: Decision) -> tuple[Write, Transaction | None]:
+    async def _write_for(
+        self, workflow: Workflow, decision: Decision, operator: Operator | None
+    ) -> tuple[Write, Transaction | None]:
         """Return the whole write of a decision, and the transaction if that changes."""
         is_converted = decision.run.has_journal != workflow.run.has_journal
-        if decision.status is None and decision.attention is None and not is_converted:
+        operator = operator if workflow.action else None
+        if decision.status is None and decision.attention is None and not (is_converted or operator):
             return workflow.write_for(decision), None
         stored = await workflow.stored()
         transaction = stored.transaction
@@ -218,4 +247,5 @@ class WorkflowStore:
         transaction.updated_unix_ms = self._tools.unix_ms()
         if transaction.status.is_final:
             self._tools.set_finish_time(transaction)
-        return together([workflow.write_for(decision), stored.update()]), transaction
+        recorded = [operator.record(workflow.action, transaction, self._tools.node)] if operator else []
+        return together([workflow.write_for(decision), stored.update(recorded)]), transaction

@@ -64,6 +64,8 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
             + f"&url={URL}" * (how == "redirect"),
             None,
         )
+    for action in "send?event=paid", "send?message=note", "rerun?step=01", "rerun?step=01&dry_run=true":
+        yield f"POST /v1/transactions/{gid}/{action}&reason=r", None
     for how in "resetNextCronTime", "forceStop":
         yield f"POST {DTM}/{how}", {"gid": gid}
     for how in "pause", "resume", "remove":

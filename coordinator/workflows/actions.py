@@ -1,0 +1,173 @@
+"""What an operator can do to a workflow besides a retry, a rollback and a stop.
+
+Each action is one write, which appends an entry to the journal and records the operator in the timeline. The
+workflow's owner then carries it out. docs/internals/workflows.md has the design.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final, NoReturn
+
+from coordinator.errors import Conflict, NotFound
+from coordinator.operators import Operator
+from coordinator.storage import failures, journals, workflows
+from coordinator.storage.journals import Entry
+from coordinator.store_errors import TRANSLATING_ERRORS
+from coordinator.transaction import CallKey, Transaction
+from coordinator.workflows import machine
+from coordinator.workflows.machine import Decision
+from coordinator.workflows.requests import Workflows
+from coordinator.workflows.rewinds import Rewind, find_step, without_void
+from coordinator.workflows.store import NotRunning, Workflow
+from coordinator.workflows.story import Records, State, tell
+from quorumlog.redaction import redact
+
+NAMED_MAX: Final = 20
+"""How many steps a sentence names. It counts the others."""
+
+
+class Actions:
+    """The actions of one operator on one workflow.
+
+    The methods return sentences that say what happens, or would in a dry run. They raise CoordinatorError.
+    """
+
+    def __init__(self, flows: Workflows, transaction: Transaction, operator: Operator) -> None:
+        call = workflows.call_of(transaction)
+        if call is None:
+            why = "is not a workflow that workers run"
+            is_removed = transaction.model == "workflow" and transaction.status.is_final
+            raise Conflict(f"transaction {transaction.gid} {'has ended' if is_removed else why}")
+        self._flows = flows
+        self._gid = transaction.gid
+        self._service = call.service
+        self._operator = operator
+
+    async def send_event(self, name: str, data: str) -> list[str]:
+        await self._flows.send(self._gid, name, data, self._operator)
+        return [f"It gets the event {name}."]
+
+    async def send_message(self, name: str, data: str, message_id: str) -> list[str]:
+        await self._flows.send_message(self._service, self._gid, name, data, message_id, self._operator)
+        return [f"It gets the message {name}."]
+
+    async def complete(self, step: CallKey, result: str) -> list[str]:
+        """Have a failing step or compensation end with a result. The step may also be given by its name."""
+        kv, name = self._flows.tools.kv, ""
+
+        async def decide(workflow: Workflow) -> Decision:
+            nonlocal name
+            journal = without_void(await workflow.journal())
+            failing = await self._failing_steps(workflow, journal)
+            try:
+                found = find_step((each for each in failing if each["op"] == step.op), step.branch_id)
+            except NotFound:
+                found = _completion(journal, step, result) or _refuse_to_complete(failing)
+            key, name = CallKey(found["id"], step.op), redact(found["name"])
+            if _completion(journal, key, result):
+                return Decision(workflow.run)
+            workflow.action = f"done {key}"
+            return machine.complete(workflow.run, key, name, result, self._flows.now())
+
+        try:
+            await self._apply(decide, f"cannot complete {step}")
+        except NotRunning:
+            with TRANSLATING_ERRORS:
+                known = _completion(without_void(await journals.read_all(kv, self._gid)), step, result)
+            if known is None:
+                raise Conflict(f"workflow {self._gid} has ended") from None
+            name = known.get("name", "")
+        what = "compensation" if step.op == "compensate" else "step"
+        return [
+            f"The {what} {name} is not retried, and counts as done.",
+            "If an attempt is running and succeeds or refuses, that is the outcome instead.",
+        ]
+
+    async def _failing_steps(self, workflow: Workflow, journal: Sequence[Entry]) -> list[Entry]:
+        """Return `id`, `op` and `name` of the steps or compensations that can be completed.
+
+        In a workflow that has halted, those include the ones that it was about to execute.
+        """
+        run = workflow.run
+        is_halted = not run.process and (run.is_stopped or bool(run.tried))
+        states = (State.RETRYING, State.RUNNING) if is_halted else (State.RETRYING,)
+        records = Records(entries=journal, failures=await failures.read(self._flows.tools.kv, self._gid))
+        op = "compensate" if run.is_aborting or run.rewinds_to else "action"
+        found = {
+            step.key.branch_id: step.name
+            for step in tell(records, {}, 0, has_ended=False).steps
+            if step.state in states and step.key.op == op and step.type != "order"
+        }
+        for entry in Rewind(journal, run.rewinds_to).to_undo() if is_halted and run.rewinds_to else ():
+            found[entry["id"]] = entry["undo"]
+        return [{"id": step_id, "op": op, "name": name} for step_id, name in found.items()]
+
+    async def rerun(self, step: str) -> list[str]:
+        """Have a step and all later ones compensated, and then run again. `step` is its id or its name."""
+        effects: list[str] = []
+
+        async def decide(workflow: Workflow) -> Decision:
+            journal, now = await workflow.journal(), self._flows.now()
+            rewind = Rewind(journal, step)
+            effects[:] = _describe(rewind)
+            decision = machine.begin_rewind(workflow.run, rewind, now)
+            if decision.entries:
+                workflow.action = f"rerun from {rewind.step['id']}"
+            return machine.end_rewind(decision, journal, now, is_compensated=False)
+
+        try:
+            await self._apply(decide, f"cannot run again from {step}")
+        except NotRunning:
+            raise Conflict(
+                f"workflow {self._gid} has ended, and its callers may know how. Start another with a new id"
+            ) from None
+        return effects
+
+    async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
+        async def explained(workflow: Workflow) -> Decision:
+            try:
+                if not workflow.run.has_journal:
+                    raise Conflict("no worker of this release has run it yet")
+                return await decide(workflow)
+            except NotRunning:
+                raise
+            except (Conflict, NotFound) as error:
+                raise type(error)(f"workflow {self._gid} {refusal}: {error}") from None
+
+        await self._flows.store.apply(self._service, self._gid, explained, self._operator)
+
+
+def _completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:
+    """Return the latest request to complete a step, if it has this result."""
+    for entry in reversed(journal):
+        is_of_step = step.branch_id in (entry.get("id"), entry.get("name")) and entry.get("type") == step.op
+        if entry["kind"] == "complete" and is_of_step:
+            return entry if entry["data"] == result else None
+    return None
+
+
+def _refuse_to_complete(failing: Sequence[Entry]) -> NoReturn:
+    named = ", ".join(f"{each['id']}/{each['op']} ({redact(each['name'])})" for each in failing[:NAMED_MAX])
+    raise NotFound(f"what is failing is {named}" if failing else "none of its steps is failing")
+
+
+def _describe(rewind: Rewind) -> Iterator[str]:
+    yield f"It runs again from step {_named([rewind.step])}."
+    if to_undo := rewind.to_undo():
+        yield f"First these steps are undone, in this order: {_named(to_undo)}."
+    if without_undo := rewind.without_undo():
+        yield f"These have no undo, so their effects stay, and may happen again: {_named(without_undo)}."
+    if rewind.releases_lock:
+        yield "It releases its lock, and waits for it again."
+
+
+def _named(steps: Sequence[Entry]) -> str:
+    named = ", ".join(f"{step['id']} ({redact(_name(step))})" for step in steps[:NAMED_MAX])
+    return named + f", and {len(steps) - NAMED_MAX} more" * (len(steps) > NAMED_MAX)
+
+
+def _name(step: Entry) -> str:
+    """The recorded name of a timer says nothing."""
+    name: str = step.get("type" if step["kind"] == "timer" else "name", "")
+    return name

@@ -1,0 +1,176 @@
+"""Decides what a rewind undoes and what it keeps, as pure functions of a workflow's journal.
+
+A rewind takes a workflow back to the position at which its function asked for a step. Everything that it has
+asked for since is undone, and its entries become void. docs/internals/workflows.md has the design.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from coordinator.errors import Conflict, NotFound
+from coordinator.storage.journals import Entry
+
+_OUTCOMES: Final = frozenset(("done", "refused", "failed"))
+_ASKED: Final = _OUTCOMES | {"begun", "timer", "wait", "lock"}
+"""The kinds that record that the function has asked for a step."""
+_OF_A_STEP: Final = _ASKED | {"attempt", "undone", "fired", "granted", "complete", "child"}
+_WITH_EFFECTS: Final = ("step", "transaction", "post")
+_OF_A_WORKFLOW: Final = "workflow"
+"""The origin of a step that is a method of another workflow, such as `pack.start`."""
+
+
+class Rewound(NamedTuple):
+    """What changes at the end of a rewind."""
+
+    void: str
+    """For the entry `rewound`: the ranges of positions, as JSON."""
+    kept: frozenset[str]
+    """The ids of the earlier steps."""
+    keeps_lock: bool
+    deadlines: dict[str, int]
+    """The earlier timers that the owner may have dropped because of a void entry, in Unix time."""
+
+
+def without_void(journal: Sequence[Entry]) -> list[Entry]:
+    """Return a journal in which entries of the kind `void` stand for those that rewinds have made void."""
+    entries = [*journal]
+    for entry in journal:
+        for start, end in json.loads(entry["data"]) if entry["kind"] == "rewound" else ():
+            entries[start:end] = [{"kind": "void"}] * len(entries[start:end])
+    return entries
+
+
+class Rewind:
+    """A rewind of a journal to one of its steps."""
+
+    def __init__(self, journal: Sequence[Entry], step: str) -> None:
+        """`step` is an id, or a name that only one step has. Raises NotFound and Conflict."""
+        self._entries = without_void(journal)
+        self._first: dict[str, Entry] = {}
+        """The first entry of each step."""
+        for entry in self._entries:
+            if entry["kind"] in _ASKED:
+                self._first.setdefault(entry["id"], entry)
+        self.step = find_step(self._first.values(), step)
+        timeout = self._first.get(self.step.get("timer", ""), self.step)  # a wait begins with its timer
+        self.position: int = timeout.get("seen", 0)
+        self._kept = frozenset(
+            step_id for step_id, entry in self._first.items() if entry.get("seen", 0) < self.position
+        )
+
+    def check(self) -> None:
+        """Raise Conflict if the rewind would not be safe."""
+        for position, entry in enumerate(self._entries):
+            kind = entry["kind"]
+            if kind == "converted":
+                raise Conflict("it began under a release that kept no journal")
+            if kind == "rollback":
+                raise Conflict("it is being rolled back")
+            if kind == "child" and self._is_void(position, entry):
+                raise Conflict(
+                    f"it has run the workflow {entry.get('name')} since, whose id cannot be used again."
+                    " Choose a later step, or roll the workflow back"
+                )
+        for entry in self._later():
+            if entry.get("origin") == _OF_A_WORKFLOW:
+                raise Conflict(
+                    f"step {entry['id']}, {entry.get('name')}, is a request to another workflow, which would"
+                    " take it for a duplicate. Choose a later step, or roll the workflow back"
+                )
+
+    def to_undo(self) -> list[Entry]:
+        """Return the later steps that are still to be compensated, in that order."""
+        undone = {
+            entry["id"]
+            for entry in self._entries
+            if entry["kind"] == "undone" or (entry["kind"], entry.get("type")) == ("complete", "compensate")
+        }
+        due = [entry for entry in self._later() if entry.get("undo") and entry["id"] not in undone]
+        return sorted(due, key=lambda entry: entry["kind"] not in _OUTCOMES)[::-1]
+
+    def without_undo(self) -> list[Entry]:
+        """Return the later steps whose effects stay."""
+        return [
+            entry
+            for entry in self._later()
+            if entry.get("type") in _WITH_EFFECTS
+            and not entry.get("undo")
+            and (entry["kind"] != "refused" or entry.get("unsure"))
+        ]
+
+    @property
+    def releases_lock(self) -> bool:
+        return any(entry["kind"] == "lock" for entry in self._later())
+
+    def end(self) -> Rewound:
+        """Return what changes once the later steps are compensated."""
+        void = [*self._void_positions()]
+        may_have_dropped = any(
+            entry["kind"] == "closed" or entry.get("timer") in self._kept
+            for entry in map(self._entries.__getitem__, void)
+        )
+        unfired = self._kept - {entry["id"] for entry in self._entries if entry["kind"] == "fired"}
+        deadlines = {
+            step_id: entry.get("began", 0) + entry.get("after_ms", 0)
+            for step_id, entry in self._first.items()
+            if may_have_dropped and entry["kind"] == "timer" and step_id in unfired
+        }
+        return Rewound(json.dumps(_ranges(void)), self._kept, not self.releases_lock, deadlines)
+
+    def _later(self) -> list[Entry]:
+        """Return the last entry of each later step, which is its outcome if it has one, in their order."""
+        last: dict[str, Entry] = {}
+        for entry in self._entries:
+            if entry["kind"] in _ASKED and entry["id"] not in self._kept:
+                last.pop(entry["id"], None)
+                last[entry["id"]] = entry
+        return [*last.values()]
+
+    def _void_positions(self) -> Iterator[int]:
+        """A closure at the very position has led to the step, if it was recorded before all later steps."""
+        is_past = False
+        for position, entry in enumerate(self._entries):
+            if entry["kind"] == "closed":
+                step_id, seen = entry.get("id", ""), entry.get("seen", 0)
+                is_of_later_step = step_id in self._first and step_id not in self._kept
+                is_void = seen > self.position or (seen == self.position and (is_past or is_of_later_step))
+            else:
+                is_void = self._is_void(position, entry)
+            if is_void:
+                is_past |= entry["kind"] == "closed" or entry["kind"] in _ASKED
+                yield position
+
+    def _is_void(self, position: int, entry: Entry) -> bool:
+        """Which branch of `as_finished` is the next to finish depends on the later steps in it."""
+        if position < self.position or entry["kind"] not in _OF_A_STEP:
+            return False
+        return entry.get("id") not in self._kept or (entry["kind"], entry.get("type")) == ("done", "order")
+
+
+def find_step(steps: Iterable[Entry], wanted: str) -> Entry:
+    """Return the step with an id, or else the only one with this name. Raises NotFound and Conflict."""
+    named = []
+    for step in steps:
+        if step["id"] == wanted:
+            return step
+        if step.get("name") == wanted:
+            named.append(step)
+    if len(named) > 1:
+        raise Conflict(f"{len(named)} steps are called {wanted}. Give an id, such as {named[-1]['id']}")
+    if not named:
+        raise NotFound(f"it has recorded no step {wanted}")
+    return named[0]
+
+
+def _ranges(positions: Iterable[int]) -> list[list[int]]:
+    """Return ascending numbers as half-open ranges."""
+    ranges: list[list[int]] = []
+    for position in positions:
+        if ranges and ranges[-1][1] == position:
+            ranges[-1][1] += 1
+        else:
+            ranges.append([position, position + 1])
+    return ranges
