@@ -179,7 +179,9 @@ _FAILURE: Final = _object(
     | {"number": int},
     same_traceback_as=int,
 )
-_QUEUE: Final = _object({"running": _TEXTS, "begun": _list(int)})
+_QUEUE: Final = _object(
+    {"running": _TEXTS, "begun": _list(int)}, written=_either(_pair(int, int), lambda value: value == [])
+)
 _SCHEDULE: Final = _object(
     _all(str, "service function arguments cron zone") | {"missed": _one_of(MISSED)},
     **_all(int, "at_once per_minute"),

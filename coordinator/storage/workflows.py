@@ -236,6 +236,8 @@ class Queue:
     """Workflows that had a place. Some may have ended since."""
     begun: tuple[int, ...] = ()
     """When those of the last minute began, by the coordinator's clock."""
+    written: tuple[int, ...] = ()
+    """When `begun` was updated, by that clock and by the steady one. Release 7a785aa drops this."""
 
     def encode(self) -> bytes:
         return encoding.encode(self)
@@ -243,7 +245,7 @@ class Queue:
 
 def queue(value: bytes) -> Queue:
     fields = encoding.decode(value)
-    return Queue(tuple(fields["running"]), tuple(fields["begun"]))
+    return Queue(tuple(fields["running"]), tuple(fields["begun"]), tuple(fields.get("written", ())))
 
 
 def queue_key(service: str, function: str) -> str:

@@ -121,7 +121,7 @@ class Heartbeats:
         may_convert, capacity = not self._tools.outdated_members(), min(capacity, FREE_MAX)
         workers: list[str] = []
         for gid, expiries in known.free(
-            worker, self._tools.clock.now(), lambda run: run.has_journal or may_convert
+            worker, self._tools.clock, lambda run: run.has_journal or may_convert
         ):
             workers = workers or known.workers() or [worker]
             if expiries >= machine.SUSPECT_FROM:

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from dataclasses import replace
 from itertools import islice
 from math import inf
 from sys import intern
 from typing import Any, Final
 
+from coordinator.clock import Clock
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Change, Item
 from coordinator.storage.workflows import Queue, Run, RunState
@@ -28,12 +30,17 @@ CLAIM_HINT_DELAY_S: Final = 0.5
 """A worker is told of its own claim only after this time. Unless the answer was lost, it knows already."""
 
 
-def free_slots(run: Run, queue: Queue, now: int) -> float:
-    """Return how many workflows with the limits of `run` may begin. `now` is by the coordinator's clock."""
-    begun = sum(now - at < MINUTE_MS for at in queue.begun)
+def recent_starts(queue: Queue, clock: Clock) -> tuple[int, ...]:
+    """Return the starts of the last minute. They also age while the coordinator's clock is stopped."""
+    stopped_ms, now = clock.stopped_ms(*queue.written) if queue.written else 0, clock.now()
+    return tuple(at - stopped_ms for at in queue.begun if now - at + stopped_ms < MINUTE_MS)
+
+
+def free_slots(run: Run, queue: Queue, clock: Clock) -> float:
+    """Return how many workflows with the limits of `run` may begin."""
     return min(
         run.at_once - len(queue.running) if run.at_once else inf,
-        run.per_minute - begun if run.per_minute else inf,
+        run.per_minute - len(recent_starts(queue, clock)) if run.per_minute else inf,
     )
 
 
@@ -117,7 +124,7 @@ class Service:
     def queue(self, function: str) -> Queue:
         """Return a function's queue, with only the workflows that still have their slot."""
         queue = self.queues.get(function, Queue())
-        return Queue(tuple(filter(self.has_slot, queue.running)), queue.begun)
+        return replace(queue, running=tuple(filter(self.has_slot, queue.running)))
 
     def idle(self) -> set[str]:
         """Return the suspended workflows that need no attention."""
@@ -189,7 +196,7 @@ class Service:
             if from_s <= now_s and gid in running and gid not in self.unreadable
         ]
 
-    def free(self, worker: str, now: int, accepts: Callable[[Run], bool]) -> Iterator[tuple[str, int]]:
+    def free(self, worker: str, clock: Clock, accepts: Callable[[Run], bool]) -> Iterator[tuple[str, int]]:
         """Yield the workflows that a worker can take, each with the number of workers it has lost.
 
         Functions take turns, so that the backlog of one holds up no other.
@@ -208,7 +215,9 @@ class Service:
                 if knows(run.function) and can_take(gid, run):
                     yield gid, machine.expiries(run, lease)
         lines = [
-            self._with_slots(((gid, run) for gid, run in line.items() if can_take(gid, run)), functions, now)
+            self._with_slots(
+                ((gid, run) for gid, run in line.items() if can_take(gid, run)), functions, clock
+            )
             for (function, _), line in self._ready.items()
             if knows(function)
         ]
@@ -220,12 +229,12 @@ class Service:
                     lines.remove(line)
 
     def _with_slots(
-        self, line: Iterator[tuple[str, Run]], functions: Functions | None, now: int
+        self, line: Iterator[tuple[str, Run]], functions: Functions | None, clock: Clock
     ) -> Iterator[tuple[str, int]]:
         """Yield as many workflows from the head of a line as there are free slots."""
         for gid, run in line:
             first = machine.with_limits(run, functions)
-            slots = free_slots(first, self.queue(first.queue), now) if machine.needs_slot(first) else inf
+            slots = free_slots(first, self.queue(first.queue), clock) if machine.needs_slot(first) else inf
             if slots > 0:
                 yield gid, run.expiries
                 yield from (

@@ -108,7 +108,7 @@ class LegacyRequests:
     def news(self, known: Service, worker: str, waits: Iterable[str], own: Collection[str]) -> News:
         """Return the hints for a worker. It waits for the end of `waits`, of which it runs `own` itself."""
         running = known.by_worker.get(worker, {})
-        free = known.free(worker, self._workflows.tools.clock.now(), lambda run: not run.has_journal)
+        free = known.free(worker, self._workflows.tools.clock, lambda run: not run.has_journal)
         lost = {gid for gid in own if gid not in running and gid in known.runs and known.runs[gid].process}
         return News(
             known.unread_of(worker) + [gid for gid, _ in islice(free, FREE_MAX)],

@@ -14,7 +14,7 @@ from coordinator.errors import TooMany
 from coordinator.execution.calls import Tools
 from coordinator.storage import workflows
 from coordinator.storage.kv import Write
-from coordinator.workflows.index import MINUTE_MS, Index, Service
+from coordinator.workflows.index import Index, Service, recent_starts
 
 SERVICES_MAX: Final = 1_000
 """Services that have a worker, an unfinished workflow or a schedule."""
@@ -89,9 +89,8 @@ class Quotas:
 
     def _unused(self, name: str, service: Service, is_full: bool) -> Iterator[tuple[str, int]]:
         """Yield the keys of a service that hold no information, with their revisions."""
-        now = self._tools.clock.now()
         for function, queue in service.queues.items():
-            if function not in service.limited and all(now - at >= MINUTE_MS for at in queue.begun):
+            if function not in service.limited and not recent_starts(queue, self._tools.clock):
                 yield workflows.queue_key(name, function), service.queue_revisions[function]
         leases, now_s = service.heartbeats, self._tools.clock.monotonic_s()
         if all(leases[each].is_overdue(now_s) if is_full else not service.is_alive(each) for each in leases):

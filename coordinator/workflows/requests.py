@@ -241,7 +241,7 @@ class Workflows:
         """Return whether a workflow needs a slot, and none seems to be free."""
         if not machine.needs_slot(run):
             return False
-        return free_slots(run, self.index.service(service).queue(run.queue), self.tools.clock.now()) <= 0
+        return free_slots(run, self.index.service(service).queue(run.queue), self.tools.clock) <= 0
 
     def _busy(self, caller: Worker, run: Run, transaction: Transaction) -> Busy:
         is_stuck = self.index.service(caller.service).is_stuck_for(run, caller.id)

@@ -18,7 +18,7 @@ from coordinator.storage import workflows
 from coordinator.storage.kv import Write, together
 from coordinator.storage.workflows import Queue, Run
 from coordinator.workflows import machine
-from coordinator.workflows.index import MINUTE_MS, Index, free_slots
+from coordinator.workflows.index import Index, free_slots, recent_starts
 
 
 class NoSlot(Exception):
@@ -73,17 +73,17 @@ class Slots:
         """Settle as many claims as fit into a write."""
         waiting = [claim for claim in claims if not claim.is_done]
         group = waiting[: len(next(bulk.groups(claim.write for claim in waiting)))]
-        key, now = workflows.queue_key(service, group[0].run.queue), self._tools.clock.now()
+        key, clock = workflows.queue_key(service, group[0].run.queue), self._tools.clock
         item = await self._tools.kv.get(key)
-        queue = await self._in_use(service, Queue() if item is None else workflows.queue(item.value), now)
+        queue = await self._in_use(service, Queue() if item is None else workflows.queue(item.value))
         admitted: dict[str, _Claim] = {}
         for claim in group:
             if claim.gid in admitted:  # another worker asks for the same workflow
                 claim.is_done = True
-            elif free_slots(claim.run, queue, now) <= 0:
+            elif free_slots(claim.run, queue, clock) <= 0:
                 claim.outcome, claim.is_done = NoSlot(), True
             else:
-                admitted[claim.gid], queue = claim, _with_slot(queue, claim, now)
+                admitted[claim.gid], queue = claim, _with_slot(queue, claim, clock.now())
         if not admitted:
             return
         update = Write({key: item.revision if item else 0}, {key: queue.encode()})
@@ -95,12 +95,12 @@ class Slots:
         for claim in admitted.values():
             claim.outcome, claim.is_done = outcome, True
 
-    async def _in_use(self, service: str, queue: Queue, now: int) -> Queue:
+    async def _in_use(self, service: str, queue: Queue) -> Queue:
         """Return a queue without what no longer counts against its limits."""
-        known = self._index.service(service)
+        known, clock = self._index.service(service), self._tools.clock
         # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
         running = [gid for gid in queue.running if known.has_slot(gid) or await self._has_slot(service, gid)]
-        return Queue(tuple(running), tuple(at for at in queue.begun if now - at < MINUTE_MS))
+        return Queue(tuple(running), recent_starts(queue, clock), (clock.now(), clock.steady.now()))
 
     async def _has_slot(self, service: str, gid: str) -> bool:
         """Return whether a workflow has its slot according to the store. One that cannot be read has none."""
@@ -114,4 +114,5 @@ class Slots:
 def _with_slot(queue: Queue, claim: _Claim, now: int) -> Queue:
     run = claim.run
     begun = queue.begun if run.starts else (*queue.begun, now)
-    return Queue((*queue.running, claim.gid) if run.at_once else (), begun if run.per_minute else ())
+    running = (*queue.running, claim.gid) if run.at_once else ()
+    return Queue(running, begun, queue.written) if run.per_minute else Queue(running)

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from coordinator.errors import Unavailable
 from coordinator.storage.workflows import Run
+from coordinator.transaction import Status
 from coordinator.workflows import Claimed, Worker
-from tests.coordinator.test_workflows import order, renew
+from tests.coordinator.test_workflows import append, order, renew
 from tests.coordinator.world import World, virtually
 
 
-async def queued(world: World, count: int, **limits) -> list[str]:
-    gids = [f"g{number}" for number in range(count)]
+async def queued(world: World, count: int, prefix: str = "g", **limits) -> list[str]:
+    gids = [f"{prefix}{number}" for number in range(count)]
     request = Run("", 0, queue="order", **limits)
     flows = world.client.workflows
     await asyncio.gather(*(flows.start(Worker("shop", "client"), order(gid, limits=request)) for gid in gids))
@@ -70,3 +73,14 @@ async def test_every_claim_learns_that_the_outcome_of_their_write_is_unknown() -
         world.living.is_cut_off = True
         errors = await asyncio.gather(*(claim(world, gid) for gid in gids), return_exceptions=True)
         assert [(type(each), each.applied) for each in errors] == [(Unavailable, "unknown")] * 3
+
+
+@pytest.mark.parametrize(("idle_s", "started"), [(30, 0), (60, 2)])
+@virtually
+async def test_the_minute_of_a_rate_limit_passes_while_the_cluster_is_idle(idle_s: int, started: int) -> None:
+    async with World(3) as world:
+        for gid in await queued(world, 2, per_minute=2):
+            await append(world, await claim(world, gid), status=Status.SUCCEED, text="1")
+        await asyncio.sleep(idle_s)
+        gids = await queued(world, 3, prefix="later", per_minute=2)
+        assert len(owners([await claim(world, gid, node) for node, gid in enumerate(gids)])) == started
