@@ -1,13 +1,16 @@
 """Notifies recipients of transactions that need attention: once per cause, escalating if the cause persists.
 
-Thousands of transactions may wait for the same participant, so they are grouped by cause: the address or
-route that is failing. For each cause, the store records when it was first seen and who has been notified.
+Thousands of transactions may wait for the same participant, so they are grouped by cause
+(`coordinator.causes`). For each cause, the store records when it was first seen and who has been notified.
 Delivery is at least once:
 
     the executor dies                      what happens
     -------------------------------------  -------------------------------------------------------------
     before a notice is sent                the next primary executor sends it
     after that, before it is recorded      the next one sends it again, with the same id
+
+A notice that was not delivered is retried with exponential backoff for as long as its cause lasts. Backoffs
+are only in memory, so a new primary executor makes one attempt at once.
 """
 
 from __future__ import annotations
@@ -17,13 +20,16 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import Any, Final, Protocol
+from math import inf
+from typing import Any, Final, NamedTuple, Protocol
 
-from coordinator.participants import Participant, route_of
+from coordinator.causes import cause_of, workflow_failure
+from coordinator.participants import Participant
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Write
 from coordinator.storage.queries import Page, Query
 from coordinator.transaction import Transaction
+from quorumlog.backoff import backoff_s
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +38,10 @@ SCANNED_MAX: Final = 500
 """The most transactions that one scan reads. If more need attention, a scan reads the newest ones and the
 next page of the others."""
 CAUSES_MAX: Final = 50
+"""Further causes in one scan are notified together, as `OTHER_CAUSES`."""
+OTHER_CAUSES: Final = "other causes"
+BACKOFF_S_MAX: Final = 900.0
+"""Somebody should act on a notice, so a recipient that is back must get it soon."""
 EXAMPLES: Final = 5
 RESOLVED_AFTER_MS: Final = 120_000
 """A cause that has been absent for this long is resolved. If it comes back, it is notified again."""
@@ -63,6 +73,21 @@ class Notice:
     """The ids of a few of these transactions."""
 
 
+class Undelivered(NamedTuple):
+    """What a recipient that did not take a notice asks of its sender."""
+
+    is_overloaded: bool = False
+    """Whether its other notices should wait for the backoff, too."""
+    retry_after_s: float = 0.0
+    """How long it wants no notice at all; infinite if it never wants one again."""
+
+
+class _Backoff(NamedTuple):
+    failures: int = 0
+    until_s: float = -inf
+    """By the clock of the event loop."""
+
+
 class TransactionSource(Protocol):
     """What this needs from `Coordinator`."""
 
@@ -76,8 +101,8 @@ class TransactionSource(Protocol):
     def waits_for(self, transaction: Transaction) -> Participant | None: ...
 
 
-Notify = Callable[[Recipient, Notice], Awaitable[bool]]
-"""Sends a notice. Returns False if it should be retried."""
+Notify = Callable[[Recipient, Notice], Awaitable[Undelivered | None]]
+"""Sends a notice. Returns None if it was delivered."""
 
 
 class Alerts:
@@ -98,6 +123,9 @@ class Alerts:
         """Where the next scan resumes among the older transactions; empty if the last pass is complete."""
         self._pass_ms = self._complete_pass_ms = 0
         """When the current pass over all transactions began, and when the last complete pass began."""
+        self._backoffs: dict[tuple[str, Recipient], _Backoff] = {}
+        """Of the notices that were not delivered, by cause and recipient."""
+        self._paused_until_s: dict[Recipient, float] = {}
 
     async def run(self) -> None:
         """Scan periodically, until cancelled. Only the primary executor sends notices."""
@@ -119,6 +147,7 @@ class Alerts:
             known.setdefault(cause, {"since": now, "told": []})["seen"] = now
         over_ms = min(now - RESOLVED_AFTER_MS, self._complete_pass_ms - 1)
         left = {cause: entry for cause, entry in known.items() if entry["seen"] > over_ms}
+        self._backoffs = {key: backoff for key, backoff in self._backoffs.items() if key[0] in left}
         if not found and left == known:
             return
         # The start time of a cause is part of the notice id, so it must be stored before anything is sent.
@@ -132,11 +161,26 @@ class Alerts:
                 name = _name(recipient)
                 if name not in entry["told"] and now - entry["since"] >= recipient.after_ms:
                     notice = self._notice(cause, entry["since"], transactions, name)
-                    if await self._notify(recipient, notice):
+                    if await self._send(recipient, notice):
                         entry["told"].append(name)
                         has_notified = True
         if has_notified:
             await self._store(left, revision)
+
+    async def _send(self, recipient: Recipient, notice: Notice) -> bool:
+        """Send a notice, unless it or its recipient is in a backoff. Return whether it was delivered."""
+        now_s, key = asyncio.get_running_loop().time, (notice.cause, recipient)
+        failures, until_s = self._backoffs.get(key, _Backoff())
+        if now_s() < max(until_s, self._paused_until_s.get(recipient, -inf)):
+            return False
+        undelivered = await self._notify(recipient, notice)
+        if undelivered is None:
+            return True
+        wait_s = backoff_s(failures, first_s=SCAN_INTERVAL_S, max_s=BACKOFF_S_MAX)
+        self._backoffs[key] = _Backoff(failures + 1, now_s() + wait_s)
+        pause_s = max(undelivered.retry_after_s, wait_s if undelivered.is_overloaded else 0.0)
+        self._paused_until_s[recipient] = now_s() + pause_s
+        return False
 
     async def _store(self, known: Mapping[str, Any], revision: int) -> int | None:
         return await self._kv.write(Write({keys.ALERTS: revision}, {keys.ALERTS: encoding.encode(known)}))
@@ -161,24 +205,15 @@ class Alerts:
     def _causes(self, transactions: Iterable[Transaction]) -> Mapping[str, list[Transaction]]:
         found: dict[str, list[Transaction]] = {}
         for transaction in transactions:
-            cause = self._cause(transaction)
-            if cause in found or len(found) < CAUSES_MAX:
-                found.setdefault(cause, []).append(transaction)
+            cause = cause_of(transaction, self._coordinator.waits_for(transaction))
+            has_room = cause in found or len(found) < CAUSES_MAX
+            found.setdefault(cause if has_room else OTHER_CAUSES, []).append(transaction)
         return found
-
-    def _cause(self, transaction: Transaction) -> str:
-        participant = self._coordinator.waits_for(transaction)
-        if participant is not None and participant.failing_since_unix_ms:
-            return participant.address
-        failures = {key: call.failures for key, call in transaction.calls.items() if call.failures}
-        if not failures:
-            return "initiators that do not answer"
-        return route_of(transaction.url(max(failures, key=lambda key: failures[key])))
 
     def _notice(self, cause: str, since: int, transactions: Sequence[Transaction], name: str) -> Notice:
         examples = tuple(transaction.gid for transaction in transactions[:EXAMPLES])
         notice_id = sha256(f"{cause} {since} {name}".encode()).hexdigest()[:32]
-        reason = self._coordinator.attention(transactions[0])
+        reason = workflow_failure(transactions[0]) or self._coordinator.attention(transactions[0])
         return Notice(notice_id, cause, reason, since, len(transactions), examples)
 
 

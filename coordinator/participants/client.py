@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import re
 import ssl
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
 from typing import Final
 
 from coordinator.participants.allowed import AllowList
 from coordinator.participants.connections import Connections, NoConnection, NotHttp, Reply
 from coordinator.participants.protocol import Answer, Request, compose, is_json_rpc, judge, reason, redirect
+from coordinator.participants.retry_after import parse_retry_after
 from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Target, parse_url
 from coordinator.timeouts import Timeout, Timeouts
@@ -25,9 +24,6 @@ INSTANCE_CONNECT_S: Final = 1.0
 """The connect timeout for an instance of a registered service, if there is another instance to try."""
 REDIRECTS_MAX: Final = 3
 """More than this may be a redirect loop."""
-
-RETRY_AFTER_S_MAX: Final = 3600.0
-"""A longer `Retry-After` may be a mistake, and is capped at this."""
 
 
 class Participants:
@@ -160,22 +156,8 @@ def _retry_after_s(reply: Reply) -> float:
     """Return the `Retry-After` of a 429 or 503 in seconds; 0 if it is missing or invalid."""
     if reply.status not in (429, 503):
         return 0.0
-    text = reply.headers.get(b"retry-after", b"").decode("latin-1")
-    if re.fullmatch("[0-9]+", text):
-        return min(float(text), RETRY_AFTER_S_MAX)
-    until = _parse_date(text)
-    if until is None:
-        return 0.0
-    answered = _parse_date(reply.headers.get(b"date", b"").decode("latin-1")) or datetime.now(UTC)
-    return min(max((until - answered).total_seconds(), 0.0), RETRY_AFTER_S_MAX)
-
-
-def _parse_date(text: str) -> datetime | None:
-    """Parse an HTTP date; return None if it is invalid."""
-    try:
-        return datetime.strptime(text, "%a, %d %b %Y %H:%M:%S GMT").replace(tzinfo=UTC)
-    except ValueError:
-        return None
+    text, date = (reply.headers.get(name, b"").decode("latin-1") for name in (b"retry-after", b"date"))
+    return parse_retry_after(text, date)
 
 
 def _one_line(text: str) -> str:

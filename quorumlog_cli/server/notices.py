@@ -7,7 +7,8 @@ attention, and whom to notify.
     0m  mailto:operators@example.com
     1h  /usr/local/bin/call-an-engineer
 
-Webhooks are signed as Standard Webhooks says (version 1.0.0). A command gets the same JSON on standard input.
+Webhooks are signed and retried as Standard Webhooks says (version 1.0.0). A command gets the same JSON on
+standard input.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.message import EmailMessage
+from http import HTTPStatus
+from math import inf
 from typing import Final
 from urllib.parse import urlsplit
 
 import aiohttp
 
-from coordinator.alerts import Notice, Recipient
+from coordinator.alerts import Notice, Recipient, Undelivered
+from coordinator.participants.retry_after import parse_retry_after
 from kvstore.printable import printable
 from kvstore.text.durations import duration_s
 from kvstore.text.files import decoded
@@ -34,10 +38,18 @@ from quorumlog.hints import tx_command
 
 logger = logging.getLogger("quorumlog.serve")
 
-TIMEOUT_S: Final = 10.0
+TIMEOUT_S: Final = 15.0
+"""The least that Standard Webhooks recommends."""
 SENDMAIL: Final = "/usr/sbin/sendmail"
-_GONE: Final = 410
-"""The status with which the receiver of a webhook asks not to get this notice again."""
+_OVERLOADED: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
+
+
+class _Failed(Exception):
+    """A recipient has answered that it did not take a notice. The message has no secret."""
+
+    def __init__(self, message: str, undelivered: Undelivered) -> None:
+        super().__init__(message)
+        self.undelivered = undelivered
 
 
 def read(path: str) -> list[Recipient]:
@@ -82,33 +94,33 @@ def _check(target: str, secret: str, words: int) -> None:
         webhooks.key_of(secret)
 
 
-async def deliver(recipient: Recipient, notice: Notice) -> bool:
-    """Send a notice. Return True if it was delivered or permanently rejected, and False if it should be
-    retried."""
+async def deliver(recipient: Recipient, notice: Notice) -> Undelivered | None:
+    """Send a notice. Return None if it was delivered."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
             if recipient.target.startswith("/"):
-                problem = await _run([recipient.target], _content(notice).encode())
+                await _run([recipient.target], _content(notice).encode())
             elif recipient.target.startswith("mailto:"):
                 mail = _mail(recipient.target.removeprefix("mailto:"), notice)
-                problem = await _run([SENDMAIL, "-t", "-i"], bytes(mail))
+                await _run([SENDMAIL, "-t", "-i"], bytes(mail))
             else:
-                problem = await _post(recipient, notice)
+                await _post(recipient, notice)
+    except _Failed as error:
+        problem, undelivered = str(error), error.undelivered
     except Exception as error:  # one failing recipient must not block the others
         # Other messages may contain the URL of a webhook, of which even the path is often secret.
         is_safe = isinstance(error, OSError) and "://" not in str(error)
         problem = (str(error) if is_safe else "") or type(error).__name__
-    if problem:
-        logger.warning(
-            "a notification about %s was not delivered, and will be retried: %s",
-            notice.cause,
-            problem,
-        )
-    return not problem
+        undelivered = Undelivered(is_overloaded=isinstance(error, TimeoutError))
+    else:
+        return None
+    then = "this node sends it no more" if undelivered.retry_after_s == inf else "will retry"
+    logger.warning("a notification about %s was not delivered: %s; %s", notice.cause, problem, then)
+    return undelivered
 
 
-async def _post(recipient: Recipient, notice: Notice) -> str:
-    """Deliver the notice. Return the error, or "" on success."""
+async def _post(recipient: Recipient, notice: Notice) -> None:
+    """Deliver the notice. Raises _Failed, and the errors of aiohttp."""
     body = _content(notice).encode()
     keys = [webhooks.key_of(recipient.secret)] if recipient.secret else []
     headers = {"Content-Type": "application/json"} | webhooks.sign(keys, notice.notice_id, body, time.time())
@@ -116,12 +128,17 @@ async def _post(recipient: Recipient, notice: Notice) -> str:
         aiohttp.ClientSession() as session,
         session.post(recipient.target, data=body, headers=headers, allow_redirects=False) as answer,
     ):
-        is_over = 200 <= answer.status < 300 or answer.status == _GONE
-        return "" if is_over else f"its webhook answered {answer.status}"
+        if 200 <= answer.status < 300:
+            return
+        wait_s = parse_retry_after(answer.headers.get("Retry-After", ""), answer.headers.get("Date", ""))
+        raise _Failed(
+            f"the webhook at {urlsplit(recipient.target).hostname} answered {answer.status}",
+            Undelivered(answer.status in _OVERLOADED, inf if answer.status == HTTPStatus.GONE else wait_s),
+        )
 
 
-async def _run(command: Sequence[str], text: bytes) -> str:
-    """Deliver the notice. Return the error, or "" on success."""
+async def _run(command: Sequence[str], text: bytes) -> None:
+    """Deliver the notice. Raises _Failed and OSError."""
     pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=nothing, stderr=nothing)
     try:
@@ -129,7 +146,8 @@ async def _run(command: Sequence[str], text: bytes) -> str:
     finally:
         if process.returncode is None:
             process.kill()
-    return f"{command[0]} ended with status {process.returncode}" if process.returncode else ""
+    if process.returncode:
+        raise _Failed(f"{command[0]} ended with status {process.returncode}", Undelivered())
 
 
 def _content(notice: Notice) -> str:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import random
+from itertools import pairwise
+from math import inf
 
 import pytest
 
 from coordinator import alerts as module
-from coordinator.alerts import RESOLVED_AFTER_MS, Alerts, Recipient
+from coordinator.alerts import RESOLVED_AFTER_MS, Alerts, Recipient, Undelivered
 from coordinator.storage import encoding, keys
 from coordinator.transaction import CallKey, Result
+from tests.coordinator.api.guarded import Api
 from tests.coordinator.world import World, saga_at, virtually
 
 OPERATORS = Recipient(0, "https://chat.example/")
@@ -22,7 +26,7 @@ def alerts_of(world, sent, answers=(), engineers=ENGINEERS):
 
     async def notify(recipient, notice):
         sent.append((recipient, notice))
-        return answers.pop(0) if answers else True
+        return answers.pop(0) if answers else None
 
     return Alerts(node, node.coordinator, [OPERATORS, engineers], notify, node.tools.unix_ms)
 
@@ -61,7 +65,7 @@ async def test_a_notice_that_did_not_arrive_is_retried_with_its_id_also_by_anoth
         await world.client.submit(saga_at("pay", "pay.example"))
         await asyncio.sleep(1000)
         sent = []
-        await alerts_of(world, sent, [False]).scan()
+        await alerts_of(world, sent, [Undelivered()]).scan()
         await alerts_of(world, sent).scan()
         await alerts_of(world, sent).scan()
         [(_, first), (_, second)] = sent
@@ -164,3 +168,87 @@ async def test_a_cause_among_many_transactions_is_found_and_notified_once(monkey
         await asyncio.sleep(1000)
         await scan_for(alerts, 180)
         assert not encoding.decode((await world.nodes[0].get(keys.ALERTS)).value)
+
+
+async def fail_workflow(world, gid, service, trouble):
+    api, token = Api(world), "unbound operate"
+    begun = await api.work(token, "begin", service, gid=gid, function="order", arguments="[[], {}]")
+    claim = begun.json["claim"]
+    await api.work(token, "report", service, gid=gid, claim=claim, trouble=trouble, stop="here")
+
+
+def failing(step, error):
+    return f"{step}: 6 failures in a row, the last one: {error}"
+
+
+@virtually
+async def test_workflows_that_fail_differently_have_different_causes_and_no_values() -> None:
+    troubles = [
+        ("shop", "KeyError: 'hidden'"),
+        ("shop", "KeyError: 'hidden, too'"),
+        ("bank", "KeyError: 'hidden'"),
+        ("shop", failing("02/action, charge", "ValueError: the key hidden is wrong")),
+        ("shop", failing("07/action, charge", "ValueError: hidden")),
+        ("shop", failing("02/action, http://a:hidden@sms/to/1?key=hidden", "ConnectionError: hidden")),
+        ("shop", failing("02/action, http://sms/to/2", "ConnectionError: hidden")),
+        ("shop", "step 03 has raised OSError('hidden')"),
+    ]
+    async with World() as world:
+        for number, (service, trouble) in enumerate(troubles):
+            await fail_workflow(world, f"w{number}", service, trouble)
+        sent = []
+        await alerts_of(world, sent).scan()
+    assert {notice.cause: notice.count for _, notice in sent} == {
+        "workflow order of shop: KeyError": 2,
+        "workflow order of bank: KeyError": 1,
+        "workflow order of shop: ValueError in charge": 2,
+        "workflow order of shop: ConnectionError in http://sms:80/to/*": 2,
+        "workflow order of shop: step N has raised OSError": 1,
+    }
+    assert "hidden" not in repr(sent)
+
+
+@virtually
+async def test_causes_beyond_the_limit_are_notified_together(monkeypatch) -> None:
+    monkeypatch.setattr(module, "CAUSES_MAX", 1)
+    async with World() as world:
+        for service in "abc":
+            await fail_workflow(world, service, service, "KeyError")
+        sent = []
+        await alerts_of(world, sent).scan()
+    assert [(notice.cause == "other causes", notice.count) for _, notice in sent] == [(False, 1), (True, 2)]
+
+
+async def attempts(services, answers, seconds):
+    """Return when the operators were sent a notice, in seconds. Each service has a cause."""
+    async with World() as world:
+        for service in services:
+            await fail_workflow(world, service, service, "KeyError")
+        sent, times = [], []
+        alerts = alerts_of(world, sent, answers, engineers=Recipient(10**9, "/bin/page"))
+        for second in range(0, seconds, 15):
+            await alerts.scan()
+            times += [second] * (len(sent) - len(times))
+            await asyncio.sleep(15)
+        return times
+
+
+@virtually
+async def test_retries_back_off_up_to_a_limit_with_jitter(monkeypatch) -> None:
+    monkeypatch.setattr(random, "uniform", lambda least, most: least)
+    times = await attempts("a", [Undelivered()] * 8, 1500)
+    assert [later - earlier for earlier, later in pairwise(times)] == [15, 15, 30, 60, 120, 240, 450, 450]
+
+
+@pytest.mark.parametrize(
+    ("answer", "times"),
+    [
+        (Undelivered(), [0, 0, 15]),
+        (Undelivered(is_overloaded=True), [0, 15, 15]),
+        (Undelivered(retry_after_s=40), [0, 45, 45]),
+        (Undelivered(retry_after_s=inf), [0]),
+    ],
+)
+@virtually
+async def test_a_recipient_can_hold_back_its_other_notices(answer, times) -> None:
+    assert await attempts("ab", [answer], 90) == times

@@ -52,8 +52,8 @@ STRAY_KEYS = [
 
 
 async def scan_for_alerts(world: World) -> None:
-    async def notify(*_) -> bool:
-        return True
+    async def notify(*_) -> None:
+        return None
 
     node = world.living
     await Alerts(

@@ -6,12 +6,13 @@ import asyncio
 import hmac
 import json
 from base64 import b64decode, b64encode
+from math import inf
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from coordinator.alerts import Notice, Recipient
+from coordinator.alerts import Notice, Recipient, Undelivered
 from quorumlog_cli.server import notices
 
 SECRET = "whsec_" + b64encode(b"a secret of 24 characters").decode()
@@ -48,7 +49,7 @@ def test_a_wrong_file(line, said) -> None:
 
 async def test_a_webhook_is_signed_and_retried_until_it_answers() -> None:
     received = []
-    answers = [500, 302, 204, 410]
+    answers = [500, 302, 204]
 
     async def receive(request: web.Request) -> web.Response:
         received.append((request.headers, await request.text()))
@@ -58,8 +59,12 @@ async def test_a_webhook_is_signed_and_retried_until_it_answers() -> None:
     app.router.add_post("/hook", receive)
     async with TestServer(app) as server:
         recipient = Recipient(0, str(server.make_url("/hook")), SECRET)
-        assert [await notices.deliver(recipient, NOTICE) for _ in range(4)] == [False, False, True, True]
-    assert not await notices.deliver(recipient, NOTICE), "nobody listens"
+        assert [await notices.deliver(recipient, NOTICE) for _ in range(3)] == [
+            Undelivered(),
+            Undelivered(),
+            None,
+        ]
+    assert await notices.deliver(recipient, NOTICE) == Undelivered(), "nobody listens"
     for headers, body in received:
         signed = f"n1.{headers['webhook-timestamp']}.{body}".encode()
         expected = b64encode(hmac.digest(b64decode(SECRET.removeprefix("whsec_")), signed, "sha256"))
@@ -71,15 +76,15 @@ async def test_a_command_gets_the_notice_and_a_mail_names_the_transactions(tmp_p
     command = tmp_path / "page"
     command.write_text(f"#!/bin/sh\ncat > {tmp_path}/got\n")
     command.chmod(0o700)
-    assert await notices.deliver(Recipient(0, str(command)), NOTICE)
+    assert await notices.deliver(Recipient(0, str(command)), NOTICE) is None
     assert json.loads((tmp_path / "got").read_text())["data"]["cause"] == "http://pay:80"
     monkeypatch.setattr(notices, "SENDMAIL", str(command))
-    assert await notices.deliver(Recipient(0, "mailto:ops@example.com"), NOTICE)
+    assert await notices.deliver(Recipient(0, "mailto:ops@example.com"), NOTICE) is None
     mail = (tmp_path / "got").read_text()
     assert "To: ops@example.com" in mail and "quorumlog tx show a\n" in mail
     assert "quorumlog tx show 'b;ls'" in mail, "people copy it into a shell"
     command.write_text("#!/bin/sh\nexit 3\n")
-    assert not await notices.deliver(Recipient(0, str(command)), NOTICE)
+    assert await notices.deliver(Recipient(0, str(command)), NOTICE) == Undelivered()
 
 
 async def test_a_webhook_that_breaks_leaves_no_secret_in_the_log(caplog) -> None:
@@ -91,6 +96,28 @@ async def test_a_webhook_that_breaks_leaves_no_secret_in_the_log(caplog) -> None
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         for url in (f"http://127.0.0.1:{port}/hidden", "http://127.0.0.1:99999/hidden"):
-            assert not await notices.deliver(Recipient(0, url), NOTICE)
+            assert await notices.deliver(Recipient(0, url), NOTICE) == Undelivered()
     assert len(caplog.records) == 2
     assert "hidden" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("status", "retry_after", "asked"),
+    [
+        (503, "120", Undelivered(retry_after_s=120)),
+        (503, "Sat, 26 Dec 2026 12:05:00 GMT", Undelivered(retry_after_s=300)),
+        (500, "9" * 400, Undelivered(retry_after_s=3600)),
+        (429, "soon", Undelivered(is_overloaded=True)),
+        (502, "", Undelivered(is_overloaded=True)),
+        (410, "", Undelivered(retry_after_s=inf)),
+    ],
+)
+async def test_what_a_webhook_asks_of_its_sender(status, retry_after, asked) -> None:
+    async def receive(request: web.Request) -> web.Response:
+        headers = {"Retry-After": retry_after, "Date": "Sat, 26 Dec 2026 12:00:00 GMT"}
+        return web.Response(status=status, headers=headers)
+
+    app = web.Application()
+    app.router.add_post("/hook", receive)
+    async with TestServer(app) as server:
+        assert await notices.deliver(Recipient(0, str(server.make_url("/hook"))), NOTICE) == asked
