@@ -1,8 +1,9 @@
 """Parses the requests of DTM's clients into transactions and branches, or says what is wrong with them.
 
 Clients in six languages fill in the same fields, each in its own way. Some send null for unused fields, or
-add fields of their own; these are ignored. Anything that would change the outcome of a transaction is
-refused before anything is stored, with a message that names the field.
+add fields of their own; these are ignored, with a warning if they look misspelt (`spelling`). Anything that
+would change the outcome of a transaction is refused before anything is stored, with a message that names the
+field.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ CACHED_STEPS_MAX: Final = 16
 CACHED_BYTES_MAX: Final = 4_096
 """Longer or larger lists of steps are parsed every time, which keeps the cache within a few megabytes."""
 
-CheckUrl: TypeAlias = Callable[[str], None]
+CheckUrl: TypeAlias = Callable[[str], object]
 """Raises ValueError if the coordinator may not call a URL."""
 
 _PROTOCOLS: Final = frozenset({"", "http", "grpc", "json-rpc"})
@@ -303,6 +304,12 @@ def _tags(body: Fields) -> tuple[str, ...]:
         if not 0 < len(tag) <= TAG_CHARACTERS_MAX or not tag.isprintable():
             raise BadRequest(f"tags must have 1 to {TAG_CHARACTERS_MAX} printable characters")
     return tags
+
+
+def check_new_message(message: Transaction) -> None:
+    """Raise BadRequest if a message has no steps. Only the submit of a prepared one may omit them."""
+    if not message.branches:
+        raise BadRequest("steps is missing: a message needs at least one")
 
 
 def check_limits(branches: Sequence[Branch]) -> None:

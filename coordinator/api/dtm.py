@@ -123,8 +123,7 @@ class Transactions:
         if await self._coordinator.get(transaction.gid) is not None:
             transaction.branches = []
             return
-        if not branches:
-            raise BadRequest("steps is missing: a message needs at least one")
+        bodies.check_new_message(transaction)
         known = {topic.name: topic.urls for topic in await self._coordinator.topics()}
         transaction.branches = topics.resolve(branches, known)
         bodies.check_limits(transaction.branches)

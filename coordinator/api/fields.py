@@ -57,6 +57,10 @@ class Fields:
         """Return the full name of a field, for error messages."""
         return self._where + name
 
+    def get(self, name: str) -> object:
+        """Return a value of any type; None if it is missing."""
+        return self._values.get(name)
+
     def text(self, name: str) -> str:
         value = self._values.get(name)
         if value is None:

@@ -15,6 +15,7 @@ from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
+from coordinator.api.spelling import misspelt_fields
 from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, Denied
 
 _NO_JSON: Final = -32700
@@ -62,7 +63,7 @@ class JsonRpc:
         result: dict[str, object] = {}
         failure: CoordinatorError | None = None
         try:
-            if warnings := await operation(params, request):
+            if warnings := [*misspelt_fields(params), *await operation(params, request)]:
                 result["warnings"] = warnings
         except (Ongoing, AlreadyDecided) as error:
             failure = error

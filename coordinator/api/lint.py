@@ -1,11 +1,33 @@
-"""Finds probable mistakes in valid requests."""
+"""Finds probable mistakes in valid requests, and checks a request without a coordinator."""
 
 from __future__ import annotations
 
 from coordinator import payloads
-from coordinator.api.fields import Fields
+from coordinator.api import bodies
+from coordinator.api.fields import Fields, parse_object
+from coordinator.api.spelling import misspelt_fields
+from coordinator.errors import BadRequest
 from coordinator.models.orders import sequential, steps_before
+from coordinator.participants.allowed import parse_participant_url
 from coordinator.transaction import Options, Transaction
+
+
+def lint(request: bytes) -> list[str]:
+    """Return the error and the warnings that the submit of a new transaction would get, by the same checks.
+    What depends on a cluster is left out: its allow list, its topics, and the ids that are taken."""
+    if len(request) > bodies.REQUEST_BYTES_MAX:
+        return [f"a request may have {bodies.REQUEST_BYTES_MAX} bytes, and this one has more"]
+    misspelt = []
+    try:
+        body = Fields({"gid": "any", **parse_object(request, "the file")}, "")  # templates have no id
+        misspelt = misspelt_fields(body)
+        transaction = bodies.read_transaction(body, parse_participant_url)
+        if transaction.model == "msg":
+            bodies.check_new_message(transaction)
+        payloads.check(transaction)
+    except (BadRequest, ValueError) as error:
+        return [str(error), *misspelt]
+    return misspelt + probable_mistakes(body, transaction)
 
 
 def probable_mistakes(body: Fields, transaction: Transaction) -> list[str]:

@@ -53,6 +53,14 @@ def is_local(address: Address) -> bool:
     return True
 
 
+def parse_participant_url(url: str) -> Target:
+    """Parse a URL. Raises ValueError if no coordinator can call it, whatever its rules."""
+    target = parse_url(url)
+    if target.service is not None and target.port != DEFAULT_PORTS[target.scheme]:
+        raise ValueError(f"{target.host} takes no port: each instance of the service has its own")
+    return target
+
+
 class AllowList:
     """The rules of one coordinator. Without rules it calls nobody."""
 
@@ -97,7 +105,7 @@ class AllowList:
         name."""
         if url in self._passed:
             return
-        target = parse_url(url)
+        target = parse_participant_url(url)
         if target.service is not None:
             self._check_service(target)
             return
@@ -117,8 +125,6 @@ class AllowList:
     def _check_service(self, target: Target) -> None:
         """Raise ValueError if a registered service can never be called. The rules apply to the address of an
         instance, which is looked up for each call."""
-        if target.port != DEFAULT_PORTS[target.scheme]:
-            raise ValueError(f"{target.host} takes no port: each instance of the service has its own")
         if not self._allows_any:
             raise Forbidden(
                 f"{target.host} is not allowed. To allow it, list the addresses of its instances in {FLAG}"

@@ -219,11 +219,13 @@ async def test_causes_beyond_the_limit_are_notified_together(monkeypatch) -> Non
     assert [(notice.cause == "other causes", notice.count) for _, notice in sent] == [(False, 1), (True, 2)]
 
 
-async def attempts(services, answers, seconds):
-    """Return when the operators were sent a notice, in seconds. Each service has a cause."""
+async def attempts(hosts, answers, seconds):
+    """Return when the operators were sent a notice, in seconds. Each host is a cause."""
     async with World() as world:
-        for service in services:
-            await fail_workflow(world, service, service, "KeyError")
+        world.participants.answers["action"] = [Result.BAD_ANSWER]
+        for host in hosts:
+            await world.client.submit(saga_at(host, f"{host}.example"))
+        await asyncio.sleep(1000)
         sent, times = [], []
         alerts = alerts_of(world, sent, answers, engineers=Recipient(10**9, "/bin/page"))
         for second in range(0, seconds, 15):

@@ -5,10 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from coordinator.api import bodies
-from coordinator.api.fields import Fields, parse_object
-from coordinator.api.lint import probable_mistakes
-from coordinator.errors import BadRequest
+from coordinator.api.lint import lint
 from quorumlog_cli.commands.exits import Exit
 from quorumlog_cli.commands.output import Output
 
@@ -27,10 +24,8 @@ def run(args: argparse.Namespace, output: Output) -> Exit:
 
 def _problems(path: str) -> list[str]:
     try:
-        body = Fields({"gid": "any", **parse_object(_read(path), "the file")}, "")  # templates have no id
-        transaction = bodies.read_transaction(body, lambda url: None)
-        return probable_mistakes(body, transaction)
-    except (BadRequest, OSError) as error:
+        return lint(_read(path))
+    except OSError as error:
         return [str(error)]
 
 
