@@ -205,7 +205,17 @@ def details(
         "calls": calls,
         "timeline": [_attempt(attempt, secrets) for attempt in timeline],
     }
-    return found | ({"custom_data": transaction.custom_data} if with_payloads else {})
+    return found | (_request(transaction) if with_payloads else {})
+
+
+def _request(transaction: Transaction) -> Json:
+    """Return how the initiator has asked for a transaction, beyond its calls."""
+    return {
+        "custom_data": transaction.custom_data,
+        "concurrent": transaction.options.concurrent,
+        "protocol": transaction.protocol or "http",
+        "check_backs": [branch.branch_id for branch in transaction.branches if branch.check_back],
+    }
 
 
 def _attempt(attempt: Attempt, secrets: list[str]) -> Json:

@@ -78,3 +78,51 @@ def test_a_workflow_of_another_client_cannot_be_tested(custom: str) -> None:
 def test_others_cannot_be_tested() -> None:
     with pytest.raises(NotTestable, match="Only sagas and workflows"):
         list(as_test({**SAGA, "type": "tcc"}))
+
+
+def step(**fields):
+    return {"calls": [CALLS[1] | fields]}
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({"custom_data": '{"results": true}'}, "passes results"),
+        ({"custom_data": '{"concurrent": true}'}, "concurrently"),
+        ({"concurrent": True}, "concurrently"),
+        ({"check_backs": ["01"]}, "check-back"),
+        ({"protocol": "json-rpc"}, "JSON-RPC"),
+        ({"calls": []}, "no longer kept"),
+        (step(op="then"), "follow-up calls"),
+        (step(url=""), "without an action"),
+        (step(payload="amount=3"), "is not JSON"),
+        (step(payload=""), "empty or null"),
+        (step(payload="[NaN]"), "does not fit into a float"),
+        (step(payload="[1e999]"), "does not fit into a float"),
+        (step(payload="[0.10000000000000000001]"), "does not fit into a float"),
+    ],
+)
+def test_a_saga_whose_test_would_make_other_calls(fields, why) -> None:
+    with pytest.raises(NotTestable, match=why):
+        list(as_test(SAGA | fields))
+
+
+def test_a_workflow_that_received_an_event_and_has_a_name_of_the_test(tmp_path, monkeypatch) -> None:
+    (tmp_path / "exported_shop.py").write_text(
+        "from quorumlog import Workflows\n"
+        "@Workflows('shop').workflow\n"
+        "async def check(run, price): assert (price, await run.event('paid')) == (1.5, 7)\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    workflow = {
+        "type": "workflow",
+        "custom_data": json.dumps({"name": "check", "service": "exported_shop", "arguments": "[[1.50], {}]"}),
+        "timeline": [ATTEMPT | {"result": "done", "detail": "event"}],
+    }
+    text = "\n".join(as_test(SAGA | workflow | step(url="paid")))
+    program = tmp_path / "test.py"
+    program.write_text(text)
+    with pytest.raises(ValueError, match="an event"):
+        run_path(str(program))["test_it"]()
+    program.write_text(text.replace("'paid': ...", "'paid': 7"))
+    run_path(str(program))["test_it"]()

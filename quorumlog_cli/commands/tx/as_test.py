@@ -1,13 +1,22 @@
-"""Exports a transaction as a Python test, which reruns it under injected faults (`quorumlog.testing`)."""
+"""Exports a transaction as a Python test, which reruns it under injected faults (`quorumlog.testing`).
+
+The test makes the same calls with the same values. A transaction for which it could not is refused.
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from decimal import Decimal
 from keyword import iskeyword
-from typing import Any
+from typing import Any, Final
+
+from quorumlog.redaction import MASK
 
 Json = Mapping[str, Any]
+
+_OWN_NAMES: Final = ("testing", "SERVICES", "fresh", "check", "test_it")
+"""The names that the test defines, which would hide a workflow of the same name."""
 
 
 class NotTestable(Exception):
@@ -17,26 +26,72 @@ class NotTestable(Exception):
 def as_test(transaction: Json) -> Iterator[str]:
     """Yield the lines of the test. Raises NotTestable."""
     if transaction["type"] == "workflow":
-        service, function, positional = _call(transaction)
-        arguments = "".join(f", {argument!r}" for argument in positional)
-        yield from _head(transaction, "testing")
-        yield f"from {service if _is_name(service) else 'service'} import {function}  # or wherever it is"
-        yield from ("", *_parts())
-        yield f"    testing.everywhere({function}{arguments}, fresh=fresh, check=check, services=SERVICES)"
+        yield from _workflow_test(transaction)
     elif transaction["type"] == "saga":
-        yield from _head(transaction, "Saga, testing")
-        yield from (*_parts(), "    saga = Saga()")
-        for branch, calls in _branches(transaction).items():
-            if "action" not in calls:
-                raise NotTestable(f"{transaction['gid']} has follow-up calls (`then`), such as {branch}")
-            url = calls.get("compensate", {}).get("url", "")
-            payload = _payload(calls["action"]["payload"], branch)
-            compensate = f", compensate={url!r}" if url else ""
-            yield f"    saga.step({calls['action']['url']!r}{compensate}, payload={payload!r})"
-        yield "    testing.everywhere(saga, fresh=fresh, check=check, services=SERVICES)"
+        yield from _saga_test(transaction)
     else:
         kind = transaction["type"]
-        raise NotTestable(f"{transaction['gid']} is a {kind}. Only sagas and workflows can be tested")
+        raise NotTestable(f"{transaction['gid']} is of type {kind}. Only sagas and workflows can be tested")
+
+
+def _workflow_test(workflow: Json) -> Iterator[str]:
+    service, function, positional = _call(workflow)
+    name = "workflow" if function in _OWN_NAMES else function
+    imported = function if name == function else f"{function} as {name}"
+    yield from _head(workflow, "testing")
+    yield f"from {service if _is_name(service) else 'service'} import {imported}  # or wherever it is"
+    yield from ("", *_parts())
+    arguments = [name, *map(repr, positional), "fresh=fresh", "check=check", "services=SERVICES"]
+    for option, value in _received(workflow).items():
+        yield f"    {option} = {value}  # replace each ... with the value that it received"
+        arguments.append(f"{option}={option}")
+    yield f"    testing.everywhere({', '.join(arguments)})"
+
+
+def _received(workflow: Json) -> dict[str, str]:
+    """Return code for the `events` and `messages` that a workflow has received. Their values are not in the
+    export, so the test fails until they are filled in, instead of taking another path."""
+    names = {call["branch"]: call["url"] for call in workflow["calls"] if call["op"] == "action"}
+    waits = [(each["detail"], names.get(each["branch"])) for each in workflow["timeline"]]
+    events = {name: "..." for kind, name in waits if kind == "event"}
+    messages = {name: f"[...] * {waits.count((kind, name))}" for kind, name in {*waits} if kind == "message"}
+    return {
+        option: "{" + ", ".join(f"{name!r}: {code}" for name, code in sorted(values.items())) + "}"
+        for option, values in (("events", events), ("messages", messages))
+        if values
+    }
+
+
+def _saga_test(saga: Json) -> Iterator[str]:
+    if feature := _untestable_feature(saga):
+        raise NotTestable(f"{saga['gid']} {feature}, which `testing.everywhere` does not simulate")
+    yield from _head(saga, "Saga, testing")
+    yield from (*_parts(), "    saga = Saga()")
+    for branch, calls in _branches(saga).items():
+        action, undo = calls["action"]["url"], calls.get("compensate", {}).get("url", "")
+        compensate = f", compensate={undo!r}" if undo else ""
+        note = f"  # {MASK} stands for a masked value" * (MASK in action + undo)
+        yield f"    saga.step({action!r}{compensate}, payload={_payload(calls['action'], branch)!r}){note}"
+    yield "    testing.everywhere(saga, fresh=fresh, check=check, services=SERVICES)"
+
+
+def _untestable_feature(saga: Json) -> str:
+    """Return what a saga does that its test would not; "" if nothing."""
+    if not saga["calls"]:
+        raise NotTestable(f"the steps of {saga['gid']} are no longer kept")
+    try:
+        options = json.loads(saga.get("custom_data") or "{}")
+    except ValueError:  # the coordinator also takes a byte order mark
+        raise NotTestable(f"the custom_data of {saga['gid']} is not JSON") from None
+    features = {
+        "has follow-up calls (`then`)": any(call["op"] == "then" for call in saga["calls"]),
+        "passes results between its steps": options.get("results"),
+        "runs its steps concurrently": saga.get("concurrent") or options.get("concurrent"),
+        "has a step with a check-back": saga.get("check_backs"),
+        "has a step without an action": any(c["op"] == "action" and not c["url"] for c in saga["calls"]),
+        "makes its calls by JSON-RPC": saga.get("protocol") == "json-rpc",
+    }
+    return next((feature for feature, is_used in features.items() if is_used), "")
 
 
 def _head(transaction: Json, names: str) -> Iterator[str]:
@@ -76,9 +131,10 @@ def _call(workflow: Json) -> tuple[str, str, list[Any]]:
     try:
         known = json.loads(workflow["custom_data"])
         service, function = known["service"], known["name"]
-        [*positional], named = json.loads(known["arguments"])
-    except (ValueError, TypeError, KeyError, RecursionError):
-        raise NotTestable(f"{workflow['gid']} was not started by the Python library") from None
+        [*positional], named = _exact(known["arguments"], f"the arguments of {workflow['gid']}")
+    except (ValueError, TypeError, KeyError, ArithmeticError, RecursionError):
+        why = "was not started by the Python library, or its arguments are hidden or no longer kept"
+        raise NotTestable(f"{workflow['gid']} {why}") from None
     if named:
         raise NotTestable(f"{workflow['gid']} was started with keyword arguments")
     if not _is_name(function):
@@ -86,11 +142,26 @@ def _call(workflow: Json) -> tuple[str, str, list[Any]]:
     return service, function, positional
 
 
-def _payload(text: str, branch: str) -> Any:
+def _payload(call: Json, branch: str) -> Any:
     try:
-        return json.loads(text or "null")
-    except (ValueError, RecursionError):
+        payload = _exact(call["payload"] or "null", f"the payload of step {branch}")
+    except (ValueError, ArithmeticError, RecursionError):
         raise NotTestable(f"the payload of step {branch} is not JSON") from None
+    if payload is None:
+        raise NotTestable(f"the payload of step {branch} is empty or null, and the test would send {{}}")
+    return payload
+
+
+def _exact(text: str, what: str) -> Any:
+    """Parse JSON. Raises NotTestable if a Python literal would round one of its numbers, and ValueError."""
+
+    def number(digits: str) -> float:
+        value = float(digits)
+        if not Decimal(digits).is_finite() or Decimal(repr(value)) != Decimal(digits):
+            raise NotTestable(f"a number in {what} does not fit into a float")
+        return value
+
+    return json.loads(text, parse_float=number, parse_constant=number)
 
 
 def _is_name(text: object) -> bool:
