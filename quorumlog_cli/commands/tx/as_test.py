@@ -6,6 +6,7 @@ The test makes the same calls with the same values. A transaction for which it c
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from keyword import iskeyword
@@ -54,7 +55,8 @@ def _received(workflow: Json) -> dict[str, str]:
     names = {call["branch"]: call["url"] for call in workflow["calls"] if call["op"] == "action"}
     waits = [(each["detail"], names.get(each["branch"])) for each in workflow["timeline"]]
     events = {name: "..." for kind, name in waits if kind == "event"}
-    messages = {name: f"[...] * {waits.count((kind, name))}" for kind, name in {*waits} if kind == "message"}
+    counts = Counter(name for kind, name in waits if kind == "message")
+    messages = {name: f"[{', '.join(['...'] * count)}]" for name, count in counts.items()}
     return {
         option: "{" + ", ".join(f"{name!r}: {code}" for name, code in sorted(values.items())) + "}"
         for option, values in (("events", events), ("messages", messages))
