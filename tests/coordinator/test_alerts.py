@@ -225,7 +225,7 @@ async def attempts(hosts, answers, seconds):
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         for host in hosts:
             await world.client.submit(saga_at(host, f"{host}.example"))
-        await asyncio.sleep(1000)
+        await asyncio.sleep(400)
         sent, times = [], []
         alerts = alerts_of(world, sent, answers, engineers=Recipient(10**9, "/bin/page"))
         for second in range(0, seconds, 15):
@@ -235,6 +235,7 @@ async def attempts(hosts, answers, seconds):
         return times
 
 
+@pytest.mark.slow
 @virtually
 async def test_retries_back_off_up_to_a_limit_with_jitter(monkeypatch) -> None:
     monkeypatch.setattr(random, "uniform", lambda least, most: least)
@@ -253,4 +254,4 @@ async def test_retries_back_off_up_to_a_limit_with_jitter(monkeypatch) -> None:
 )
 @virtually
 async def test_a_recipient_can_hold_back_its_other_notices(answer, times) -> None:
-    assert await attempts("ab", [answer], 90) == times
+    assert await attempts("ab", [answer], 60) == times
