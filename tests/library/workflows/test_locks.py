@@ -77,7 +77,7 @@ async def test_operators_see_who_waits_for_whom(world, diary) -> None:
     async with running(world, holder_with(diary)) as flow:
         await line_up(flow, a="x", b="xy", c="y")
         found = [world.coordinator.workflows.whereabouts(gid) for gid in "abc"]
-    assert [each[2:] for each in found] == [
+    assert [(each.waits_for, each.locks, each.blocked_by, each.blocks) for each in found] == [
         ("", ("x",), (), ("b",)),
         ("lock", ("x", "y"), ("a",), ("c",)),
         ("lock", ("y",), ("b",), ()),
