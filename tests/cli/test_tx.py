@@ -18,8 +18,9 @@ from coordinator.repairs import REPAIRS
 from coordinator.scope import UNBOUND
 from coordinator.transaction import Branch, Status, Transaction
 from quorumlog_cli import main as cli
+from quorumlog_cli.commands.exits import Exit
 from quorumlog_cli.commands.tx import top
-from quorumlog_cli.commands.tx.client import CoordinatorClient
+from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient
 from quorumlog_cli.commands.tx.options import (
     COORDINATOR_VARIABLE,
     DEFAULT_URLS,
@@ -437,6 +438,67 @@ def test_repairs_of_a_step(run: Run, fake: FakeCoordinator) -> None:
     assert done == ("/v1/transactions/a/done", "?", "step=02%2Faction&reason=has+moved")
     assert redirect[2] == "step=02%2Faction&reason=has+moved&url=http%3A%2F%2Fb%2Fdo"
     assert run("skip", "a", "02/action", at=fake).status == 2, "without a reason"
+
+
+@pytest.fixture
+def acted(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> list[tuple]:
+    """The actions on three workflows that were no dry runs. The workflow c refuses."""
+    actions = []
+
+    def act(_: object, gid: str, how: str, parameters: dict, value: str | None) -> dict:
+        if gid == "c":
+            raise AskError("refused: workflow c has no such step", Exit.REFUSED)
+        if "dry_run" not in parameters:
+            actions.append((gid, how, parameters, value))
+        return transaction(gid) | {"effects": ["It goes on."]}
+
+    for gid in "abc":
+        fake.add(transaction(gid) | {"type": "workflow"})
+    monkeypatch.setattr(CoordinatorClient, "act", act)
+    return actions
+
+
+@pytest.mark.parametrize(
+    ("words", "parameters", "value"),
+    [
+        ("send --event ok --data [1.10]", {"event": "ok"}, "[1.10]"),
+        ("done 02/action --result 7", {"step": "02/action"}, "7"),
+        ("rerun --from 02", {"step": "02"}, None),
+    ],
+)
+def test_an_action_by_filter_is_announced_and_leaves_out_those_that_would_refuse(
+    run: Run, fake: FakeCoordinator, acted: list, words: str, parameters: dict, value: str | None
+) -> None:
+    command = (*words.split(), "--status", "submitted", "--reason", "why")
+    announced = ok(run(*command, "--dry-run", at=fake))
+    assert re.search(r"2 +[ab], [ab] +workflow: It goes on", announced)
+    assert re.search(r"1 +c +nothing: it has no such step", announced)
+    assert (run(*command, at=fake).status, acted) == (2, [])
+    assert run(*command, "--yes", at=fake).status == 0
+    assert sorted(acted) == [(gid, command[0], parameters | {"reason": "why"}, value) for gid in "ab"]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "rerun a --from 02",
+        "done 02/action",
+        "done a 02/action --attention",
+        "send a --event ok --data yes",
+        "send --event ok",
+    ],
+)
+def test_an_action_that_is_unconfirmed_or_unclear_changes_nothing(
+    run: Run, fake: FakeCoordinator, acted: list, words: str
+) -> None:
+    assert (run(*words.split(), "--reason", "why", at=fake).status, acted) == (2, [])
+
+
+def test_an_option_may_stand_between_the_id_and_the_step(
+    run: Run, fake: FakeCoordinator, acted: list
+) -> None:
+    ok(run("done", "a", "--reason", "why", "02/action", at=fake))
+    assert acted == [("a", "done", {"step": "02/action", "reason": "why"}, None)]
 
 
 class Terminal:

@@ -114,9 +114,10 @@ class CoordinatorClient:
         query = f"?{urlencode({'reason': reason})}" if reason else ""
         return self._ask("POST", f"{_path(gid)}/{name}{query}", wants="gid")
 
-    def repair(self, gid: str, how: str, **parameters: str) -> Json:
-        """Skip a call of a transaction, mark it as done, or redirect it. Raises AskError."""
-        return self._ask("POST", f"{_path(gid)}/{how}?{urlencode(parameters)}", wants="gid")
+    def act(self, gid: str, how: str, parameters: Mapping[str, str], value: str | None = None) -> Json:
+        """Repair a call of a transaction, or act on a workflow. `value` is JSON. Raises AskError."""
+        body = None if value is None else value.encode()
+        return self._ask("POST", f"{_path(gid)}/{how}?{urlencode(parameters)}", wants="gid", body=body)
 
     def resume(self) -> Json:
         """Raises AskError."""
@@ -146,11 +147,11 @@ class CoordinatorClient:
             except (OSError, HTTPException) as error:
                 raise AskError(f"the export broke off: {_reason(error)}", Exit.UNAVAILABLE) from None
 
-    def _ask(self, method: str, path: str, *, wants: str) -> Json:
-        with closing(self._open(method, path)) as response:
+    def _ask(self, method: str, path: str, *, wants: str, body: bytes | None = None) -> Json:
+        with closing(self._open(method, path, body)) as response:
             return self._read(response, method, wants=wants)
 
-    def _open(self, method: str, path: str) -> HTTPResponse:
+    def _open(self, method: str, path: str, body: bytes | None = None) -> HTTPResponse:
         """Return the first 200 response, with its body unread. Each address gets a share of the timeout."""
         deadline = time.monotonic() + self._timeout_s
         failures = []
@@ -159,7 +160,8 @@ class CoordinatorClient:
         for tried, address in enumerate(self._addresses):
             left_s = max(deadline - time.monotonic(), 0.001)
             try:
-                response = self._send(address, method, path, left_s / (len(self._addresses) - tried), left_s)
+                share_s = left_s / (len(self._addresses) - tried)
+                response = self._send(address, method, path, body, share_s, left_s)
             except _NoAnswer as error:
                 if error.was_sent and method != "GET":
                     raise _outcome_unknown(f"{address}: {error}") from None
@@ -179,7 +181,9 @@ class CoordinatorClient:
             raise refusal
         raise AskError(f"no answer from {'; '.join(failures)}; {hint}", Exit.UNAVAILABLE)
 
-    def _send(self, address: _Address, method: str, path: str, share_s: float, left_s: float) -> HTTPResponse:
+    def _send(
+        self, address: _Address, method: str, path: str, body: bytes | None, share_s: float, left_s: float
+    ) -> HTTPResponse:
         connection = HTTPConnection(address.host, address.port, timeout=share_s)
         if self._tls and address.is_tls:
             connection = HTTPSConnection(
@@ -196,7 +200,7 @@ class CoordinatorClient:
         with closing(connection.sock) as sock:  # the response keeps the socket open until it is closed
             sock.settimeout(answer_s)
             try:
-                connection.request(method, path, headers=headers)
+                connection.request(method, path, body, headers)
                 response = connection.getresponse()
             except (OSError, HTTPException) as error:
                 if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):

@@ -11,6 +11,7 @@ from quorumlog_cli.commands.confirmation import check_confirmation, confirms, no
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output, OutputError
 from quorumlog_cli.commands.runner import report_output_failure
+from quorumlog_cli.commands.tx import action_options
 from quorumlog_cli.commands.tx.format import columns
 from quorumlog_cli.commands.tx.options import (
     add_coordinator_options,
@@ -137,9 +138,8 @@ examples:
 
 _REPAIR_HELP = """\
 STEP names a call as `tx show` lists it: the number of the step and its operation, such as 02/action or
-01/compensate. The transaction must be waiting for that call, and no attempt may be in flight. The steps of
-workflows cannot be repaired this way. The command does not ask for confirmation. It is idempotent, and the
-timeline records who ran it, with the reason."""
+01/compensate. The transaction must be waiting for that call, and no attempt may be in flight. The command
+does not ask for confirmation. It is idempotent, and the timeline records who ran it, with the reason."""
 
 _SKIP_HELP = f"""\
 Let a transaction continue without a call that keeps failing, because the call is not needed. The coordinator
@@ -161,6 +161,11 @@ coordinator stops retrying the call, and the transaction continues as if it had 
 The call has no response, so a later step whose payload needs its result ($result) counts as refused.
 
 {_REPAIR_HELP}
+
+In a workflow, STEP is a step or a compensation that has failed, and its name may stand for its number. The
+function gets --result as the step's result. An attempt may be in flight: if it succeeds or refuses, that is
+the outcome instead. Without ID, the filters of `tx list` select workflows, and the command asks for
+confirmation.
 """
 
 _REDIRECT_HELP = f"""\
@@ -295,11 +300,11 @@ def add_arguments(subparsers: Any) -> None:
     ):
         parser = _command(commands, name, run_intervention, summary, description, examples)
         add_filters(parser)
-        parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
-        parser.add_argument("--dry-run", action="store_true", help="only say what would happen")
+        action_options.add_confirmation(parser)
         parser.add_argument("--reason", metavar="TEXT", default="", help="why; recorded in the timeline")
 
     _add_repairs(commands)
+    _add_actions(commands)
 
     resume = _command(
         commands, "resume", run_resume, "resume after a restore", _RESUME_HELP, _RESUME_EXAMPLES
@@ -338,12 +343,36 @@ def _add_repairs(commands: Any) -> None:
     ):
         example = f"example:\n  quorumlog tx {name} order-4711 02/action"
         example += " http://pay2/take" * (name == "redirect") + " --reason 'as agreed with the bank'\n"
-        parser = _command(commands, name, run_repair, summary, description, example)
-        parser.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
-        parser.add_argument("step", metavar="STEP", help="the call, as `tx show` names it: e.g. 02/action")
+        parser = _command(
+            commands, name, run_done if name == "done" else run_repair, summary, description, example
+        )
+        gid = parser.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
+        step = parser.add_argument(
+            "step", metavar="STEP", help="the call, as `tx show` names it: e.g. 02/action"
+        )
+        if name == "done":
+            gid.required = step.required = False  # with nargs="?", no option could stand between the two
+            action_options.add_value(parser, "--result", "for a workflow: the result of the step")
+            action_options.add_confirmation(parser)
+            add_filters(parser, with_ids=False)
         if name == "redirect":
             parser.add_argument("url", metavar="URL", help="the new URL of the call")
         parser.add_argument("--reason", metavar="TEXT", required=True, help="why; recorded in the timeline")
+
+
+def _add_actions(commands: Any) -> None:
+    summary = "send workflows an event or a message"
+    action_options.add_send_options(
+        _command(
+            commands, "send", run_action, summary, action_options.SEND_HELP, action_options.SEND_EXAMPLES
+        )
+    )
+    summary = "undo steps of workflows, and run them again"
+    action_options.add_rerun_options(
+        _command(
+            commands, "rerun", run_action, summary, action_options.RERUN_HELP, action_options.RERUN_EXAMPLES
+        )
+    )
 
 
 def _add_schedules(commands: Any) -> None:
@@ -470,6 +499,28 @@ def run_intervention(args: argparse.Namespace) -> Exit:
     return _run(args, action)
 
 
+def run_action(args: argparse.Namespace) -> Exit:
+    """Run send or rerun, or done for workflows."""
+
+    def action(client: CoordinatorClient, output: Output) -> Exit:
+        from quorumlog_cli.commands.tx.actions import Acting
+
+        return Acting(args, client, output).run()
+
+    return _run(args, action)
+
+
+def run_done(args: argparse.Namespace) -> Exit:
+    """With filters, the only positional argument is the step."""
+    words = [word for word in (args.gid, args.step) if word is not None]
+    args.gids = []
+    has_filters = bool(filters(args))
+    if len(words) + has_filters != 2 or not words:
+        raise UsageError("give ID and STEP, or for workflows filters and STEP, such as --attention 02/action")
+    *args.gids, args.step = words
+    return run_action(args) if has_filters or args.dry_run else run_repair(args)
+
+
 def run_repair(args: argparse.Namespace) -> Exit:
     """Run skip, done or redirect."""
 
@@ -479,7 +530,7 @@ def run_repair(args: argparse.Namespace) -> Exit:
         parameters = {"step": args.step, "reason": args.reason}
         if "url" in args:
             parameters["url"] = args.url
-        now = client.repair(args.gid, args.command.removeprefix("tx "), **parameters)
+        now = client.act(args.gid, args.command.removeprefix("tx "), parameters, getattr(args, "value", None))
         if output.is_json:
             output.json(now)
         else:

@@ -158,7 +158,7 @@ class Intervening:
             tell(self._in_groups(found))
         for transaction in found if self._args.gids else ():
             complain(self._command, f"{short(transaction['gid'])}: {self._left_alone(transaction)}")
-        is_done = all(transaction["status"] == "aborting" for transaction in found)
+        is_done = self._what is ROLLBACK and all(each["status"] == "aborting" for each in found)
         return Exit.OK if is_done or not self._args.gids else Exit.REFUSED
 
     def _only_say(self, found: Sequence[Json], concerned: Sequence[Json]) -> Exit:
@@ -178,35 +178,29 @@ class Intervening:
 
     # --- doing it -------------------------------------------------------------------------------------------
 
-    def _act(self, gids: Sequence[str]) -> Generator[tuple[str, Json | AskError]]:
-        """Act on several transactions at a time. Yield each id, in this order, with the transaction as it now
-        is, or why nothing happened."""
+    def _request(self, gid: str) -> Json:
+        return self._client.intervene(gid, self._what.name, getattr(self._args, "reason", ""))
 
-        def attempt(gid: str) -> tuple[str, Json | AskError]:
-            try:
-                return gid, self._client.intervene(gid, self._what.name, getattr(self._args, "reason", ""))
-            except AskError as error:
-                return gid, error
+    def _describe(self, now: Json) -> str:
+        """Say what has become of a transaction."""
+        return story.next_event(now, self._client.now) if self._what is RETRY else story.describe_state(now)
 
-        pool = ThreadPoolExecutor(CONCURRENT_REQUESTS)
-        try:
-            yield from pool.map(attempt, gids)
-        finally:  # the caller may stop early
-            pool.shutdown(cancel_futures=True)
+    @staticmethod
+    def _without_id(error: AskError, gid: str) -> str:
+        """Return an error in a form that is the same for all transactions."""
+        return str(error).replace(f"transaction {short(gid)}", "it").replace(f"workflow {short(gid)} ", "it ")
 
     def _act_on_named(self, gids: Sequence[str]) -> Exit:
         """Print a line for each transaction."""
         status = Exit.OK
-        for gid, now in self._act(gids):
+        for gid, now in concurrently(self._request, gids):
             if isinstance(now, AskError):
                 complain(self._command, str(now))  # the others may succeed
                 status = max(status, now.exit_status)
             elif self._output.is_json:
                 self._output.json(now)
             else:
-                is_retry = self._what is RETRY
-                state = story.next_event(now, self._client.now) if is_retry else story.describe_state(now)
-                self._output.line(f"{printable(gid)}: {state}")
+                self._output.line(f"{printable(gid)}: {self._describe(now)}")
         return status
 
     def _act_on_all(self, gids: Sequence[str]) -> Exit:
@@ -214,14 +208,14 @@ class Intervening:
         groups = _Groups("RESULT")
         status, done, unavailable, why_early = Exit.OK, 0, 0, ""
         try:
-            with Progress() as progress, closing(self._act(gids)) as attempts:
+            with Progress() as progress, closing(concurrently(self._request, gids)) as attempts:
                 for gid, now in attempts:
                     done += 1
                     progress.tell(f"{done} of {len(gids)}")
                     if isinstance(now, AskError):
                         status = max(status, now.exit_status)
                         unavailable = unavailable + 1 if now.exit_status is Exit.UNAVAILABLE else 0
-                        groups.add(gid, str(now).replace(f"transaction {short(gid)}", "it"))
+                        groups.add(gid, self._without_id(now, gid))
                         now = {"gid": gid, "error": str(now)}
                     else:
                         unavailable = 0
@@ -241,6 +235,24 @@ class Intervening:
             rest = f"{len(gids) - done} more were left alone, except perhaps the next {CONCURRENT_REQUESTS}"
             complain(self._command, f"{why_early}: {rest}")
         return status
+
+
+def concurrently(
+    request: Callable[[str], Json], gids: Sequence[str]
+) -> Generator[tuple[str, Json | AskError]]:
+    """Make a request for several transactions at a time. Yield each id, in this order, with its answer."""
+
+    def attempt(gid: str) -> tuple[str, Json | AskError]:
+        try:
+            return gid, request(gid)
+        except AskError as error:
+            return gid, error
+
+    pool = ThreadPoolExecutor(CONCURRENT_REQUESTS)
+    try:
+        yield from pool.map(attempt, gids)
+    finally:  # the caller may stop early
+        pool.shutdown(cancel_futures=True)
 
 
 def _summary(transaction: Json) -> Json:

@@ -75,8 +75,9 @@ def token(args: argparse.Namespace) -> str:
     return text
 
 
-def add_filters(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("gids", metavar="ID", nargs="*", type=transaction_id, help="ids of transactions")
+def add_filters(parser: argparse.ArgumentParser, *, with_ids: bool = True) -> None:
+    if with_ids:
+        parser.add_argument("gids", metavar="ID", nargs="*", type=transaction_id, help="ids of transactions")
     parser.add_argument("--status", type=_status, choices=_STATUSES, help="only those with this status")
     parser.add_argument(
         "--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"), help="only those of this type"

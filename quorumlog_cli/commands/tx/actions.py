@@ -1,0 +1,83 @@
+"""tx send, done and rerun for workflows: interventions whose effect depends on each workflow's journal.
+
+So the coordinator is asked for a dry run of each, before the command lists them and asks for confirmation.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from typing import Final
+
+from quorumlog_cli.commands.exits import Exit, UsageError
+from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.progress import Progress
+from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.commands.tx.format import short
+from quorumlog_cli.commands.tx.interventions import Intervening, Intervention, concurrently
+
+_PARAMETERS: Final = ("event", "message", "message_id", "step", "reason")
+
+
+def _effect(workflow: Json) -> str:
+    return " ".join(workflow["effects"])
+
+
+def _warning(workflow: Json) -> Iterator[str]:
+    yield f"Workflow {short(workflow['gid'])}:"
+    yield from (f"  {sentence}" for sentence in workflow["effects"])
+
+
+_ACTIONS: Final = {
+    each.name: each
+    for each in (
+        Intervention("send", ("submitted",), _effect, _warning, "sent", asks=False),
+        Intervention("done", ("submitted", "aborting"), _effect, _warning, "being completed", asks=False),
+        Intervention("rerun", ("submitted",), _effect, _warning, "going back to the step"),
+    )
+}
+
+
+class Acting(Intervening):
+    """One run of one of these commands."""
+
+    def __init__(self, args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
+        super().__init__(args, client, output, _ACTIONS[args.command.removeprefix("tx ")])
+        self._parameters = {name: value for name in _PARAMETERS if (value := getattr(args, name, ""))}
+        self._value: str | None = getattr(args, "value", None)
+        if args.type not in (None, "workflow"):
+            raise UsageError("filters select only workflows here")
+
+    def _request(self, gid: str, **more: str) -> Json:
+        return self._client.act(gid, self._what.name, self._parameters | more, self._value)
+
+    def _search(self, query: dict[str, str]) -> list[Json]:
+        return self._with_effects(super()._search(query | {"type": "workflow"}))
+
+    def _named(self, gids: Sequence[str]) -> list[Json]:
+        return self._with_effects(super()._named(gids))
+
+    def _with_effects(self, found: list[Json]) -> list[Json]:
+        """Add what would happen to each workflow, or why the coordinator would refuse. Raises AskError."""
+        existing = {each["gid"]: each for each in found if each["status"]}
+        dry_runs = concurrently(lambda gid: self._request(gid, dry_run="true"), [*existing])
+        with Progress() as progress, closing(dry_runs):
+            for number, (gid, answer) in enumerate(dry_runs, 1):
+                progress.tell(f"{number} of {len(existing)} checked")
+                if not isinstance(answer, AskError):
+                    existing[gid]["effects"] = answer["effects"]
+                elif answer.exit_status is Exit.REFUSED:
+                    existing[gid]["refusal"] = self._without_id(answer, gid).removeprefix("refused: ")
+                else:
+                    raise AskError(f"a dry run has failed, so nothing was done: {answer}", Exit.UNAVAILABLE)
+        return found
+
+    def _left_alone(self, transaction: Json) -> str:
+        return transaction.get("refusal") or super()._left_alone(transaction)
+
+    def _announcement(self, found: Sequence[Json]) -> Iterator[str]:
+        return self._what.warning(found[0]) if len(found) == 1 else self._in_groups(found)
+
+    def _describe(self, now: Json) -> str:
+        return self._what.result
