@@ -1,26 +1,48 @@
 // What an operator can do to one transaction. Each action returns what `act` needs.
 
-import { pathOf, post } from "./api.js";
+import { submit } from "./api.js";
 import { input, labelled, question, select } from "./dialog.js";
 import { $, make } from "./dom.js";
 import { COMPENSATIONS, isOver, relevantCalls, stepName } from "./explain.js";
 import { act } from "./notice.js";
+import { completeForm, failingSteps, rerunForm, sendForm } from "./workflow-actions.js";
 
-export function showActions(transaction) {
+export function showActions(transaction, story) {
   $("actions").hidden = isOver(transaction);
   $("retry").onclick = () => act(() => retry(transaction));
-  $("repair").hidden = !waitingCalls(transaction).length;
+  const isInWorker = Boolean(story && transaction.runs_in); // the workflows of DTM's clients are not
+  const goesForward = isInWorker && transaction.status !== "aborting";
+  $("complete").hidden = !(isInWorker && failingSteps(story).length);
+  $("complete").onclick = () => act(() => actOnWorkflow(story, completeForm(story), "is completing the step"));
+  $("send").hidden = !goesForward;
+  $("send").onclick = () => act(() => actOnWorkflow(story, sendForm(story), "has got it"));
+  $("rerun").hidden = !(goesForward && story.steps.length);
+  $("rerun").onclick = () => act(() => actOnWorkflow(story, rerunForm(story), "is going back to the step"));
+  $("repair").hidden = Boolean(story) || !waitingCalls(transaction).length;
   $("repair").onclick = () => act(() => repair(transaction));
   $("rollback").hidden = transaction.status === "aborting";
-  $("rollback").onclick = () => act(() => rollBack(transaction));
-  $("stop").onclick = () => act(() => stop(transaction));
+  $("rollback").onclick = () => act(() => rollBack(transaction, story));
+  $("stop").onclick = () => act(() => stop(transaction, story));
 }
 
 /** Ask for a confirmation and a reason, and then change the transaction. Return the response. */
 async function intervene({ gid }, name, { title, text, yes }) {
   const reason = input("reason");
   await question({ title, text: [...text, labelled("Reason", reason)], yes });
-  return post(`${pathOf(gid)}/${name}?${new URLSearchParams({ reason: reason.value })}`);
+  return submit(gid, { name }, { reason: reason.value });
+}
+
+/** Ask for the fields of a form and a reason. Before a rerun, show what it undoes. */
+async function actOnWorkflow({ gid }, form, outcome) {
+  const reason = input("reason", { required: "" });
+  const text = [...form.text, labelled("Reason", reason)];
+  await question({ title: `${form.title}: ${gid}`, text, yes: form.yes, isDangerous: false });
+  const request = form.request();
+  if (request.name === "rerun") {
+    const { effects } = await submit(gid, request, { dry_run: true });
+    await question({ title: `Run ${gid} again?`, text: effects.map((each) => make("p", {}, each)), yes: "Undo and run again" });
+  }
+  return [`${gid} ${outcome}.`, await submit(gid, request, { reason: reason.value })];
 }
 
 async function retry(transaction) {
@@ -51,9 +73,8 @@ async function repair(transaction) {
   text[2].hidden = true;
   how.onchange = () => (text[2].hidden = how.value !== "redirect");
   await question({ title: `Repair a step of ${transaction.gid}`, text, yes: "Repair" });
-  const query = new URLSearchParams({ step: step.value, reason: reason.value });
-  if (how.value === "redirect") query.set("url", url.value);
-  const answer = await post(`${pathOf(transaction.gid)}/${how.value}?${query}`);
+  const query = { step: step.value, reason: reason.value, ...(how.value === "redirect" && { url: url.value }) };
+  const answer = await submit(transaction.gid, { name: how.value, query });
   return [`${step.value}: ${REPAIRS[how.value]}.`, answer];
 }
 
@@ -64,24 +85,31 @@ function compensations({ type, calls }) {
   return calls.filter((call) => COMPENSATIONS.includes(call.op) && (["tcc", "xa"].includes(type) || branches.has(call.branch)));
 }
 
-async function rollBack(transaction) {
+async function rollBack(transaction, story) {
   const { gid, irreversible } = transaction;
   if (irreversible) throw new Error(`${gid} cannot be rolled back: ${irreversible}`);
-  const calls = compensations(transaction);
-  const meaning = calls.length ? "It is rolled back now, and ends as failed. These compensations are called:" : "It ends as failed. There is nothing to compensate.";
-  const items = calls.map((call) => make("li", {}, `${stepName(call)}: ${call.url || "none, this step has no compensation"}`));
+  const none = "none, this step has no compensation";
+  const calls = story
+    ? story.steps.filter((step) => step.undo && !step.undone && step.state !== "refused").map((step) => `${step.id}: ${step.undo}`)
+    : compensations(transaction).map((call) => `${stepName(call)}: ${call.url || none}`);
+  let meaning = "It is rolled back now, and ends as failed. ";
+  if (story) meaning += "Its worker runs the compensations in reverse order, also that of a step that is under way.";
+  else meaning += calls.length ? "These compensations are called:" : "There is nothing to compensate.";
+  const items = calls.map((text) => make("li", {}, text));
   const text = [make("p", {}, meaning), make("ul", {}, ...items)];
   const answer = await intervene(transaction, "rollback", { title: `Roll back ${gid}?`, text, yes: "Roll back" });
   return [`${gid} is being rolled back.`, answer];
 }
 
-async function stop(transaction) {
+async function stop(transaction, story) {
   const { gid } = transaction;
   const meaning =
     "It ends as failed. Nothing more is called, and nothing is compensated: " +
     "what was done stays as it is, and somebody has to clean it up by hand.";
-  const done = relevantCalls(transaction).filter((call) => call.status === "succeed");
-  const items = done.map((call) => make("li", {}, `${stepName(call)} was done: ${call.url}`));
+  const done = story
+    ? story.steps.filter((step) => step.state === "done" && step.name).map((step) => `${step.id} was done: ${step.name}`)
+    : relevantCalls(transaction).filter((call) => call.status === "succeed").map((call) => `${stepName(call)} was done: ${call.url}`);
+  const items = done.map((text) => make("li", {}, text));
   const text = [make("p", {}, meaning), make("ul", {}, ...items)];
   const answer = await intervene(transaction, "stop", { title: `Stop ${gid} permanently?`, text, yes: "Force stop" });
   return [`${gid} was stopped.`, answer];

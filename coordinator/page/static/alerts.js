@@ -1,12 +1,11 @@
 // The banners above every view. Each says what is wrong, what that means for clients, and what to do.
 
 import { describeFaults, majority, pageLink, reachable, requirement, voters } from "./cluster.js";
-import { fill, joined, make } from "./dom.js";
+import { code, fill, joined, make } from "./dom.js";
 import { clock } from "./time.js";
 
 const LAG_ENTRIES_MAX = 5000; // a healthy member is a few batches behind at most
 
-const code = (text) => make("code", {}, text);
 const alert = (tone, headline, ...details) => make("p", { class: `alert ${tone}` }, make("strong", {}, headline), " ", ...details);
 
 /** Show the alerts, and return their number. `cluster` and `status` are the last responses, if there were any.

@@ -19,12 +19,18 @@ export function get(path, timeoutMs = ANSWER_MS_MAX) {
   return request(path, { headers: { "Quorumlog-Consistency": "serializable" } }, timeoutMs);
 }
 
+/** `body` is JSON text, which is sent as it is: parsing would round large numbers. */
 export function post(path, body) {
-  return request(path, { method: "POST", body: body && JSON.stringify(body) }, ANSWER_MS_MAX);
+  return request(path, { method: "POST", body }, ANSWER_MS_MAX);
 }
 
-/** Return the body of the response. Throws Declined, NoAnswer, or an Error with the message and the `applied`
- * of the API. */
+/** Send the action `name` for one transaction. `more` are further parameters. */
+export function submit(gid, { name, query, body }, more) {
+  return post(`${pathOf(gid)}/${name}?${new URLSearchParams({ ...query, ...more })}`, body);
+}
+
+/** Return the body of the response. Throws Declined, NoAnswer, or an Error with the message, the `applied`
+ * and the HTTP `status` of the API. */
 async function request(path, options, timeoutMs) {
   for (;;) {
     const sent = token;
@@ -39,7 +45,7 @@ async function request(path, options, timeoutMs) {
     }
     setNow(Date.parse(answer.headers.get("Date")) || Date.now());
     if (answer.ok) return body;
-    if (answer.status !== 401) throw Object.assign(new Error(body.error), { applied: body.applied });
+    if (answer.status !== 401) throw Object.assign(new Error(body.error), { applied: body.applied, status: answer.status });
     if (sent !== token) continue;
     // Several requests may want a token at once; one question is enough.
     tokenAsked ??= askToken(sent ? "This token is invalid." : "This node requires a token.").finally(() => {

@@ -1,6 +1,6 @@
 // The cluster as this node sees it: the members in the header, and the view with the details.
 
-import { badge, fill, fillFacts, fillList, fillTable, joined, link, make, minor, urgent } from "./dom.js";
+import { badge, counted, fill, fillFacts, fillList, fillTable, joined, link, make, minor, urgent } from "./dom.js";
 
 export const clusterView = {
   id: "cluster",
@@ -53,7 +53,7 @@ function memberCells(member, node) {
     name === node ? [name, minor(" this node")] : (pageLink(member) ?? name),
     role,
     isReachable ? badge("good", "reachable") : badge("bad solid", "unreachable"),
-    lag === null ? minor("unknown") : `${lag.toLocaleString()} ${lag === 1 ? "entry" : "entries"}`,
+    lag === null ? minor("unknown") : counted(lag, "entry", "entries"),
     Object.entries(labels).map((pair) => pair.join("=")).join(" "),
     joined(problems.map((text) => urgent(text)), "; "),
   ];
@@ -61,7 +61,7 @@ function memberCells(member, node) {
 
 /** Say what a policy requires beyond a majority. */
 export function requirement({ replicas, rules }) {
-  const copies = replicas ? [`${replicas} ${replicas === 1 ? "replica" : "replicas"} besides the leader`] : [];
+  const copies = replicas ? [`${counted(replicas, "replica")} besides the leader`] : [];
   return [...copies, ...rules].join(" and ");
 }
 

@@ -36,6 +36,20 @@ export async function question({ title, text, yes, isDangerous = true, focus = $
 export const input = (name, attributes = {}) => make("input", { name, autocomplete: "off", ...attributes });
 export const labelled = (label, field) => make("label", {}, `${label} `, field);
 
+/** Return a field that takes a JSON value. An empty one stands for null. */
+export function jsonField(name) {
+  const field = make("textarea", { name, rows: 3, spellcheck: "false", placeholder: "null" });
+  field.oninput = () => {
+    try {
+      JSON.parse(field.value.trim() || "null");
+      field.setCustomValidity("");
+    } catch {
+      field.setCustomValidity('This is not JSON. A string needs quotes, as in "text".');
+    }
+  };
+  return field;
+}
+
 /** Return a select element. `choices` are [value, text] pairs. */
 export function select(name, choices) {
   return make("select", { name }, ...choices.map(([value, text]) => make("option", { value }, text)));

@@ -10,16 +10,28 @@ export function make(tag, attributes = {}, ...children) {
   return element;
 }
 
-/** Replace the children of an element, unless they are the same: that keeps the selection and the focus. */
+/** Replace the children of an element. What is the same stays, and so keeps its selection, its focus and its
+ * event handlers. So the attributes of a button must tell what it acts on. */
 export function fill(id, ...children) {
-  const old = $(id);
-  const fresh = old.cloneNode(false);
-  fresh.append(...children);
-  if (old.isEqualNode(fresh)) return;
-  const nameOf = (element) => element.getAttribute("href") ?? element.getAttribute("aria-label");
-  const focused = old.contains(document.activeElement) ? nameOf(document.activeElement) : null;
-  old.replaceChildren(...fresh.childNodes);
-  if (focused) [...old.querySelectorAll("a, button")].find((each) => nameOf(each) === focused)?.focus();
+  patch($(id), make("div", {}, ...children));
+}
+
+function patch(old, fresh) {
+  const wanted = [...fresh.childNodes];
+  wanted.forEach((node, i) => {
+    const present = old.childNodes[i];
+    if (!present) old.append(node);
+    else if (hasSameTag(present, node)) patch(present, node);
+    else if (!present.isEqualNode(node)) present.replaceWith(node);
+  });
+  while (old.childNodes.length > wanted.length) old.lastChild.remove();
+}
+
+/** Whether a disclosure is open is the reader's choice, and no difference. */
+function hasSameTag(one, other) {
+  if (!(one instanceof Element) || one.nodeName !== other.nodeName) return false;
+  const names = [...one.getAttributeNames(), ...other.getAttributeNames()];
+  return names.every((name) => name === "open" || one.getAttribute(name) === other.getAttribute(name));
 }
 
 export function say(id, text) {
@@ -34,6 +46,7 @@ export function fillList(id, items, otherwise) {
 export const link = (parameters, ...children) => make("a", { href: `#${new URLSearchParams(parameters)}` }, ...children);
 
 export const minor = (...children) => make("span", { class: "minor" }, ...children);
+export const code = (text) => make("code", {}, text);
 export const urgent = (...children) => make("span", { class: "urgent" }, ...children);
 
 /** Return a state in a word or two. `tone` is good, busy, idle, warn or bad. */
@@ -42,18 +55,27 @@ export const badge = (tone, ...children) => make("span", { class: `badge ${tone}
 /** Return the items with `separator` between them. */
 export const joined = (items, separator = ", ") => items.flatMap((item, i) => (i ? [separator, item] : [item]));
 
+/** Return an element that opens on a click. `key` tells it from another one in the same place. */
+export function disclosure(key, isOpen, summary, ...content) {
+  return make("details", { "data-key": key, ...(isOpen && { open: "" }) }, make("summary", {}, ...summary), ...content);
+}
+
+/** Return a number with its noun, in the singular or the plural. */
+export const counted = (number, one, many = `${one}s`) => `${number.toLocaleString()} ${number === 1 ? one : many}`;
+
 /** Fill a description list with [name, value] pairs, except those without a value. */
 export function fillFacts(id, facts) {
   const known = facts.filter(([, value]) => value);
-  fill(id, ...known.flatMap(([name, value]) => [make("dt", {}, name), make("dd", {}, value)]));
+  fill(id, ...known.flatMap(([name, value]) => [make("dt", {}, name), make("dd", {}, ...[value].flat())]));
 }
 
 /** A cell is a text, an element, or an array of them. The ARIA roles keep it a table for screen readers when
  * the style sheet changes its layout. */
-export function fillTable(id, names, rows) {
+export function fillTable(id, names, rows, otherwise = "") {
+  if (!rows.length) return fill(id, make("caption", { class: "minor" }, otherwise));
   const header = names.map((name) => make("th", { role: "columnheader" }, name));
   const cell = (content, i) => make("td", { role: "cell", "data-name": names[i] }, ...[content].flat());
-  fill(
+  return fill(
     id,
     make("thead", { role: "rowgroup" }, make("tr", { role: "row" }, ...header)),
     make("tbody", { role: "rowgroup" }, ...rows.map((cells) => make("tr", { role: "row" }, ...cells.map(cell)))),

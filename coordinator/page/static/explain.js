@@ -6,25 +6,35 @@ import { ago, clock, now, until } from "./time.js";
 
 export const COMPENSATIONS = ["compensate", "cancel", "rollback"];
 
-// A status: its sign, its tone, and its meaning.
+// A status, or the state of a workflow: its sign, its tone, and its meaning.
 const STATUSES = {
   prepared: ["…", "idle", "begun, and not decided yet"],
   submitted: ["→", "busy", "going forward"],
   aborting: ["←", "warn", "being rolled back"],
   succeed: ["✓", "good", "everything was done"],
   failed: ["✕", "bad", "nothing more will be done"],
+  running: ["→", "busy", "a worker runs it"],
+  waiting: ["…", "idle", "suspended, without a worker"],
+  queued: ["…", "warn", "could go on, but lacks a worker or a slot"],
+  halted: ["!", "bad", "no worker resumes it"],
 };
 
 export const isOver = (transaction) => ["succeed", "failed"].includes(transaction.status);
 export const stepName = ({ branch, op }) => `${branch}/${op}`;
 
-export function statusBadge({ status }) {
+/** The state of a workflow says more than its status, unless it is being rolled back. */
+function shownStatus({ status, runs_in: runsIn }) {
+  return status !== "aborting" && runsIn?.state ? runsIn.state : status;
+}
+
+export function statusBadge(transaction) {
+  const status = shownStatus(transaction);
   const [sign, tone] = STATUSES[status];
   return badge(tone, make("span", { "aria-hidden": "true" }, sign), ` ${status}`);
 }
 
-export function statusMeaning({ status, stopped }) {
-  return stopped ? "stopped by an operator, nothing was compensated" : STATUSES[status][2];
+export function statusMeaning(transaction) {
+  return transaction.stopped ? "stopped by an operator, nothing was compensated" : STATUSES[shownStatus(transaction)][2];
 }
 
 /** Say for which participant a transaction waits, and why; "" if it waits for none. */
@@ -38,7 +48,7 @@ export function holdUp({ waits_for: participant }) {
 export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
   if (runsIn?.waits_for === "operator") return "“Retry now” retries the step, and “Roll back” compensates the others.";
   if (runsIn?.waits_for === "lock") return "Roll back one of the workflows that wait for each other.";
-  if (runsIn) return `Repair the service ${runsIn.service}. “Retry now” then retries at once.`;
+  if (runsIn) return `Repair the service ${runsIn.service}. Then retry, or complete the step by hand.`;
   const failing = calls.filter((call) => call.failures).sort((a, b) => b.failures - a.failures);
   if (failing.some((call) => call.last_result === "forbidden")) {
     return `Start all nodes with a --participant-allow rule for ${baseOf(failing[0].url)}.`;
@@ -51,12 +61,13 @@ export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
 export function nextEvent(transaction) {
   if (isOver(transaction)) return `ended ${ago(transaction.finished)}`;
   if (transaction.runs_in) {
-    const { service, process, waits_for: need, blocked_by: ahead } = transaction.runs_in;
+    const { service, process, host, waits_for: need, blocked_by: ahead } = transaction.runs_in;
     if (need === "operator") return "waits for an operator";
     if (need === "turn") return "queued behind the concurrency or rate limit of its function";
     if (need === "lock") return `waits for a lock, behind ${ahead.join(", ")}`;
     if (need === "wait") return "suspended until its timer, event, message or child wakes it";
-    return process ? `runs in worker ${process} of ${service}` : `resumes when a worker of ${service} can run it`;
+    if (!process) return `resumes when a worker of ${service} can run it`;
+    return `runs in worker ${process} of ${service}${host ? ` on ${host}` : ""}`;
   }
   const open = (transaction.calls ?? []).filter((call) => call.status === "prepared");
   const running = open.filter((call) => call.running);

@@ -25,6 +25,7 @@ export async function act(action) {
     else notify(message);
   } catch (error) {
     if (error instanceof Declined) return;
+    reload(); // some of it may have been done
     notify(`${error.message.replace(/\.$/, "")}. ${APPLIED[error.applied] ?? ""}`.trim(), "bad");
   }
 }

@@ -1,8 +1,10 @@
 // The first view: what needs attention, a search of all transactions, the participants and the schedules.
 
 import { get } from "./api.js";
-import { $, fillList, link, make, minor, urgent } from "./dom.js";
+import { actOnAll } from "./bulk.js";
+import { $, badge, counted, fill, fillList, link, make, minor, urgent } from "./dom.js";
 import { holdUp, nextEvent, statusBadge } from "./explain.js";
+import { act } from "./notice.js";
 import { showParticipants } from "./participants.js";
 import { reload } from "./refresh.js";
 import { showSchedules } from "./schedules.js";
@@ -30,14 +32,20 @@ export const overview = {
       get(`/v1/transactions?attention=true&order=oldest&limit=${URGENT_MAX}`),
       get(`/v1/transactions?limit=${limit}&${filterOf(parameters)}`),
       get("/v1/schedules"),
+      get("/v1/functions"),
     ]),
-  show([stuck, found, schedules], status) {
+  show([stuck, found, schedules, { functions }], status, parameters) {
     const items = stuck.transactions.map(transactionItem);
     const others = status.attention - items.length;
     if (stuck.next_cursor) items.push(make("li", {}, link({ attention: true }, `and ${others.toLocaleString()} more`)));
-    fillList("attention", items, "No transaction needs attention.");
+    const unserved = functions.filter((load) => load.unserved).slice(0, URGENT_MAX).map(unservedItem);
+    fillList("attention", [...unserved, ...items], "Nothing needs attention.");
+    fill("function-names", ...[...new Set(functions.map((load) => load.function))].map((value) => make("option", { value })));
     fillList("found", found.transactions.map(transactionItem), "No transaction matches.");
     $("more").hidden = !found.next_cursor || limit >= PAGE_MAX;
+    const filter = filterOf(parameters);
+    $("act-on-all").hidden = !filter.size || !found.transactions.length; // nobody means all transactions
+    $("act-on-all").onclick = () => act(() => actOnAll(filter));
     showSchedules(schedules);
     showParticipants(status.participants);
   },
@@ -45,6 +53,12 @@ export const overview = {
     for (const field of filterFields()) field.value = parameters.get(field.name) ?? "";
   },
 };
+
+function unservedItem({ service, function: name, running, waiting, queued, halted }) {
+  const workflows = counted(running + waiting + queued + halted, "unfinished workflow");
+  const text = urgent(`no live worker of ${service} defines this function, which has ${workflows}`);
+  return make("li", {}, link({ view: "workers" }, name), badge("bad", "no worker"), make("span", {}, "function"), minor(), text);
+}
 
 function transactionItem(transaction) {
   const { gid, type, created, attention, rollback_reason: reason } = transaction;
@@ -54,7 +68,7 @@ function transactionItem(transaction) {
     {},
     link({ tx: gid }, gid),
     statusBadge(transaction),
-    make("span", {}, type),
+    make("span", {}, (type === "workflow" && transaction.tags[0]) || type), // a workflow's first tag is its function
     minor(`begun ${ago(created)}`),
     attention ? urgent(attention) : minor(next),
   );

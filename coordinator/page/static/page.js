@@ -18,8 +18,9 @@ import { overview } from "./overview.js";
 import { onReload, repeating } from "./refresh.js";
 import { now } from "./time.js";
 import { transactionView } from "./transaction.js";
+import { workersView } from "./workers.js";
 
-const VIEWS = [overview, clusterView, transactionView];
+const VIEWS = [overview, workersView, clusterView, transactionView];
 const VIEW_REFRESH_MS = 3000;
 const CLUSTER_REFRESH_MS = 1000; // an election takes about as long
 const CLUSTER_ANSWER_MS_MAX = 5000; // a node that is frozen keeps its connections open
@@ -77,9 +78,9 @@ const refreshView = repeating(VIEW_REFRESH_MS, {
   },
   fail(error) {
     known.viewError = messageOf(error);
-    if (location.hash !== shownHash) {
-      // The previous view must not stay in sight under another address, with its buttons.
-      for (const view of VIEWS) $(view.id).hidden = !(view === clusterView && view === selected()[0]);
+    if (location.hash !== shownHash && !(error instanceof NoAnswer)) {
+      // The previous view would pass for the one that was asked for.
+      for (const view of VIEWS) $(view.id).hidden = true;
       shownHash = null;
     }
     showFrame();

@@ -17,7 +17,10 @@ export function duration(ms) {
   return `${Math.floor(seconds / 86_400)} d ${Math.floor((seconds % 86_400) / 3600)} h`;
 }
 
-export const ago = (time) => `${duration(Math.max(Math.round((now - Date.parse(time)) / 1000), 0) * 1000)} ago`;
+export function ago(time) {
+  const seconds = Math.round((now - Date.parse(time)) / 1000);
+  return seconds > 0 ? `${duration(seconds * 1000)} ago` : "just now";
+}
 
 export function until(time) {
   const left = Date.parse(time) - now;
@@ -27,7 +30,8 @@ export function until(time) {
 export function clock(time, withMs = false) {
   const date = new Date(time);
   const text = date.toTimeString().slice(0, 8);
+  const day = [date.getFullYear(), date.getMonth() + 1, date.getDate()].map((n) => String(n).padStart(2, "0")).join("-");
   const isToday = date.toDateString() === new Date(now).toDateString();
   const ms = withMs ? `.${String(date.getMilliseconds()).padStart(3, "0")}` : "";
-  return `${isToday ? "" : `${date.toLocaleDateString()} `}${text}${ms}`;
+  return `${isToday ? "" : `${day} `}${text}${ms}`;
 }

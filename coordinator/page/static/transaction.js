@@ -2,20 +2,29 @@
 
 import { showActions } from "./actions.js";
 import { get, pathOf } from "./api.js";
-import { $, fillFacts, fillTable, make, say, urgent } from "./dom.js";
+import { $, fillFacts, fillTable, joined, link, say, urgent } from "./dom.js";
 import * as explain from "./explain.js";
+import { describeWaits, loadStory, showStory } from "./story.js";
 import { ago, clock, duration } from "./time.js";
 import { showLanes } from "./timeline.js";
 
 export const transactionView = {
   id: "transaction",
   title: (parameters) => parameters.get("tx"),
-  load: (parameters) => get(pathOf(parameters.get("tx"))),
-  show(transaction) {
+  async load(parameters) {
+    const gid = parameters.get("tx");
+    const transaction = await get(pathOf(gid));
+    return [transaction, transaction.type === "workflow" ? await loadStory(gid, parameters) : null];
+  },
+  show([transaction, story], _, parameters) {
     say("gid", transaction.gid);
-    showSummary(transaction);
-    showActions(transaction);
-    showCalls(transaction);
+    showSummary(transaction, story);
+    showActions(transaction, story);
+    for (const part of document.querySelectorAll(".of-calls")) part.hidden = Boolean(story);
+    for (const part of document.querySelectorAll(".of-story")) part.hidden = !story;
+    if (story) showStory(story, parameters);
+    else showCalls(transaction);
+    showInterventions(transaction);
   },
   enter() {
     $("lanes").scrollLeft = $("lanes").scrollWidth;
@@ -23,36 +32,46 @@ export const transactionView = {
   },
 };
 
-function showSummary(transaction) {
-  const { attention, rollback_reason: reason, type, created, finished, tags } = transaction;
-  const { locks = [], blocked_by: ahead = [], blocks = [] } = transaction.runs_in ?? {};
+function showSummary(transaction, story) {
+  const { attention, rollback_reason: reason, type, created, finished, tags, runs_in: runsIn } = transaction;
+  const { locks = [], blocked_by: ahead = [], blocks = [] } = runsIn ?? {};
   const holdUp = attention.includes(transaction.waits_for?.address) ? "" : explain.holdUp(transaction);
+  const waits = story && describeWaits(story);
+  const tagLinks = tags.filter((tag) => tag !== story?.function).map((tag) => link({ tag }, tag));
+  const hasNext = !explain.isOver(transaction) && (!waits || runsIn?.process);
   fillFacts("summary", [
-    ["Status", make("span", {}, explain.statusBadge(transaction), ` ${explain.statusMeaning(transaction)}`)],
+    ["Status", [explain.statusBadge(transaction), ` ${explain.statusMeaning(transaction)}`]],
     ["Attention", attention && urgent(attention)],
-    ["Waits for", holdUp.replace("waits for ", "")],
+    ["Waits for", waits || holdUp.replace("waits for ", "")],
     [ahead.length ? "Wants lock" : "Holds lock", locks.join(", ")],
-    ["Blocks", blocks.join(", ")],
+    ["Blocks", blocks.length && joined(blocks.map((tx) => link({ tx }, tx)))],
     ["What to do", attention && explain.whatToDo(transaction)],
-    ["Next", explain.isOver(transaction) ? "" : explain.nextEvent(transaction)],
+    [runsIn?.process ? "Now" : "Next", hasNext && explain.nextEvent(transaction)],
     ["Reason", reason],
-    ["Type", type],
+    ["Type", !story && type],
     ["Begun", `${clock(created)}, ${ago(created)}`],
     ["Ended", finished && `${clock(finished)}, ${ago(finished)}`],
-    ["Tags", tags.join("  ")],
+    ["Tags", tagLinks.length && joined(tagLinks)],
   ]);
+}
+
+/** An entry of the timeline without a step is the action of an operator. */
+function showInterventions({ timeline }) {
+  const rows = timeline.filter((entry) => !entry.branch).map(({ started, op, detail }) => [clock(started), op, detail]);
+  $("interventions-section").hidden = !rows.length;
+  fillTable("interventions", ["Time", "Action", "Who and why"], rows);
 }
 
 function showCalls(transaction) {
   showLanes(transaction);
   const stepCells = (call) => [explain.stepName(call), explain.stepState(call, transaction), `${call.attempts}`, call.url];
   fillTable("steps", ["Step", "State", "Attempts", "URL"], explain.relevantCalls(transaction).map(stepCells));
-  fillTable("attempts", ["Time", "Step", "Result", "Took", "Node", "Detail"], transaction.timeline.map(attemptCells));
+  const attempts = transaction.timeline.filter((entry) => entry.branch).map(attemptCells);
+  fillTable("attempts", ["Time", "Step", "Result", "Took", "Node", "Detail"], attempts, "No call has ended yet.");
 }
 
 function attemptCells(entry) {
   const time = clock(entry.started, true);
-  if (!entry.branch) return [time, "operator", entry.op, "", entry.node, entry.detail];
   const detail = entry.detail || (entry.status_code ? `HTTP ${entry.status_code}` : "");
   return [time, explain.stepName(entry), entry.result, duration(entry.duration_ms), entry.node, detail];
 }

@@ -115,6 +115,22 @@ class Browser:
             shown = await self.run("document.body.innerText")
             raise AssertionError(f"{condition} never came true; {self.console}\n{shown}")
 
+    async def wait_for_text(self, text: str, selector: str = "body") -> None:
+        """Wait until an element shows a text."""
+        await self.wait(f"document.querySelector({selector!r})?.innerText.includes({json.dumps(text)})")
+
+    async def click(self, selector: str) -> None:
+        """Wait until an element is visible, and click it."""
+        await self.wait(f"document.querySelector({selector!r})?.checkVisibility()")
+        await self.run(f"document.querySelector({selector!r}).click()")
+
+    async def enter(self, selector: str, text: str) -> None:
+        """Wait until a field is visible, and replace its text."""
+        await self.wait(f"document.querySelector({selector!r})?.checkVisibility()")
+        await self.run(f"document.querySelector({selector!r}).select()")
+        await self.run(f"document.querySelector({selector!r}).focus()")
+        await self.type(text)
+
     async def type(self, text: str) -> None:
         """Type into the focused element."""
         await self.send("Input.insertText", text=text)

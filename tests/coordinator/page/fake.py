@@ -165,6 +165,12 @@ def stuck_saga(gid: str = "order-4711") -> dict[str, Any]:
     )
 
 
+def story(gid: str, **fields: Any) -> dict[str, Any]:
+    empty = {name: [] for name in ("failures", "waits", "children", "unreceived", "steps")}
+    totals = {name: 0 for name in ("children_total", "unreceived_total", "steps_offset", "steps_total")}
+    return {"gid": gid, **empty, **totals} | fields
+
+
 def schedule(name: str, **fields: Any) -> dict[str, Any]:
     made = {
         "name": name,
@@ -223,6 +229,9 @@ class FakeCoordinator:
         """The method and the path with its query, in order."""
         self.failures: dict[str, tuple[int, dict[str, Any]]] = {}
         """Path -> the status and the body that replace the normal answer."""
+        self.stories: dict[str, dict[str, Any]] = {}
+        self.ack: dict[str, Any] = {}
+        """What the answer to a change says of the ack policy."""
         self.next_cursor = ""
         self.export_breaks = False
         """Whether the export breaks after its first line."""
@@ -256,6 +265,8 @@ class FakeCoordinator:
                 web.post("/v1/schedules/{name}/{change}", self._schedules),
                 web.post("/v1/resume", self._resume),
                 web.get("/v1/status", self._status),
+                web.get("/v1/transactions/{gid}/story", self._story),
+                web.get("/v1/functions", self._functions),
                 web.get("/v1/cluster", self._cluster),
                 web.get("/v1/export", self._export),
             ]
@@ -316,6 +327,8 @@ class FakeCoordinator:
                 "next_attempt": None,
                 "finished": at(12),
             }
+        if gid in self.transactions and self.ack:
+            return _json(self.transactions[gid] | {"ack": self.ack})
         return self._answer(gid)
 
     async def _schedules(self, request: web.Request) -> web.Response:
@@ -333,6 +346,13 @@ class FakeCoordinator:
 
     async def _status(self, request: web.Request) -> web.Response:
         return _json(self.status)
+
+    async def _story(self, request: web.Request) -> web.Response:
+        gid = request.match_info["gid"]
+        return _json(self.stories.get(gid) or story(gid))
+
+    async def _functions(self, request: web.Request) -> web.Response:
+        return _json({"functions": [], "more": False})
 
     async def _cluster(self, request: web.Request) -> web.Response:
         return _json(asdict(self.cluster))

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordinator import page
-from tests.coordinator.page.browser import CHROMIUM, Browser
+from tests.coordinator.api.test_cluster import DEGRADED
+from tests.coordinator.page.browser import Browser
 from tests.coordinator.page.fake import (
     FakeCoordinator,
     at,
     call,
+    participant,
     schedule,
+    story,
     stuck_saga,
     transaction,
     waiting_saga,
@@ -24,14 +27,6 @@ STATIC = Path(page.__file__).parent / "static"
 HOSTILE = "<img src=x onerror=alert(1)>&amp;\"'"
 TOKEN = "s3cret"
 REDIRECT = "step=02%2Faction&reason=has+moved&url=http%3A%2F%2Fb.example%2Ftake"
-
-
-@pytest.fixture
-async def browser(tmp_path: Path) -> AsyncIterator[Browser]:
-    if CHROMIUM is None:
-        pytest.skip("chromium is not installed")
-    async with Browser(tmp_path) as browser:
-        yield browser
 
 
 def test_users_text_stays_text_and_the_page_loads_nothing_external() -> None:
@@ -202,3 +197,38 @@ async def test_an_operator_pauses_and_removes_a_schedule(browser: Browser) -> No
         await browser.run("document.getElementById('question-yes').click()")
         await browser.wait("document.getElementById('notice').textContent === 'nightly was removed.'")
         assert list(fake.schedules) == [HOSTILE]
+
+
+@pytest.mark.slow
+async def test_trouble_is_not_shown_as_health(browser: Browser) -> None:
+    with FakeCoordinator() as fake:
+        fake.add(stuck_saga())
+        fake.cluster, fake.ack = DEGRADED, {"verdict": "degraded", "detail": "1 of 2 replicas"}
+        fake.status["participants"] = [participant("http://127.0.0.1:8083", failures=3)]
+        await browser.open(f"{fake.url}/")
+        await browser.wait_for_text("the last 3 calls have failed", "#participants")
+        await browser.click("#attention a")
+        for alert in "n3 is unreachable", "The ack policy is degraded", "n1 → n3 cut":
+            await browser.wait_for_text(alert, "#alerts")
+        await browser.click("#retry")
+        await browser.click("#question-yes")
+        await browser.wait_for_text("is being retried. The ack policy is degraded", "#notice")
+
+        fake.cluster = replace(DEGRADED, leader=None)
+        await browser.run("location.hash = 'view=cluster'")
+        await browser.wait_for_text("n1 knows no leader", "#alerts")
+        assert browser.console == []
+
+
+async def test_the_values_of_a_workflow_stay_text(browser: Browser) -> None:
+    failure = {"number": 3, "error": HOSTILE, "message": HOSTILE, "traceback": HOSTILE}
+    step = {"id": "01", "op": "action", "type": "step", "name": HOSTILE, "state": "retrying"}
+    step |= {"failures": [failure], "failures_total": 3}
+    number = "12345678901234567890123"
+    with FakeCoordinator() as fake:
+        fake.add(transaction("w", type="workflow"))
+        fake.stories["w"] = story("w", arguments=f"[[{number}], {{}}]", steps=[step], steps_total=1)
+        await browser.open(f"{fake.url}/#tx=w")
+        await browser.wait_for_text(number, "#values")
+        shown = await browser.run("document.getElementById('story').innerText")
+        assert shown.count(HOSTILE) == 4 and "2 attempts not kept" in shown

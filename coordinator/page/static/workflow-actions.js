@@ -1,0 +1,62 @@
+// The actions that only workflows have, for one of them (actions.js) or for many (bulk.js).
+//
+// Each is a function that returns a form: its `title`, its `text` with the fields, its `yes` button, and
+// `request()`, which returns the API's `name`, the `query` and the `body` for what was entered. With the story
+// of a workflow it offers its steps; without one, it asks for the name of a step.
+
+import { input, jsonField, labelled, select } from "./dialog.js";
+import { make } from "./dom.js";
+
+const required = (name, attributes = {}) => input(name, { required: "", spellcheck: "false", ...attributes });
+
+/** Return the steps that can be completed. A workflow that has halted may not get past one that was running. */
+export function failingSteps({ steps, waits }) {
+  const isHalted = waits.some((wait) => wait.type === "operator");
+  return steps.filter(({ state }) => state === "retrying" || (isHalted && state === "running"));
+}
+
+export function sendForm(story) {
+  const awaited = story?.waits.find(({ type }) => type === "event" || type === "message");
+  const kind = select("kind", [["event", "an event, for run.event"], ["message", "a message, for run.receive"]]);
+  kind.value = awaited?.type ?? "event";
+  const name = required("name", { value: awaited?.name ?? "" });
+  const value = jsonField("value");
+  // With an id, the message is delivered once even if the browser repeats the request.
+  const id = () => ({ message_id: crypto.getRandomValues(new Uint32Array(3)).join("-") });
+  return {
+    title: "Send an event or a message",
+    text: [labelled("Send", kind), labelled("Name", name), labelled("Value, as JSON", value)],
+    yes: "Send",
+    request: () => ({
+      name: "send",
+      query: { [kind.value]: name.value, ...(kind.value === "message" && id()) },
+      body: value.value,
+    }),
+  };
+}
+
+export function completeForm(story) {
+  const choice = ({ id, op, name }) => [`${id}/${op}`, `${id} ${op === "compensate" ? "undo: " : ""}${name}`];
+  const step = story ? select("step", failingSteps(story).map(choice)) : required("step", { placeholder: "its id or name" });
+  const result = jsonField("result");
+  const meaning = "The step is not retried, and the workflow goes on with this result. Do the step's work by hand first.";
+  const withOp = (text) => (/\/(action|compensate)$/.test(text) ? text : `${text}/action`);
+  return {
+    title: "Complete a failing step",
+    text: [make("p", {}, meaning), labelled("Step", step), labelled("Result, as JSON", result)],
+    yes: "Complete",
+    request: () => ({ name: "done", query: { step: withOp(step.value) }, body: result.value }),
+  };
+}
+
+export function rerunForm(story) {
+  const steps = story?.steps.filter(({ op }) => op === "action").map(({ id, name, type }) => [id, `${id} ${name || type}`]);
+  const step = story ? select("step", steps.toReversed()) : required("step", { placeholder: "its id or name" });
+  const meaning = "This step and all later ones are undone, and then run again. You will see what that means first.";
+  return {
+    title: "Run again from a step",
+    text: [make("p", {}, meaning), labelled("Step", step)],
+    yes: "Continue",
+    request: () => ({ name: "rerun", query: { step: step.value } }),
+  };
+}
