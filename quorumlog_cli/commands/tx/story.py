@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from kvstore.printable import printable
 from quorumlog.answers import CONFLICT
+from quorumlog_cli.commands.tx import workflow_story
 from quorumlog_cli.commands.tx.client import Json
 from quorumlog_cli.commands.tx.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.commands.tx.participants import why_blocked
@@ -67,14 +68,23 @@ def _remark(transaction: Json, cluster: Json | None, now: datetime) -> str:
     return ": ".join(filter(None, (ended, short(transaction["rollback_reason"]))))
 
 
-def describe(transaction: Json, cluster: Json | None, now: datetime) -> Iterator[str]:
+def describe(
+    transaction: Json, cluster: Json | None, now: datetime, *, is_one_step: bool = False
+) -> Iterator[str]:
     """Describe the whole transaction, beginning with what matters now. `cluster` is /v1/status; None if the
-    transaction is finished."""
+    transaction is finished. A workflow may have the field `story`, perhaps of only one step."""
     yield f"{printable(transaction['gid'])} ({printable(transaction['type'])})"
     yield ""
     yield from columns([(f"  {label}", text) for label, text in _summary(transaction, cluster, now)])
     yield ""
-    yield from columns([_STEPS_HEADER, *_steps(transaction, now)])
+    if told := transaction.get("story"):
+        yield from (workflow_story.whole_steps if is_one_step else workflow_story.steps)(told, now)
+        if actions := [entry for entry in transaction["timeline"] if not entry["branch"] and not is_one_step]:
+            rows = (_timeline_row(entry, parse_time(entry["started"])) for entry in actions)
+            yield from ("", *columns([TIMELINE_HEADER, *rows]))
+        return
+    header = _STEPS_HEADER if transaction["type"] != "workflow" else (*_STEPS_HEADER[:-1], "NAME")
+    yield from columns([header, *_steps(transaction, now)])
     yield ""
     yield from timeline(transaction, now)
 
@@ -89,6 +99,8 @@ def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator
         if participant["failing_since"]:
             since = parse_time(participant["failing_since"])
             yield "failing", f"since {clock(since, now)}, {ago(since, now)}"
+    if told := transaction.get("story"):
+        yield from workflow_story.facts(told, now)
     yield from _locks(transaction.get("runs_in") or {})
     yield "next", obstacle(cluster) or next_event(transaction, now)
     yield "who acts", who_acts(transaction, cluster)
@@ -156,7 +168,8 @@ def next_event(transaction: Json, now: datetime) -> str:
             return "suspended until its timer, event, message or child wakes it"
         if not runs_in["process"]:
             return f"resumes when a worker of {short(runs_in['service'])} can run it"
-        return f"runs in worker {short(runs_in['process'])} of {short(runs_in['service'])}"
+        host = f", on {short(runs_in['host'])}" if runs_in.get("host") else ""
+        return f"runs in worker {short(runs_in['process'])} of {short(runs_in['service'])}{host}"
     open_calls = [call for call in transaction.get("calls", ()) if call["status"] == "prepared"]
     running = [_name(call) for call in open_calls if call["running"]]
     if running:

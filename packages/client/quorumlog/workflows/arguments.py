@@ -86,7 +86,10 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
 
     Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
     """
-    signature_of(function).bind(None, *args, **kwargs)
+    try:
+        signature_of(function).bind(None, *args, **kwargs)
+    except TypeError as error:
+        raise TypeError(f"the workflow {function.__name__} cannot take these arguments: {error}") from None
 
     def encode(value: Any, name: str, annotation: Any) -> Any:
         if function is untyped:

@@ -17,7 +17,9 @@ from ..tracing import has_tracer, span
 from ..values import NotStorable
 from .children import CALLER
 from .entries import Entry
+from .failures import FailureReports, failure_entry
 from .identity import CHILD
+from .options import SECONDS_MAX
 from .refusals import encode_class, failure_fields, text_of
 from .scopes import Operation, Work
 from .signals import Gone, Halted, ResultLost
@@ -56,6 +58,7 @@ class Attempts:
         self._work = work
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
+        self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
         context = operation.context or Context()
@@ -85,6 +88,8 @@ class Attempts:
     def stop(self, *, interrupt: bool = False) -> None:
         """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
         self._is_stopped = True
+        if self._reports is not None:  # a worker that shuts down does not wait for a step in its backoff
+            self._reports.flush()
         if (interrupt or self.only_waits or self._backoff) and not self._is_interrupted:
             self._is_interrupted = True
             self.task.cancel()
@@ -122,6 +127,8 @@ class Attempts:
             return await self._retry()
         finally:
             CALLER.set(None)  # this object and its task would keep each other in memory
+            if self._reports is not None:
+                self._reports.close()
 
     async def _retry(self) -> Entry | None:
         operation, world, limit = self.operation, self.execution.world, self._work.retry.attempts
@@ -146,12 +153,15 @@ class Attempts:
             except Halted:
                 raise
             except Exception as error:
+                is_retried = attempts != limit and not self._is_stopped
+                backoff_s = self._work.retry.backoff_s(self._failures) if is_retried else None
+                self._report(error, began, backoff_s)
                 if attempts == limit or not self._is_stopped:
                     self._note_failure(error)
                 if attempts == limit:
                     return self._outcome(began, attempts, failure_fields(error))
-                if not self._is_stopped:
-                    await self._back_off()
+                if backoff_s is not None:
+                    await self._back_off(backoff_s)
         return None
 
     def _outcome(self, began: int, attempts: int, fields: dict[str, Any]) -> Entry:
@@ -220,6 +230,20 @@ class Attempts:
         task.add_done_callback(self._overdue.discard)
         self.execution.note_overdue(task, self._name)
 
+    def _report(self, error: Exception, began: int, backoff_s: float | None) -> None:
+        step, ended = self.operation.entry, self.execution.world.unix_ms()
+        self._reports = self._reports or FailureReports(self.execution.journal)
+        self._reports.add(
+            failure_entry(error)._replace(
+                id=step.id,
+                type="undo" if self.is_undo else step.type,
+                name=self._name,
+                began=began,
+                ended=ended,
+                deadline=0 if backoff_s is None else ended + round(1000 * min(backoff_s, SECONDS_MAX)),
+            )
+        )
+
     def _note_failure(self, error: Exception) -> None:
         """Log a failed attempt, and flag the workflow after too many."""
         self._failures += 1
@@ -230,15 +254,16 @@ class Attempts:
             "workflow %s: %s, has failed %d times: %s", gid, call, self._failures, text, exc_info=error
         )
         if self._failures == self.execution.attempts_max:
-            attention = f"{call}: {self._failures} failures in a row, the last one: {text}"
+            last = type(error).__name__ if self.execution.hides_values else text
+            attention = f"{call}: {self._failures} failures in a row, the last one: {last}"
             self.execution.health.flag(self.operation.id, attention)
 
-    async def _back_off(self) -> None:
+    async def _back_off(self, backoff_s: float) -> None:
         self._backoff = asyncio.Event()
         self.execution.progressed()
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._work.retry.backoff_s(self._failures - 1)):
+                async with asyncio.timeout(backoff_s):
                     await self._backoff.wait()
             if len(self._overdue) >= OVERDUE_MAX:
                 await asyncio.wait(self._overdue, return_when=asyncio.FIRST_COMPLETED)

@@ -383,7 +383,7 @@ class SyncWorkflows:
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
             signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
                 variable QUORUMLOG_SIGNING_SECRET, if it is set.
-            grace_s, running_max, suspend_after_s: As for `Workflows`.
+            grace_s, running_max, suspend_after_s, hide_values: As for `Workflows`.
 
         Raises:
             ValueError: `patience_s` is less than 2, another number is out of range, or a secret is malformed.
@@ -405,7 +405,14 @@ class SyncWorkflows:
             self, function: Callable[Concatenate[SyncRun, Parameters], Result], /
         ) -> SyncWorkflow[Parameters, Result]: ...
         @overload
-        def workflow(self, *, at_once: int = 0, per_minute: int = 0, suspend: bool = True) -> _Decorator: ...
+        def workflow(
+            self,
+            *,
+            at_once: int = 0,
+            per_minute: int = 0,
+            suspend: bool = True,
+            hide_values: bool | None = None,
+        ) -> _Decorator: ...
 
     def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:
         """Register a function `def name(run, ...)` as a workflow, and return it as a `SyncWorkflow`.
@@ -421,6 +428,7 @@ class SyncWorkflows:
             per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
                 means no limit.
             suspend: False keeps these workflows in their worker, each with its thread, during long waits.
+            hide_values: Overrides the option of `SyncWorkflows` for this function.
 
         Raises:
             TypeError: The function is a coroutine function or a generator.

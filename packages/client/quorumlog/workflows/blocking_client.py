@@ -106,7 +106,7 @@ class SyncWorkflowClient(Transactional):
             raise TimeoutError(f"no result of workflow {gid} within {timeout_s} s") from None
 
     def status(self, gid: str) -> Status:
-        """Return "running", "succeeded", "rolled back" or "stopped". This does not wait."""
+        """Return "running", "needs attention", "succeeded", "rolled back" or "stopped", without waiting."""
         return _call(lambda: self._client.status(gid))
 
     def progress(self, gid: str, *, returns: Any = Any) -> Any:

@@ -139,7 +139,11 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
     if not callable(function):
         raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
     named = {"result": None} if is_undo and _wants_result(function) else {}
-    signature_of(function, follow_wrapped=False).bind(*arguments, **named)
+    try:
+        signature_of(function, follow_wrapped=False).bind(*arguments, **named)
+    except TypeError as error:
+        role = "compensation" if is_undo else "function"
+        raise TypeError(f"the {role} {identify(function)[0]} cannot take these arguments: {error}") from None
 
 
 def _wants_result(undo: Callable[..., object]) -> bool:

@@ -146,13 +146,13 @@ class WorkflowClient(Transactional):
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
                 means that an operator stopped it without compensation.
-            NeedsAttention: It has halted in all workers, until the code is corrected or an operator
-                intervenes.
+            NeedsAttention: It has halted in all workers, or none of the running workers defines its
+                function. That lasts until the code is corrected or an operator intervenes.
         """
         return await self.client.result(gid, returns)
 
     async def status(self, gid: str) -> Status:
-        """Return "running", "succeeded", "rolled back" or "stopped". This does not wait."""
+        """Return "running", "needs attention", "succeeded", "rolled back" or "stopped", without waiting."""
         return await self.client.status(gid)
 
     async def progress(self, gid: str, *, returns: Any = Any) -> Any:

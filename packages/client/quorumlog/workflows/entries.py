@@ -43,6 +43,8 @@ class Entry(NamedTuple):
     patches: str = ""
     """The names for which `Run.patched` was true in the step's branch, separated by spaces. Those for which
     it was true only in other branches follow, each behind `ELSEWHERE`."""
+    traceback: str = ""
+    """In the report of a failed attempt (`failures.py`)."""
 
     def to_json(self) -> dict[str, Any]:
         return {"id": self.id} | {

@@ -32,6 +32,7 @@ from .attempts import Attempts, uncancelled
 from .children import CALLER
 from .connection import Answer, Connection
 from .entries import Entry
+from .failures import failure_entry
 from .health import Health
 from .journal import Ended, Journal
 from .refusals import describe_bug, reason_to_roll_back, text_of
@@ -104,6 +105,8 @@ class Execution:
         """The attempts that have timed out but not ended, each with the name of its step."""
         self.lock: tuple[frozenset[str], int] | None = None
         """The keys that the function has asked to lock, and its fencing token once it has them."""
+        self.hides_values = False
+        """Whether to keep the messages of exceptions out of the reason why it needs attention."""
         self.may_suspend = True
         self.is_suspending = False
         """Whether it has asked to be suspended, and that has not been declined."""
@@ -289,6 +292,10 @@ class Execution:
         )
         self._stop_function()
         self._stop_steps(interrupt=True)
+        if is_bug:
+            now = self.world.unix_ms()
+            self.journal.append(failure_entry(error)._replace(began=now, ended=now))
+            text = text.partition(":")[0] if self.hides_values else text
         self.journal.flag(text)
         with suppress(Gone):
             await self._until(lambda: not (self.running or self.overdue), unless_halted=False)

@@ -63,23 +63,23 @@ class FailureReports:
         self._count += 1
         self._held = entry._replace(attempts=self._held.attempts + 1) if self._held else entry
         if self._count <= UNTHROTTLED_MAX:
-            self._flush()
+            self.flush()
         elif self._timer is None:
             self._tick()
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._flush()
+        self.flush()
 
     def _tick(self) -> None:
         self._timer = None
         if self._held is not None:
             if not (self._last and self._journal.is_queued(self._last)):  # as in an outage
-                self._flush()
+                self.flush()
             self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick, context=Context())
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         if self._held is not None:
             self._journal.append(self._held)
             self._last, self._held = self._held, None

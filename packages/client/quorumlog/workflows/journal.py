@@ -23,6 +23,8 @@ from .signals import Gone, Halted
 ENTRIES_MAX: Final = 500
 BYTES_MAX: Final = 400_000
 """The most in one command, unless a single entry has more. Escaping may double it."""
+FAILURES_MAX: Final = 10
+"""The coordinator accepts no more reports of failed attempts in one command."""
 TIMER_S_MAX: Final = 3_600
 """A long timer is checked this often, since this machine's clock may drift from the coordinator's."""
 
@@ -134,6 +136,10 @@ class Journal:
     def append(self, entry: Entry) -> None:
         self._entries.append(entry)
         self._wake()
+
+    def is_queued(self, entry: Entry) -> bool:
+        """Return whether an entry has not been sent yet."""
+        return any(each is entry for each in self._entries)
 
     def drop_timers(self, timers: Sequence[str]) -> None:
         if timers:
@@ -279,4 +285,5 @@ class Journal:
 def _size_of(entry: Entry) -> int:
     """Return at least half of an entry's size in a request. A result is ASCII, and other text may be any."""
     result = len(entry.data) if entry.kind == "done" else 0
-    return 200 + result + 6 * (sum(len(field) for field in entry if isinstance(field, str)) - result)
+    size = 200 + result + 6 * (sum(len(field) for field in entry if isinstance(field, str)) - result)
+    return max(size, BYTES_MAX // FAILURES_MAX) if entry.kind == "error" else size

@@ -106,7 +106,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         return result
 
     async def status(self, gid: str) -> Status:
-        """Return "running", "succeeded", "rolled back" or "stopped". This does not wait."""
+        """Return "running", "needs attention", "succeeded", "rolled back" or "stopped", without waiting."""
         return await self._flows.worker.status(gid)
 
     async def progress(self, gid: str, *, returns: Any = Any) -> Any:
@@ -196,15 +196,20 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 class _Decorator:
     """Registers a function as a workflow with limits."""
 
-    def __init__(self, flows: Workflows, limits: Limits, *, may_suspend: bool) -> None:
+    def __init__(
+        self, flows: Workflows, limits: Limits, *, may_suspend: bool, hide_values: bool | None
+    ) -> None:
         self._flows = flows
         self._may_suspend = may_suspend
+        self._hide_values = hide_values
         self._limits = limits
 
     def __call__(
         self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]]
     ) -> Workflow[Parameters, Result]:
-        return self._flows.add(function, self._limits, may_suspend=self._may_suspend)
+        return self._flows.add(
+            function, self._limits, may_suspend=self._may_suspend, hide_values=self._hide_values
+        )
 
 
 class Workflows:
@@ -239,6 +244,7 @@ class Workflows:
         grace_s: float = GRACE_S,
         running_max: int = RUNNING_MAX,
         suspend_after_s: float = SUSPEND_AFTER_S,
+        hide_values: bool | None = None,
     ) -> None:
         """Configure a worker. It connects when its `async with` block is entered.
 
@@ -264,6 +270,9 @@ class Workflows:
                 no more from the cluster. It still runs those that it starts itself. Defaults to 1,000.
             suspend_after_s: A workflow that has only waited for this long leaves the worker's memory, and is
                 replayed when its wait is over. Defaults to 10 seconds; `math.inf` turns that off.
+            hide_values: True hides the arguments, results, messages and error messages of this service's
+                workflows from operators. The cluster keeps the setting until a worker passes False. The
+                default, None, leaves it as it is; at first, values are shown.
 
         Raises:
             ValueError: `patience_s` is less than 2, another number is out of range, or a secret is malformed.
@@ -278,6 +287,9 @@ class Workflows:
         self._settings = Settings(
             name, self._functions, patience_s, attempts_max, urls, grace_s, running_max, suspend_after_s
         )
+        self._hide_values: dict[str, bool] = {}
+        self._settings = self._settings._replace(hide_values=self._hide_values)
+        self._set_hidden("", hide_values)
         self._urls, self._token = urls, token
         configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
         self._secrets = signing_secret
@@ -291,7 +303,9 @@ class Workflows:
         self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]], /
     ) -> Workflow[Parameters, Result]: ...
     @overload
-    def workflow(self, *, at_once: int = 0, per_minute: int = 0, suspend: bool = True) -> _Decorator: ...
+    def workflow(
+        self, *, at_once: int = 0, per_minute: int = 0, suspend: bool = True, hide_values: bool | None = None
+    ) -> _Decorator: ...
     def workflow(
         self,
         function: Callable[..., Awaitable[Any]] | None = None,
@@ -299,6 +313,7 @@ class Workflows:
         at_once: int = 0,
         per_minute: int = 0,
         suspend: bool = True,
+        hide_values: bool | None = None,
     ) -> Any:
         """Register a function `async def name(run, ...)` as a workflow, and return it as a `Workflow`.
 
@@ -314,6 +329,7 @@ class Workflows:
                 means no limit.
             suspend: False keeps these workflows in their worker's memory during long waits, for instance
                 because they hold something in a `with` block.
+            hide_values: Overrides the option of `Workflows` for this function.
 
         Raises:
             TypeError: The function is not defined with `async def`, or has no parameter for the `Run`.
@@ -323,7 +339,7 @@ class Workflows:
             raise ValueError(
                 f"at_once and per_minute must be positive and at most {LIMIT_MAX}, or 0 for no limit"
             )
-        decorate = _Decorator(self, Limits(at_once, per_minute), may_suspend=suspend)
+        decorate = _Decorator(self, Limits(at_once, per_minute), may_suspend=suspend, hide_values=hide_values)
         return decorate if function is None else decorate(function)
 
     def add(
@@ -332,6 +348,7 @@ class Workflows:
         limits: Limits,
         *,
         may_suspend: bool = True,
+        hide_values: bool | None = None,
     ) -> Workflow[Parameters, Result]:
         """Internal: register a function. Use `workflow`."""
         name = getattr(function, "__name__", "")
@@ -341,8 +358,15 @@ class Workflows:
             )
         if name in self._functions:
             raise ValueError(f"{self._settings.service} has two workflows called {name}")
+        self._set_hidden(name, self._hide_values.get("") if hide_values is None else hide_values)
         self._functions[name] = Definition(function, limits, may_suspend)
         return Workflow(self, function, limits)
+
+    def _set_hidden(self, function: str, hide_values: bool | None) -> None:
+        if not isinstance(hide_values, bool | None):
+            raise TypeError("hide_values must be True, False or None")
+        if hide_values is not None:
+            self._hide_values[function] = hide_values
 
     def anew(self, threads_max: int) -> Workflows:
         """Internal: return a new worker with the same functions, which runs up to `threads_max` at a time."""

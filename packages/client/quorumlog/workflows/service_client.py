@@ -43,8 +43,9 @@ from .signals import Gone
 
 Value = TypeVar("Value")
 
-Status: TypeAlias = Literal["running", "succeeded", "rolled back", "stopped"]
-"""A workflow counts as running until it has ended, also while it is queued, waits or is being compensated."""
+Status: TypeAlias = Literal["running", "needs attention", "succeeded", "rolled back", "stopped"]
+"""A workflow counts as running until it has ended, also while it is queued, waits or is being compensated,
+unless it needs attention: it has halted, a step keeps failing, or it would wait forever."""
 
 _GID: Final = re.compile(r"(?!\.\.?$)\S{1,128}")
 
@@ -268,7 +269,7 @@ class ServiceClient:
     async def status(self, gid: str) -> Status:
         answer = await self._ask(gid, {"do": "result"})
         if answer["is"] != "ended":
-            return "running"
+            return "needs attention" if answer.get("needs_attention") else "running"
         ended = Ended.of(answer)
         return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
 

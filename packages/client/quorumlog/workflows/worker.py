@@ -70,6 +70,8 @@ class Settings(NamedTuple):
     suspend_after_s: float = SUSPEND_AFTER_S
     threads_max: float = inf
     """How many of its workflows may have begun, if each needs a thread."""
+    hide_values: Mapping[str, bool] = {}
+    """For the functions that state it. The name "" stands for all others."""
 
 
 class Worker(ServiceClient):
@@ -179,6 +181,8 @@ class Worker(ServiceClient):
             "capacity": capacity,
             "host": socket.gethostname(),
         }
+        if settings.hide_values:
+            body["hide_values"] = settings.hide_values
         news = await self.connection.heartbeat(body)
         gone = {gid for gid in own if gid not in self.executions}  # most have ended here meanwhile
         return {**news, "changed": [gid for gid in news["changed"] if gid not in gone]}
@@ -311,6 +315,7 @@ class Worker(ServiceClient):
         definition = self._settings.functions.get(claimed["function"])
         function = execution.function = definition.function if definition else None
         execution.may_suspend = definition is not None and definition.may_suspend
+        execution.hides_values = self._settings.hide_values.get(claimed["function"], False)
 
         async def call() -> Any:
             if function is None:
