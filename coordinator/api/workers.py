@@ -286,7 +286,8 @@ class _Batch:
 
     async def _describe(self, found: Claimed | Ended | Busy | Taken) -> Json:
         if isinstance(found, Busy):
-            return {"is": "busy", "trouble": found.trouble, "needs_attention": found.needs_attention}
+            busy: Json = {"is": "busy", "trouble": found.trouble}
+            return {**busy, "needs_attention": True} if found.needs_attention else busy
         if isinstance(found, Taken):
             return (
                 {"is": "taken", "arguments": found.arguments}

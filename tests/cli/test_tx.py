@@ -180,6 +180,7 @@ def test_show_lists_the_rollback_of_a_workflow_although_it_has_no_url(
 ) -> None:
     calls = [call("01", "rollback", "", attempts=1, status="succeed")]
     fake.add(transaction("t", type="workflow", status="aborting", calls=calls))
+    fake.has_stories = False
     assert re.findall(r"^0\d/\w+", ok(run("show", "t", at=fake)), re.M) == ["01/rollback"]
 
 

@@ -57,12 +57,14 @@ examples:
 
 _SHOW_HELP = """\
 Show everything about a transaction: its state, what happens next and when, and who has to act; then its
-steps, and every attempt with its time, node and result.
+steps, and every attempt with its time, node and result. For a workflow: also its arguments, its results, what
+it waits for, and the tracebacks of its failed attempts.
 """
 
 _SHOW_EXAMPLES = """\
-example:
+examples:
   quorumlog tx show order-4711
+  quorumlog tx show order-4711 --step 02
 """
 
 _LINT_HELP = """\
@@ -284,6 +286,11 @@ def add_arguments(subparsers: Any) -> None:
 
     show = _command(commands, "show", run_show, "show one in detail", _SHOW_HELP, _SHOW_EXAMPLES)
     show.add_argument("gid", metavar="ID", type=transaction_id)
+    show.add_argument("--step", metavar="STEP", help="of a workflow: only this step, such as 02, in full")
+    show.add_argument("--limit", metavar="N", type=count, help="of a workflow: show N steps (default: 100)")
+    show.add_argument(
+        "--offset", metavar="N", help="of a workflow: skip N steps (default: all but the last ones)"
+    )
 
     timeline = _command(
         commands, "timeline", run_timeline, "list the attempts of one", _TIMELINE_HELP, _TIMELINE_EXAMPLES
@@ -444,13 +451,21 @@ def run_list(args: argparse.Namespace) -> Exit:
 def run_show(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> Exit:
         from quorumlog_cli.commands.tx import story
+        from quorumlog_cli.commands.tx.client import UnknownTransaction
 
         transaction = client.transaction(args.gid)
+        query = [(name, str(value)) for name in ("step", "limit", "offset") if (value := getattr(args, name))]
+        if query or transaction["type"] == "workflow":
+            try:
+                transaction = {**transaction, "story": client.story(args.gid, query)}
+            except UnknownTransaction:  # also the answer of a node whose release has no stories
+                if query:
+                    raise
         if output.is_json:
             output.json(transaction)
             return Exit.OK
         cluster = None if story.is_over(transaction) else client.status()
-        for line in story.describe(transaction, cluster, client.now):
+        for line in story.describe(transaction, cluster, client.now, is_one_step=bool(args.step)):
             output.line(line)
         return Exit.OK
 

@@ -48,7 +48,10 @@ def _listed(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str,
     shown = texts[:_LISTED_MAX]
     yield from ((label if number == 0 else "", text) for number, text in enumerate(shown))
     if total > len(shown):
-        yield "", "and more, which --json lists" if label == "waits for" else f"and {total - len(shown)} more"
+        yield (
+            "",
+            "and more, which -o json lists" if label == "waits for" else f"and {total - len(shown)} more",
+        )
 
 
 def _arguments(text: str | None) -> str:
@@ -100,7 +103,7 @@ def steps(story: Json, now: datetime) -> Iterator[str]:
     if shown:
         yield from columns([_STEPS_HEADER, *(_row(step, now) for step in shown)])
     elif not total:
-        yield "No step is recorded."
+        yield "No step has ended yet."
     if len(shown) < total:
         part = f"Steps {first + 1} to {first + len(shown)}" if shown else "None"
         yield f"{part} of {total}. --offset and --limit show others."

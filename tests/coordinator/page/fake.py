@@ -168,7 +168,8 @@ def stuck_saga(gid: str = "order-4711") -> dict[str, Any]:
 def story(gid: str, **fields: Any) -> dict[str, Any]:
     empty = {name: [] for name in ("failures", "waits", "children", "unreceived", "steps")}
     totals = {name: 0 for name in ("children_total", "unreceived_total", "steps_offset", "steps_total")}
-    return {"gid": gid, **empty, **totals} | fields
+    unknown = dict.fromkeys(("function", "arguments", "progress", "result", "generation", "parent"))
+    return {"gid": gid, "values_hidden": False, **unknown, **empty, **totals} | fields
 
 
 def schedule(name: str, **fields: Any) -> dict[str, Any]:
@@ -230,6 +231,8 @@ class FakeCoordinator:
         self.failures: dict[str, tuple[int, dict[str, Any]]] = {}
         """Path -> the status and the body that replace the normal answer."""
         self.stories: dict[str, dict[str, Any]] = {}
+        self.has_stories = True
+        """False for a node of an earlier release."""
         self.ack: dict[str, Any] = {}
         """What the answer to a change says of the ack policy."""
         self.next_cursor = ""
@@ -349,6 +352,8 @@ class FakeCoordinator:
 
     async def _story(self, request: web.Request) -> web.Response:
         gid = request.match_info["gid"]
+        if not self.has_stories:
+            return _json({"error": "404: Not Found", "applied": "no", "retry": False}, 404)
         return _json(self.stories.get(gid) or story(gid))
 
     async def _functions(self, request: web.Request) -> web.Response:

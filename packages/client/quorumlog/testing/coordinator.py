@@ -239,7 +239,8 @@ class Coordinator:
         record.attention = command.get("attention", record.attention)
         record.progress = command.get("progress", record.progress)
         for entry in command.get("entries", ()):
-            record.entries.append(entry)
+            if entry["kind"] != "error":  # a failed attempt, which is no part of the journal
+                record.entries.append(entry)
             if entry["kind"] == "timer":
                 record.timers[entry["id"]] = self._unix_ms() + entry.get("after_ms", 0)
             elif entry["kind"] == "lock" and record.reason is None:
@@ -305,7 +306,8 @@ class Coordinator:
 
 
 def _busy(record: Record) -> Answer:
-    return {"is": "busy", "trouble": record.attention if record.is_halted else ""}
+    busy: Answer = {"is": "busy", "trouble": record.attention if record.is_halted else ""}
+    return {**busy, "needs_attention": True} if record.attention else busy
 
 
 def _error(status: int, text: str) -> Answer:

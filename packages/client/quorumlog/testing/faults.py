@@ -206,6 +206,8 @@ def writes_of(command: Answer) -> Iterator[tuple[str, str]]:
     """Yield what a worker's command stores, each as a description and the id of its step."""
     entry: Mapping[str, Any]
     for entry in command.get("entries", ()):
+        if entry["kind"] == "error":  # the report of a failed attempt, on which nothing depends
+            continue
         what = _ENTRIES[entry["kind"]].format(name=entry.get("name"), type=entry.get("type"))
         yield what, f"{command['gid']}/{entry['id']}"
     if "restart" in command:
