@@ -19,6 +19,46 @@ async def confirm(browser: Browser, reason: str, **fields: str) -> None:
     await browser.click("#question-yes")
 
 
+async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser, tmp_path: Path) -> None:
+    async with running_shop(tmp_path, 10) as cluster:
+        await browser.open(f"{cluster.urls[0]}/")
+        await browser.wait_for_text("KeyError", "#attention")
+        await browser.click("#attention a")
+        await browser.wait_for_text("TARIFFS[country]", "#story")
+        await browser.wait_for_text('"tea", 4, "CH"', "#values")
+
+        await browser.click("#complete")
+        await confirm(browser, "bought by hand", result='{"carrier": "Swiss Post"}')
+        await browser.wait_for_text("succeed", "#summary")
+        await browser.wait_for_text("Swiss Post", "#values")
+        await browser.wait_for_text("by 127.0.0.1: bought by hand", "#interventions")
+
+        await browser.run("location.hash = 'tx=order-1001'")
+        await browser.wait_for_text("the event approval", "#summary")
+        await browser.click("#rerun")
+        await browser.run("document.querySelector('#question [name=step]').value = '01'")
+        await confirm(browser, "wrong warehouse")
+        await browser.wait_for_text("undone, in this order: 01 (reserve_stock)", "#question")
+        await browser.click("#question-yes")
+        await browser.wait_for_text("wrong warehouse", "#interventions")
+        await browser.click("#send")
+        await confirm(browser, "approved by phone", name="approval", value="true")
+        await browser.wait_for_text("succeed", "#summary")
+
+        await browser.click("#tabs [data-view=workers]")
+        await browser.wait_for_text("web-1", "#live")
+        await browser.click("#functions a[href$='function=subscription']")
+        await browser.click("#act-on-all")
+        action = "document.querySelector('#question [name=action]')"
+        await browser.run(f"{action}.value = 'Roll back'; {action}.dispatchEvent(new Event('change'))")
+        await confirm(browser, "plan withdrawn")
+        await browser.wait_for_text("Roll back: 3 transactions?", "#question")
+        await browser.click("#question-yes")
+        await browser.wait_for_text("done for 3 of 3", "#notice")
+        await browser.wait("document.querySelectorAll('#found .badge.bad').length === 3")
+        assert browser.console == []
+
+
 async def test_an_operator_sees_a_partition_come_and_go(browser: Browser, tmp_path: Path) -> None:
     async with running_shop(tmp_path, 10) as cluster:
         lonely = await cluster.leader()
