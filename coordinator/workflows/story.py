@@ -20,6 +20,7 @@ from coordinator.storage import workflows
 from coordinator.storage.failures import FUNCTION, Failure
 from coordinator.storage.journals import Entry
 from coordinator.transaction import CallKey, CallStatus
+from coordinator.workflows.rewinds import without_void
 
 
 class State(StrEnum):
@@ -109,7 +110,7 @@ def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended:
         reader.read_outcome(outcome, now)
     for name, data in records.mailbox:
         reader.read({"kind": "event", "name": name, "data": data})
-    entries, closures = _without_void(records.entries), defaultdict(list)
+    entries, closures = without_void(records.entries), defaultdict(list)
     for entry in entries:
         if entry["kind"] == "closed":  # it is recorded later than it has happened
             closures[entry.get("seen", 0)].append(entry.get("id", ""))
@@ -129,15 +130,6 @@ def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended:
             is_working = not has_ended and step.state is State.RUNNING  # the rollback waits for it
             step.state = State.RUNNING if is_working else State.CANCELLED
     return Story(steps, [*reader.children], reader.unreceived(), of_function)
-
-
-def _without_void(journal: Sequence[Entry]) -> list[Entry]:
-    """Replace the entries that a rewind has made void. The others keep their positions."""
-    entries = [*journal]
-    for rewound in (entry for entry in journal if entry["kind"] == "rewound"):
-        for start, end in json.loads(rewound.get("data", "[]")):
-            entries[start:end] = [each | {"kind": "void"} for each in entries[start:end]]
-    return entries
 
 
 class _Reader:
