@@ -3,6 +3,7 @@
     simulation.py   one run: its phases and its operator
     clients.py      starts workflows, sends them events and messages, and cancels some
     outbox.py       the same through an outbox, whose relays have faults of their own
+    actions.py      an operator who sends events, completes steps, and runs workflows again
     programs.py     generates workflow functions; interpreter.py executes them
     faults.py       crashes, pauses, lost messages, stale nodes, outages, deploys and restores
     loop.py         an event loop with processes, which can be paused and killed

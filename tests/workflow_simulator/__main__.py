@@ -3,6 +3,7 @@
 --seeds 0:1000                run a range of seeds; exit status 1 if any fails
 --seed 17 --trace             run one, and print its programs and events
 --plant NAME --seeds 0:100    run with a planted bug, which must be found (--list-plants)
+--actions                     add an operator who sends events, completes steps and runs them again
 
 For each failing seed it prints a command that runs it again, and for the first one also its trace.
 """
@@ -16,7 +17,7 @@ import time
 from collections import Counter
 from contextlib import nullcontext
 
-from tests.workflow_simulator.plants import PLANTS
+from tests.workflow_simulator.plants import NEED_ACTIONS, PLANTS
 from tests.workflow_simulator.simulation import simulate
 
 COMMAND = "python -m tests.workflow_simulator"
@@ -34,13 +35,14 @@ def main(arguments=None):
     started, counts, failures = time.monotonic(), Counter(), 0
     with PLANTS[options.plant]() if options.plant else nullcontext():
         for done, seed in enumerate(seeds, 1):
-            result = simulate(seed)
+            result = simulate(seed, with_actions=options.actions or options.plant in NEED_ACTIONS)
             counts += result.counts
             if options.trace or (result.violation and not failures):
                 print(*result.lines(), sep="\n")
             if result.violation:
                 failures += 1
                 again = f"{COMMAND} --seed {seed} --trace" + f" --plant {options.plant}" * bool(options.plant)
+                again += " --actions" * options.actions
                 kind, text = result.violation
                 print(f"REPRODUCE: {again}  # {kind}: {text.splitlines()[0]}", flush=True)
             _show_progress(done, len(seeds))
@@ -58,6 +60,7 @@ def _parse(arguments):
     which.add_argument("--seeds", type=_range, default=range(100), metavar="A:B", help="seeds A to B-1")
     which.add_argument("--seed", type=int, metavar="N", help="one seed")
     parser.add_argument("--plant", choices=PLANTS, metavar="NAME", help="run with this planted bug")
+    parser.add_argument("--actions", action="store_true", help="add the actions of an operator")
     parser.add_argument("--list-plants", action="store_true", help="list the planted bugs")
     parser.add_argument("--trace", action="store_true", help="print the programs and events of each run")
     return parser.parse_args(arguments)

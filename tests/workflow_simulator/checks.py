@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from math import inf
 
+from tests.workflow_simulator.actions import check_reruns
 from tests.workflow_simulator.programs import LIMITED
 from tests.workflow_simulator.services import PLAIN
 
@@ -50,7 +51,7 @@ def _check_owner(simulation, gid, before):
         history.fail("functions", f"{gid} is given to {run.process}, which does not define {function}")
     if before and before.process and run and run.process != before.process:
         owner = simulation.worker_ids[before.process]
-        is_given_up = run.is_suspended or run.generation != before.generation
+        is_given_up = run.is_suspended or run.generation != before.generation or before.rewinds_to
         if owner.is_open and not (is_given_up or owner.may_lose_claims or owner.may_halt):
             history.fail("lease", f"{gid} is taken from {owner.name}, which is healthy")
 
@@ -99,7 +100,10 @@ def _journal(history, gid, record):
         yield "has two outcomes of one step"
     done = [each["id"] for each in record.journal if each["kind"] == "done" and each.get("undo")]
     expected = done[::-1] if record.status == "failed" else []
-    if [each for each in undone if each in done] != expected:
+    found = [each for each in undone if each in done]
+    if gid in history.reruns:  # a cancel may have followed the undos of a rewind, which skip earlier steps
+        found, expected = sorted(found), sorted(expected)
+    if found != expected:
         yield f"is {record.status}, has done {done}, and has undone {undone}"
     for each in record.journal if record.status == "failed" else ():
         if each["kind"] == "failed" and each.get("undo") and each["id"] not in undone:
@@ -107,13 +111,14 @@ def _journal(history, gid, record):
 
 
 def _effects(history, gid, record):
-    if gid in history.rewound:
+    if gid in history.rewound or gid in history.reruns:
         return
     by_label = defaultdict(list)
     for effect in history.effects[gid]:
-        by_label[effect.call.label].append(effect)
+        if effect.call.step.name not in history.by_hand:
+            by_label[effect.call.label].append(effect)
     done = [each["data"].strip('"') for each in record.entries if each["kind"] == "done"]
-    done = [label for label in done if label.startswith("s")]
+    done = [label for label in done if label.startswith("s") and label.split("-")[0] not in history.by_hand]
     for label in done:
         if not any(effect.op == "do" for effect in by_label[label]):
             yield f"has recorded {label}, which had no effect"
@@ -164,7 +169,7 @@ def _events(history, gid, record):
         accepted_s = history.accepted.get((gid, name))
         if received.count(name) > 1 or (accepted_s and name not in received):
             yield f"has the accepted event {name} {received.count(name)} times"
-        if gid in history.rewound:
+        if gid in history.rewound or gid in history.reruns:
             continue
         # A node that has just started is unsure of the time, and fires timers late rather than early.
         is_punctual = not any(at_s < (accepted_s or inf) for at_s in history.restarts)
@@ -200,7 +205,11 @@ def _messages(history, gid, record):
 
 
 def _progress(history, gid, record):
-    if gid in history.progress and record.status == "succeed" and gid not in history.rewound:
+    if (
+        gid in history.progress
+        and record.status == "succeed"
+        and gid not in {*history.rewound, *history.reruns}
+    ):
         last = [None]
         for each in _observed(history, gid, record):
             last = each.progress if each.progress[:1] != [None] else last + each.progress[1:]
@@ -211,6 +220,7 @@ def _progress(history, gid, record):
 _AT_THE_END = {
     "outcome": _outcome,
     "effects": _effects,
+    "rerun": check_reruns,
     "journal": _journal,
     "event": _events,
     "message": _messages,

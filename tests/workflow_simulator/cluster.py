@@ -67,7 +67,7 @@ class Node(cluster.Node):
 
     async def serve(self, path, body):
         """Answer a request as the HTTP server does."""
-        request = Request("POST", path, body=body.encode(), caller="operator")
+        request = Request("POST", *path.split("?"), body=body.encode(), caller="operator")
         try:
             response = await self._routes.find(request).handler(request)
         except CoordinatorError as error:

@@ -120,6 +120,11 @@ class History:
         """When nodes were started again."""
         self.rewound = set()
         """The workflows that a restore has set back. They may have had effects that no journal knows."""
+        self.reruns = {}
+        """For each workflow that was asked to run again: the last claim before each end of a rewind."""
+        self.by_hand = set()
+        """The names of the steps that the operator has tried to complete, or whose undo."""
+        self.on_failure = lambda call, op: None
 
     def note(self, text):
         if not self.is_closed:
@@ -193,6 +198,23 @@ class History:
                     generation.arrival = next(self._arrivals)
                 elif entry["kind"] == "granted":
                     generation.token = int(entry["data"])
+                elif entry["kind"] == "rewind":
+                    self.reruns.setdefault(gid, [])
+                    entry["kind"] = "void"  # the replays of prefixes only observe
+                elif entry["kind"] == "rewound":
+                    self._rewind(gid, record, json.loads(entry["data"]))
+
+    def _rewind(self, gid, record, ranges):
+        """Blank the void entries, so that the checks and the replays judge the journal without them."""
+        self.reruns[gid].append(record.claims)
+        void = [entry for start, end in ranges for entry in record.journal[start:end]]
+        undone = {each["id"] for each in void if each["kind"] == "undone"}
+        for entry in void:
+            if entry["kind"] == "done" and entry.get("undo") and entry["id"] not in undone:
+                self.fail("effects", f"{gid} runs step {entry['id']} again, and has not undone it")
+            elif entry["kind"] == "lock":
+                record.generations[-1].keys, record.generations[-1].token = frozenset(), 0
+            entry["kind"] = "void"
 
 
 _SHOWN = ("id", "type", "name", "seen", "data", "timer", "worker", "unsure", "attempts", "patches")

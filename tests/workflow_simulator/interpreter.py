@@ -111,6 +111,9 @@ class Interpreter:
         else:
             do, undo = services.PLAIN[step.how]
             result = await run.step(do, call, undo=undo if step.has_undo else None, **options)
+        keeps_barrier = run.id in self._history.reruns and not (step.has_undo or step.how in services.PLAIN)
+        if result != call.label and keeps_barrier:  # an attempt of its earlier run has taken effect
+            self._history.rewound.add(run.id)
         if result != call.label and run.id not in self._history.rewound:
             self._history.fail("replay", f"{run.id} asked for {call.label}, and got the result of {result}")
         return result

@@ -14,6 +14,7 @@ from coordinator.workflows.requests import Workflows
 from quorumlog.outbox.table import AttemptResult
 from quorumlog.outbox.workflows import WorkflowRequests
 from quorumlog.workflows import attempts, execution, signals, suspension, transactional
+from quorumlog.workflows.actions import Actions
 from quorumlog.workflows.attempts import Attempts
 from quorumlog.workflows.inbox import Inbox
 from quorumlog.workflows.journal import Journal
@@ -330,3 +331,42 @@ def unanswered_start_dropped():
         return AttemptResult("SUCCESS") if "no definite answer" in result.reason else result
 
     return _wrapped(WorkflowRequests, "deliver", deliver)
+
+
+@plant
+def dry_run_sends():
+    """The dry run of an operator's event delivers it."""
+
+    def send(original, flows, gid, name, data, operator=None):
+        return original(flows, gid, name, data, operator and operator._replace(is_dry_run=False))
+
+    return _wrapped(Workflows, "send", send)
+
+
+@plant
+def completion_does_not_wait():
+    """The outcome that an operator gives is appended at once, while the step's attempts go on."""
+
+    def complete(original, step, result):
+        with patch.object(step, "stop", lambda: None):
+            original(step, result)
+        step.execution.journal.append(step.completion)
+        step.completion = None
+
+    return _wrapped(Attempts, "complete", complete)
+
+
+@plant
+def rerun_reuses_barrier():
+    """A step that runs again after its undo has the `branch_id` of its first run."""
+    return patch.object(Actions, "branch_id", lambda actions, step: step.id)
+
+
+@plant
+def rerun_without_undo():
+    """A workflow runs again from a step without undoing the later ones."""
+    return patch.object(execution.Execution, "_is_later", lambda execution, operation: False)
+
+
+NEED_ACTIONS = ("dry-run-sends", "completion-does-not-wait", "rerun-reuses-barrier", "rerun-without-undo")
+"""The bugs that show only with an operator's actions."""

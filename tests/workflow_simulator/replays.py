@@ -32,7 +32,7 @@ class _Replay(Execution):
         self.result = None
         self.problem = ""
 
-    command = staticmethod(_forever)
+    command = attempt = staticmethod(_forever)
 
     def start(self, operation):
         pass

@@ -52,13 +52,16 @@ class Shop:
         step, gid = call.step, call.execution.gid
         self._begun[step.name] += 1
         if step.attempts and self._begun[step.name] > step.attempts and gid not in self.history.rewound:
-            self.history.fail("attempts", f"{gid} makes attempt {self._begun[step.name]} of {step.name}")
+            if gid not in self.history.reruns:
+                self.history.fail("attempts", f"{gid} makes attempt {self._begun[step.name]} of {step.name}")
 
     def apply(self, call, op, result=None):
         """Do or undo a step. An attempt without a barrier may also fail after its effect."""
         step = call.step
         self._attempts[step.name, op] += 1
         fails = self._attempts[step.name, op] <= step.failures
+        if fails:
+            self.history.on_failure(call, op)
         if fails and (step.how not in PLAIN or step.refuses or self._random.random() < 0.5):
             raise ConnectionError("the shop is down")
         if step.refuses and op == "do":

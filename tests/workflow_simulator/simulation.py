@@ -21,6 +21,7 @@ from coordinator.workflows.machine import EXPIRIES_MAX
 from quorumlog.workflows import connection, suspension
 from quorumlog.workflows.worker import Worker
 from tests.workflow_simulator import checks, programs
+from tests.workflow_simulator.actions import Operator
 from tests.workflow_simulator.clients import Clients
 from tests.workflow_simulator.cluster import Cluster
 from tests.workflow_simulator.faults import Faults
@@ -50,9 +51,9 @@ class Result(NamedTuple):
             yield f"{time_s:7.3f} {text}"
 
 
-def simulate(seed, body=None):
-    """With `body`, the only workflow executes those statements."""
-    simulation = Simulation(seed, body)
+def simulate(seed, body=None, *, with_actions=False):
+    """With `body`, the only workflow executes those statements. `with_actions` adds those of an operator."""
+    simulation = Simulation(seed, body, with_actions)
     with simulation.isolated(), asyncio.Runner(loop_factory=ProcessLoop) as runner:
         runner.run(simulation.run())
     history = simulation.history
@@ -60,9 +61,10 @@ def simulate(seed, body=None):
 
 
 class Simulation(logging.Handler):
-    def __init__(self, seed, body):
+    def __init__(self, seed, body, with_actions=False):
         super().__init__(logging.ERROR)
         self.seed = seed
+        self._with_actions = with_actions
         self.random = random.Random(seed)
         self.history = History(programs.only(body) if body else programs.Generator(self.random).generate())
         self.is_patched = "Patched" not in repr(self.history.programs)
@@ -149,6 +151,8 @@ class Simulation(logging.Handler):
                 self._amid(self._clients.cancel, gid)
         for fault in Faults(self).choose():
             self._amid(fault)
+        if self._with_actions:
+            Operator(self).plan(self._amid)
 
     def _amid(self, function, *arguments):
         """Call a function just after a random event, so that it strikes while something is going on."""
@@ -183,6 +187,7 @@ class Simulation(logging.Handler):
                 if record.attention:
                     await self._attend(gid, record.attention)
         history.triggers.clear()
+        history.on_failure = lambda call, op: None
         await asyncio.sleep(0.4)  # for effects that come too late
 
     async def _attend(self, gid, attention):
@@ -274,10 +279,10 @@ class Simulation(logging.Handler):
         self.outbox.gids.clear()  # a message there would hold up a new start of a workflow that was lost
         self._clients.plan()
 
-    async def operate(self, path):
+    async def operate(self, path, body=""):
         """Send an operator's request, and return its status; 0 if the node has died."""
         self.history.note(f"the operator posts {path}")
         node = self.random.choice([*self.cluster.nodes.values()])
-        task = node.process.spawn(node.serve(path, ""))
+        task = node.process.spawn(node.serve(path, body))
         await asyncio.wait([task, node.process.died], return_when=asyncio.FIRST_COMPLETED)
         return task.result().status if task.done() else 0

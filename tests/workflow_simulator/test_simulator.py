@@ -4,12 +4,13 @@ import os
 import re
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.workflow_simulator.__main__ import main
-from tests.workflow_simulator.plants import PLANTS
+from tests.workflow_simulator.plants import NEED_ACTIONS, PLANTS
 from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try, WaitFor
 from tests.workflow_simulator.simulation import Simulation, simulate
 
@@ -54,6 +55,10 @@ SYMPTOMS = {
     "outbox-without-keys": ("overtaken", OUTBOX, "Receive"),
     "outbox-commits-early": ("outbox", OUTBOX),
     "unanswered-start-dropped": ("outbox", OUTBOX),
+    "dry-run-sends": ("event rejected", r"Event\(name='e"),
+    "completion-does-not-wait": ("journal", "failures=[12]"),
+    "rerun-reuses-barrier": ("rerun", "'post', has_undo=True"),
+    "rerun-without-undo": ("effects", "(has_undo=True.*){4}"),
 }
 """For each bug: the kinds of violations that show it, and patterns for the programs and settings it needs."""
 
@@ -72,11 +77,20 @@ def _seeds_with(patterns):
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):
     kinds, *patterns = SYMPTOMS[name]
+    run = partial(simulate, with_actions=name in NEED_ACTIONS)
     with PLANTS[name]():
-        violations = ((seed, simulate(seed).violation) for seed in _seeds_with(patterns))
+        violations = ((seed, run(seed).violation) for seed in _seeds_with(patterns))
         seed = next((seed for seed, found in violations if found and found.kind in kinds.split()), None)
     assert seed is not None
-    assert simulate(seed).violation is None
+    assert run(seed).violation is None
+
+
+@pytest.mark.slow
+def test_the_actions_of_an_operator_break_no_invariant():
+    results = [simulate(seed, with_actions=True) for seed in range(45)]
+    assert [(seed, each.violation) for seed, each in enumerate(results) if each.violation] == []
+    for action in ("send", "done", "rerun"):
+        assert any(each.counts[f"{action} accepted"] for each in results)
 
 
 def test_the_page_lists_each_planted_bug_with_its_symptoms():

@@ -221,6 +221,8 @@ class CheckedExecution(Execution):
         super().__init__(*arguments)
         self.process = PROCESS.get()
         self.observed = Observed()
+        self.step_ids = {}
+        """For each label that it has attempted."""
         self.process.simulation.history.observed[self.gid, self.claimed["claim"]] = self.observed
 
     def suspend(self):
@@ -240,7 +242,9 @@ class CheckedExecution(Execution):
             history.fail("cancel", f"{what} begins, although its worker knows of the rollback")
         if attempts.is_undo and self.process.threads.running[self.gid, operation.id]:
             history.fail("overdue", f"{what} begins, although a thread of its worker still runs the step")
-        first = history.labels.setdefault((self.gid, operation.id, self.process.is_patched), label)
+        self.step_ids[label] = operation.id
+        run = sum(claim < self.claimed["claim"] for claim in history.reruns.get(self.gid, ()))
+        first = history.labels.setdefault((self.gid, operation.id, self.process.is_patched, run), label)
         if first != label and self.gid not in history.rewound:
             history.fail("replay", f"{what} was {first} before")
         return action()
