@@ -29,7 +29,7 @@ class Actions:
         """For each step id: the last entry of each run that a rewind has made void."""
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:
-        """Read a whole journal. Return it with a placeholder for each void entry, so that positions stay."""
+        """Read a whole journal. Return it with its void entries blanked, so that positions stay."""
         entries = [*journal]
         for rewound in (entry for entry in journal if entry.kind == "rewound"):
             runs: dict[str, Entry] = {}
