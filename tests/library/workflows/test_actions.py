@@ -16,7 +16,7 @@ from coordinator.api.app import Settings, api_routes
 from coordinator.api.messages import Request
 from coordinator.api.routes import Routes
 from coordinator.errors import CoordinatorError
-from quorumlog import Refused, Retry, RolledBack, Run, Workflows
+from quorumlog import NeedsAttention, Refused, Retry, RolledBack, Run, Workflows
 from quorumlog.http import Reply
 from tests.library.workflows.diary import Diary, refuse
 from tests.library.workflows.world import (
@@ -189,6 +189,18 @@ async def test_a_result_of_the_wrong_type_is_not_used_and_can_be_corrected(world
         assert "the result that an operator gave was not used" in await world.attention("1")
         await act(world, "done?step=01/action", '{"tracking": "1Z"}')
         assert await flow.result("1") == "1Z"
+
+
+@virtually
+async def test_a_step_whose_result_could_not_be_stored_is_completed(world: World) -> None:
+    async def order(run: Run) -> object:
+        return await run.step(lambda: object(), undo=lambda: None)
+
+    async with running(world, order) as flow:
+        with pytest.raises(NeedsAttention):
+            await flow.run("1")
+        await act(world, "done?step=01/action", "7")
+        assert await flow.result("1") == 7
 
 
 @virtually
