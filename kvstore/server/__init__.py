@@ -1,4 +1,4 @@
-"""Serves etcd's API and our own additions, by gRPC.
+"""Serves etcd's API and our own additions, by gRPC and as JSON.
 
     dispatch.py       parses a request, calls its handler, and turns exceptions into errors
     context.py        what all handlers share: admission, timeouts, proposals and read barriers
@@ -22,6 +22,9 @@
     ack_metadata.py   semi-sync acknowledgements that a single write asks for
     auth.py           tells clients that there are no users
     grpc_server.py    listens for clients, and calls `answer` for each request
+    gateway.py        does the same for JSON over HTTP, with gateway_json.py and the server in http1.py
+    client_port.py    serves both on one port
+    gate.py           counts the calls of both, and drains them when the member stops
 
 The services do not know the transport.
 """

@@ -13,6 +13,18 @@ Reply: TypeAlias = Message | bytes
 """A message, or bytes if it was serialized incrementally because doing it in one go would block the event
 loop."""
 
+APPLIED_KEY = "quorumlog-applied"
+RETRYABLE_KEY = "quorumlog-retryable"
+
+
+def error_trailers(failure: ApiError) -> Trailers:
+    """Return all trailers that are sent with an error."""
+    return (
+        (APPLIED_KEY, failure.applied),
+        (RETRYABLE_KEY, "true" if failure.retryable else "false"),
+        *failure.trailers,
+    )
+
 
 class Call(Protocol):
     """One request, as a server received it."""

@@ -16,11 +16,18 @@ from kvstore.errors import (
     ApiError,
     from_raft,
 )
+from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, election_pb2, lock_pb2, rpc_pb2
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, Reply, StreamMethod
 from kvstore.storage.errors import StateError
 from raft import RaftError
 
 logger = logging.getLogger(__name__)
+
+_KNOWN_SERVICES = frozenset(
+    service.full_name
+    for file in (rpc_pb2, backup_pb2, cluster_pb2, ack_pb2, lock_pb2, election_pb2)
+    for service in file.DESCRIPTOR.services_by_name.values()
+)
 
 
 async def answer(method: Method, call: Call) -> bytes:
@@ -78,6 +85,14 @@ def _parse(method: AnyMethod, request: bytes) -> Message:
         return method.request_type.FromString(request)
     except DecodeError:
         raise UNPARSABLE.error() from None
+
+
+def why_unimplemented(path: str) -> str:
+    """Return grpc-go's message for a method that is not served."""
+    service, _, name = path[1:].rpartition("/")
+    if service in _KNOWN_SERVICES:
+        return f"unknown method {name} for service {service}"
+    return f"unknown service {service}"
 
 
 def as_api_error(where: str, error: Exception) -> ApiError:

@@ -5,24 +5,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import ngrpc
 from kvstore.errors import (
-    SERVER_STOPPED,
     TIMEOUT,
     ApiError,
     Code,
     Trailers,
 )
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, election_pb2, lock_pb2, rpc_pb2
-from kvstore.server.calls import AnyMethod, BidiMethod, Method, StreamMethod
-from kvstore.server.dispatch import answer, answer_bidi, answer_stream
+from kvstore.server.calls import APPLIED_KEY, AnyMethod, BidiMethod, Method, StreamMethod, error_trailers
+from kvstore.server.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
+from kvstore.server.gate import Calls, Gate
 
 if TYPE_CHECKING:
     from ngrpc.direct_call import DirectCall
@@ -41,23 +38,10 @@ HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 HEALTH_SERVING = b"\x08\x01"
 HEALTH_NOT_SERVING = b"\x08\x02"
 
-QUIET_S = 0.15
-"""A draining server closes after this much idle time. If a request races with the close, its client gets no
-answer and must assume that it may have been applied."""
-
-QUIET_POLL_S = 0.01
 CLOSE_GRACE_S = 0.2
 """The grace period for sending responses that are ready when the server closes."""
 
-APPLIED_KEY = "quorumlog-applied"
-RETRYABLE_KEY = "quorumlog-retryable"
-
 _STATUS = {code.value[0]: code for code in ngrpc.StatusCode}
-_KNOWN_SERVICES = frozenset(
-    service.full_name
-    for file in (rpc_pb2, backup_pb2, cluster_pb2, ack_pb2, lock_pb2, election_pb2)
-    for service in file.DESCRIPTOR.services_by_name.values()
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +142,7 @@ class GrpcDirectCall:
         self._call.answer(reply, trailers)
 
     def fail(self, failure: ApiError) -> None:
-        self._call.fail(_STATUS[failure.code], failure.message, _trailers_of(failure))
+        self._call.fail(_STATUS[failure.code], failure.message, error_trailers(failure))
 
     def when_cancelled(self, callback: Callable[[], None]) -> None:
         self._cancelled = callback
@@ -170,44 +154,6 @@ class GrpcDirectCall:
             if code is ngrpc.StatusCode.CANCELLED and self._cancelled is not None:
                 self._cancelled()
         calls.__exit__()
-
-
-class Calls:
-    """Counts the calls of one method, for monitoring and for draining; `with calls:` counts one call, at the
-    cost of two additions and a clock read."""
-
-    __slots__ = ("ended", "failed", "kind", "last_s", "started")
-
-    def __init__(self, method: AnyMethod | None = None) -> None:
-        self.kind = (
-            "bidi_stream"
-            if isinstance(method, BidiMethod)
-            else "server_stream"
-            if isinstance(method, StreamMethod)
-            else "unary"
-        )
-        """The kind of RPC, as etcd's metrics label it."""
-        self.started = 0
-        self.ended = 0
-        self.failed: dict[Code, int] = {}
-        """How many of `ended` failed, by code."""
-        self.last_s = -math.inf
-        """When the last call ended, by time.monotonic."""
-
-    def __enter__(self) -> None:
-        self.started += 1
-
-    def __exit__(self, *_: object) -> None:
-        self.ended += 1
-        self.last_s = time.monotonic()
-
-    def fail(self, code: Code) -> None:
-        """Count the current call as failed with `code`."""
-        self.failed[code] = self.failed.get(code, 0) + 1
-
-    @property
-    def succeeded(self) -> int:
-        return self.ended - sum(self.failed.values())
 
 
 class GrpcServer:
@@ -226,10 +172,9 @@ class GrpcServer:
         self._settings = settings or GrpcServerSettings()
         self._http1 = http1
         self._credentials = credentials
-        self.calls = {path: Calls(method) for path, method in methods.items()}
-        """By path."""
-        self._gate = _Gate(self.calls.values())
-        self._handlers = _Handlers(methods, self.calls, self._gate, self._settings.stalled_write_s)
+        self.gate = Gate(methods)
+        self.calls = self.gate.calls
+        self._handlers = _Handlers(methods, self.gate, self._settings.stalled_write_s)
         self._server: Any = None
 
     async def start(self, address: str) -> int:
@@ -267,7 +212,7 @@ class GrpcServer:
     def refuse(self) -> None:
         """From now on, refuse each new request with "server stopped": the request is certainly not
         applied, and another member can take it."""
-        self._gate.close()
+        self.gate.close()
 
     async def stop(self, grace_s: float = 1.0) -> None:
         """Refuse new requests, and give those in flight and their clients `grace_s` to finish and move
@@ -276,68 +221,17 @@ class GrpcServer:
             return
         server, self._server = self._server, None
         self.refuse()
-        await self._gate.wait_quiet(grace_s)
+        await self.gate.wait_quiet(grace_s)
         await server.stop(CLOSE_GRACE_S)
-
-
-class _Gate:
-    """Decides whether new requests are accepted, and tells when the last one has ended."""
-
-    __slots__ = ("_calls", "_endless", "is_closed")
-
-    def __init__(self, calls: Collection[Calls]) -> None:
-        self.is_closed = False
-        self._calls = calls
-        self._endless: set[asyncio.Timeout] = set()
-
-    def close(self) -> None:
-        """Refuse requests, and end the streams that would never end."""
-        self.is_closed = True
-        for ending in self._endless:
-            ending.reschedule(0)
-
-    @asynccontextmanager
-    async def until_closed(self) -> AsyncGenerator[None, None]:
-        """Let the block run until the gate closes. Raises ApiError then: whatever it has written, the
-        client may retry the call at another member."""
-        try:
-            async with asyncio.timeout(None) as ending:
-                self._endless.add(ending)
-                yield
-        except TimeoutError:
-            if ending.expired():
-                raise SERVER_STOPPED.error(applied="unknown") from None
-            raise
-        finally:
-            self._endless.discard(ending)
-
-    def admit(self) -> None:
-        """Raises ApiError once the server refuses requests."""
-        if self.is_closed:
-            raise SERVER_STOPPED.error()
-
-    async def wait_quiet(self, timeout_s: float) -> None:
-        """Return when no request is in flight and none has been for a while; at the latest after
-        `timeout_s`."""
-        end_s = time.monotonic() + timeout_s
-        while (now_s := time.monotonic()) < end_s:
-            if all(calls.started == calls.ended and now_s - calls.last_s >= QUIET_S for calls in self._calls):
-                return
-            await asyncio.sleep(QUIET_POLL_S)
 
 
 class _Handlers(ngrpc.GenericRpcHandler):
     """Finds the handler for a path. All are made beforehand, since grpcio asks at each call."""
 
-    def __init__(
-        self,
-        methods: Mapping[str, AnyMethod],
-        calls: Mapping[str, Calls],
-        gate: _Gate,
-        stalled_write_s: float,
-    ) -> None:
+    def __init__(self, methods: Mapping[str, AnyMethod], gate: Gate, stalled_write_s: float) -> None:
         self._by_path = {
-            path: _handler(method, calls[path], gate, stalled_write_s) for path, method in methods.items()
+            path: _handler(method, gate.calls[path], gate, stalled_write_s)
+            for path, method in methods.items()
         }
         self._by_path[HEALTH_CHECK] = _health(gate)
 
@@ -346,7 +240,7 @@ class _Handlers(ngrpc.GenericRpcHandler):
         return self._by_path.get(path) or _unimplemented(path)
 
 
-def _handler(method: AnyMethod, calls: Calls, gate: _Gate, stalled_write_s: float) -> Any:
+def _handler(method: AnyMethod, calls: Calls, gate: Gate, stalled_write_s: float) -> Any:
     if isinstance(method, Method):
         return _unary(method, calls, gate)
     if isinstance(method, StreamMethod):
@@ -354,7 +248,7 @@ def _handler(method: AnyMethod, calls: Calls, gate: _Gate, stalled_write_s: floa
     return _bidi(method, calls, gate, stalled_write_s)
 
 
-def _unary(method: Method, calls: Calls, gate: _Gate) -> Any:
+def _unary(method: Method, calls: Calls, gate: Gate) -> Any:
     async def answer_until_closed(method: Method, call: GrpcCall) -> bytes:
         async with gate.until_closed():
             return await answer(method, call)
@@ -394,7 +288,7 @@ def _unary(method: Method, calls: Calls, gate: _Gate) -> Any:
 _NO_END: Final = nullcontext()
 
 
-def _stream(method: StreamMethod, calls: Calls, gate: _Gate, stalled_write_s: float) -> Any:
+def _stream(method: StreamMethod, calls: Calls, gate: Gate, stalled_write_s: float) -> Any:
     async def behaviour(request: bytes, context: Any) -> None:
         async with _streaming(calls, gate, context), gate.until_closed() if method.is_endless else _NO_END:
             await _write_all(answer_stream(method, GrpcCall(request, context)), context, stalled_write_s)
@@ -402,7 +296,7 @@ def _stream(method: StreamMethod, calls: Calls, gate: _Gate, stalled_write_s: fl
     return ngrpc.unary_stream_rpc_method_handler(behaviour)
 
 
-def _bidi(method: BidiMethod, calls: Calls, gate: _Gate, stalled_write_s: float) -> Any:
+def _bidi(method: BidiMethod, calls: Calls, gate: Gate, stalled_write_s: float) -> Any:
     async def behaviour(requests: AsyncIterator[bytes], context: Any) -> None:
         async with _streaming(calls, gate, context), gate.until_closed():
             replies = answer_bidi(method, requests, GrpcCall(b"", context))
@@ -420,7 +314,7 @@ async def _write_all(replies: AsyncGenerator[bytes, None], context: Any, stalled
 
 
 @asynccontextmanager
-async def _streaming(calls: Calls, gate: _Gate, context: Any) -> AsyncGenerator[None, None]:
+async def _streaming(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[None, None]:
     """Count a call whose answer is a stream, and send the client any error that the block raises."""
     with calls:
         try:
@@ -447,32 +341,19 @@ async def _abort(context: Any, failure: ApiError) -> None:
     """End a call with `failure`, which must have no traceback: that would keep the frames where it was raised
     alive, with everything that they had read. One of them refers to `failure`, so only the garbage collector
     would free them."""
-    await context.abort(_STATUS[failure.code], failure.message, _trailers_of(failure))
-
-
-def _trailers_of(failure: ApiError) -> Trailers:
-    return (
-        (APPLIED_KEY, failure.applied),
-        (RETRYABLE_KEY, "true" if failure.retryable else "false"),
-        *failure.trailers,
-    )
+    await context.abort(_STATUS[failure.code], failure.message, error_trailers(failure))
 
 
 def _unimplemented(path: str) -> Any:
-    """Refuse with grpc-go's message, before the first message: a stream may never send one."""
-    service, _, name = path[1:].rpartition("/")
-    if service in _KNOWN_SERVICES:
-        text = f"unknown method {name} for service {service}"
-    else:
-        text = f"unknown service {service}"
+    """Refuse before the first message: a stream may never send one."""
 
     async def behaviour(requests: AsyncIterator[bytes], context: Any) -> None:
-        await context.abort(ngrpc.StatusCode.UNIMPLEMENTED, text)
+        await context.abort(ngrpc.StatusCode.UNIMPLEMENTED, why_unimplemented(path))
 
     return ngrpc.stream_stream_rpc_method_handler(behaviour)
 
 
-def _health(gate: _Gate) -> Any:
+def _health(gate: Gate) -> Any:
     """Implement grpc.health.v1 for the server as a whole: the service "", whose request is empty."""
 
     async def behaviour(request: bytes, context: Any) -> bytes:

@@ -24,7 +24,7 @@ from kvstore.server.maintenance import ETCD_VERSION
 from raft import BOUNDS_S, Durations, Node, PeerTls
 
 if TYPE_CHECKING:
-    from kvstore.server.grpc_server import Calls
+    from kvstore.server.gate import Calls
     from quorumlog_cli.monitoring.health import CheckId, Health
 
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")

@@ -14,11 +14,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvstore import ApiContext, GrpcServer
+from kvstore.server.http1 import JSON, Answer, Http1Server, Request
 from kvstore.server.maintenance import ETCD_VERSION
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
 from quorumlog_cli.monitoring.health import CheckId, Health
-from quorumlog_cli.monitoring.http1 import JSON, Answer, Http1Server, Request
 from quorumlog_cli.release import release
 from quorumlog_cli.server.addresses import is_https
 from quorumlog_cli.server.descriptors import reserved_descriptors
@@ -67,7 +67,7 @@ class Monitor:
         if page is None:
             return Answer(HTTPStatus.NOT_FOUND, "404 page not found\n")
         if request.method != "GET":
-            return Answer(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n")
+            return Answer(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", headers=[("Allow", "GET")])
         return await page(request.query)
 
     async def _version(self, query: Query) -> Answer:

@@ -59,12 +59,13 @@ from kvstore import (
     shown_with_tls,
 )
 from kvstore.server import AnyMethod
+from kvstore.server.client_port import ClientPort
+from kvstore.server.http1 import Answerer, Http1Server
 from ngrpc.tls import server_credentials
 from quorumlog_cli.backup.restored_note import read_base
 from quorumlog_cli.commands.exits import complain
 from quorumlog_cli.faults.client import SOCKET_NAME
 from quorumlog_cli.faults.control import FaultControl, FaultSocket, MemberName
-from quorumlog_cli.monitoring.http1 import Http1Server
 from quorumlog_cli.monitoring.monitor import Monitor, answer_unready, listening
 from quorumlog_cli.release import release
 from quorumlog_cli.server import full_disk
@@ -182,10 +183,10 @@ class Member:
         """Serve what is in the data directory until there is space for a start, or the process should end."""
         config = self._config
         async with AsyncExitStack() as stack:
-            probes = self._listen_for_probes(stack)
+            self._listen_for_probes(stack)
             reading = full_disk.reading_context(config.data_dir, self._api_settings())
             context = await asyncio.to_thread(stack.enter_context, reading)
-            await self._listen_for_clients(stack, build_methods(context), probes, [])
+            await self._listen_for_clients(stack, build_methods(context), answer_unready, [])
             needed = f"{self._reserve.start_bytes >> 20} MiB"
             logger.warning(
                 "the disk of %s is full, and this member only serves reads. What to do: free %s there, by "
@@ -446,7 +447,7 @@ class Member:
             probes.close()
 
         stack.callback(end_monitor)
-        await self._listen_for_clients(stack, methods, probes, monitor.servers)
+        await self._listen_for_clients(stack, methods, monitor.answer, monitor.servers)
 
         async def wind_down() -> None:
             for server in monitor.servers:
@@ -475,7 +476,7 @@ class Member:
         self,
         stack: AsyncExitStack,
         methods: Mapping[str, AnyMethod],
-        probes: Http1Server,
+        pages: Answerer,
         servers: list[GrpcServer],
     ) -> None:
         """Start a server for each URL, and add it to `servers`."""
@@ -485,7 +486,7 @@ class Member:
         )
         for url in config.listen_client_urls:
             credentials = ngrpc.server_credentials(*tls) if tls is not None and is_https(url) else None
-            server = GrpcServer(methods, settings, http1=probes, credentials=credentials)
+            server = ClientPort(methods, settings, pages, credentials)
             servers.append(server)
             await server.start(address_of(url, may_be_https=True))
             stack.push_async_callback(server.stop, GRPC_GRACE_S)

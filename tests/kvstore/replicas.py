@@ -6,13 +6,17 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from kvstore import ApiContext, ApiSettings, GrpcServer, LeaseExpiry, Store, build_methods
+from kvstore import ApiContext, ApiSettings, LeaseExpiry, Store, build_methods
 from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.server.client_port import ClientPort
+from kvstore.server.grpc_server import GrpcServerSettings
+from kvstore.server.http1 import Answer, Request
 from kvstore.slices import run_at_once
 from raft import (
     AckCounters,
@@ -270,6 +274,10 @@ class LocalReplica:
         )
 
 
+async def no_page(request: Request) -> Answer:
+    return Answer(HTTPStatus.NOT_FOUND, "")
+
+
 class LocalServer:
     """Our store behind the real gRPC server, on a loop of its own in a thread of its own."""
 
@@ -281,7 +289,7 @@ class LocalServer:
         self.replica = LocalReplica(self.store)
         self.replica.command_kinds = (CommandKind.LEASE,)
         self.context = ApiContext(self.store, self.replica, settings)
-        self.grpc_server = GrpcServer(build_methods(self.context))
+        self.grpc_server = ClientPort(build_methods(self.context), GrpcServerSettings(), no_page)
         self.port = self.run(self._start())
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:

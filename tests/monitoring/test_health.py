@@ -12,7 +12,7 @@ import pytest
 from kvstore import ApiContext, Store
 from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
-from quorumlog_cli.monitoring.http1 import Request
+from kvstore.server.http1 import Request
 from quorumlog_cli.monitoring.monitor import Monitor
 from raft import NoQuorum
 from tests.kvstore.replicas import LocalMember, LocalReplica

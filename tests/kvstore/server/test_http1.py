@@ -10,8 +10,8 @@ from http import HTTPStatus
 
 import pytest
 
-from quorumlog_cli.monitoring import http1
-from quorumlog_cli.monitoring.http1 import Answer, Http1Server, Request
+from kvstore.server import http1
+from kvstore.server.http1 import Answer, Http1Server, Request
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"
 LAST = b"GET /last HTTP/1.1\r\nConnection: close\r\n\r\n"

@@ -1,0 +1,32 @@
+"""Serves one client port: gRPC, the JSON gateway, and the pages for probes and monitors."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kvstore.server.calls import AnyMethod
+from kvstore.server.gateway import Gateway
+from kvstore.server.grpc_server import RECEIVE_SLACK_BYTES, GrpcServer, GrpcServerSettings
+from kvstore.server.http1 import Answerer, Http1Server
+
+
+class ClientPort(GrpcServer):
+    def __init__(
+        self,
+        methods: Mapping[str, AnyMethod],
+        settings: GrpcServerSettings,
+        pages: Answerer,
+        credentials: Any = None,
+    ) -> None:
+        """`pages` answers the HTTP requests that are not for the gateway."""
+        as_base64 = (settings.max_request_bytes + RECEIVE_SLACK_BYTES) * 4 // 3
+        self._http = Http1Server(pages, body_bytes_max=as_base64)
+        super().__init__(methods, settings, http1=self._http, credentials=credentials)
+        self._http.answer = Gateway(methods, self.gate, pages).answer
+
+    async def stop(self, grace_s: float = 1.0) -> None:
+        try:
+            await super().stop(grace_s)
+        finally:
+            self._http.close()
