@@ -52,6 +52,7 @@ function showSummary(transaction, story) {
     ["Begun", `${clock(created)}, ${ago(created)}`],
     ["Ended", finished && `${clock(finished)}, ${ago(finished)}`],
     ["Tags", tagLinks.length && joined(tagLinks)],
+    ["Trace", transaction.trace_id],
   ]);
 }
 
