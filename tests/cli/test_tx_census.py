@@ -66,7 +66,7 @@ async def test_a_bulk_action_takes_the_filters(tx: Tx) -> None:
     assert sorted(each["gid"] for each in left) == ["order-0", "order-1"]
 
 
-@pytest.mark.parametrize("option", ["--function", "--service"])
+@pytest.mark.parametrize("option", ["--function", "--service", "--tag"])
 def test_an_empty_name_does_not_select_everything(option: str, capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         cli.main(["tx", "stop", "--state", "queued", option, "", "--yes", "--coordinator", "nobody:"])

@@ -89,7 +89,7 @@ def add_filters(parser: argparse.ArgumentParser, *, with_ids: bool = True) -> No
     parser.add_argument(
         "--state", type=word, choices=STATES, help="only the unfinished workflows in this state"
     )
-    parser.add_argument("--tag", metavar="TEXT", help="only those with exactly this tag")
+    parser.add_argument("--tag", metavar="TEXT", type=filter_text, help="only those with exactly this tag")
     parser.add_argument(
         "--since", metavar="TIME", type=_time, help="only those that began at this time or later"
     )
