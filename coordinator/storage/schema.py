@@ -160,7 +160,7 @@ _RANGES: Final = _list(_pair(int, int))
 def _is_entry(entry: Any) -> bool:
     if not (_ENTRY(entry) and entry.keys() >= _NEEDED_BY_KIND.get(entry["kind"], frozenset())):
         return False
-    return entry["kind"] != "rewound" or _RANGES(encoding.decode(entry.get("data", "").encode()))
+    return entry["kind"] != "rewound" or bool(_RANGES(encoding.decode(entry.get("data", "").encode())))
 
 
 _ENTRIES: Final = _list(_is_entry)

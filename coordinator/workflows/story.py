@@ -9,18 +9,23 @@ from __future__ import annotations
 
 import json
 import re
+from bisect import insort
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from heapq import heappop, heappush
-from typing import NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple
 
 from coordinator.storage import workflows
 from coordinator.storage.failures import FUNCTION, Failure
 from coordinator.storage.journals import Entry
 from coordinator.transaction import CallKey, CallStatus
 from coordinator.workflows.rewinds import without_void
+
+DEPTH_MAX: Final = 64
+"""Branches that are nested deeper are not told apart."""
 
 
 class State(StrEnum):
@@ -144,6 +149,8 @@ class _Reader:
         self._child_at: dict[str, str] = {}
         self._open: dict[str, Step] = {}
         """The steps without an outcome, by id."""
+        self._in_branches: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
+        """For the prefix of a branch: the steps in the branches that it has begun, by the number of each."""
         self._closed: set[str] = set()
         self._timeouts: dict[str, int] = {}
         """The deadlines of the timers that belong to waits."""
@@ -210,7 +217,8 @@ class _Reader:
         elif outcome.kind == "sleep":
             step.name, step.until, step.ended = "", deadline, deadline
             if deadline > now:
-                step.state, step.ended, self._open[key.branch_id] = State.WAITING, 0, step
+                step.state, step.ended = State.WAITING, 0
+                self._keep_open(step)
         elif outcome.kind == "event":  # a list with its value, or an empty one
             step.result = outcome.data[1:-1] or None
             step.state = State.DONE if step.result else State.TIMED_OUT
@@ -224,7 +232,9 @@ class _Reader:
         if step is None and not is_current:
             return
         if step is None:
-            is_cancelled = any(_is_in(failure.id, scope, is_exact=True) for scope in self._closed)
+            is_cancelled = not self._closed.isdisjoint(
+                [failure.id, *(failure.id[: branch.end()] for branch in _branches_of(failure.id))]
+            )
             state = State.CANCELLED if is_cancelled else State.RETRYING
             step = self.steps[failure.key] = Step(failure.key, failure.type, failure.name, state)
         step.failures, first_began = failures, failures[0].began_unix_ms
@@ -233,10 +243,23 @@ class _Reader:
             step.state, step.worker = State.RETRYING, failure.worker
 
     def close(self, scope: str) -> None:
-        """End the steps that the function has stopped waiting for. One that runs may still get an outcome."""
+        """End the steps that the function has stopped waiting for. One that runs may still get an outcome.
+
+        A scope is a single step, or concurrent branches. The id of those is the prefix of the first one, such
+        as `03.`. The others have the next numbers, and the journal does not say how many there are.
+        """
         self._closed.add(scope)
-        for step_id in [each for each in self._open if _is_in(each, scope)]:
-            self._end(step_id, State.CANCELLED, 0)
+        self._end(scope, State.CANCELLED, 0)
+        for first in _branches_of(scope):
+            in_branches = self._in_branches[scope[: first.start()]] if first.end() == len(scope) else []
+            while in_branches and in_branches[-1][0] >= int(first[1]):
+                self._end(in_branches.pop()[1], State.CANCELLED, 0)
+
+    def _keep_open(self, step: Step) -> None:
+        step_id = step.key.branch_id
+        self._open[step_id] = step
+        for branch in _branches_of(step_id):
+            insort(self._in_branches[step_id[: branch.start()]], (int(branch[1]), step_id))
 
     def unreceived(self) -> list[Entry]:
         found = sorted((each for queue in self._inbox.values() for each in queue), key=lambda each: each[1])
@@ -251,7 +274,8 @@ class _Reader:
         key = CallKey(entry["id"], op)
         if key not in self.steps:
             step = Step(key, entry.get("type", ""), entry.get("name", ""), state, entry.get("began", 0))
-            self.steps[key] = self._open[entry["id"]] = step
+            self.steps[key] = step
+            self._keep_open(step)
         step = self.steps[key]
         step.worker, step.claim = self._claim.get("worker", ""), self._claim.get("start", 1)
         step.undo = entry.get("undo", "")
@@ -309,17 +333,9 @@ class _Reader:
                 self._end(step_id, State.TIMED_OUT, fired[1])
 
 
-def _is_in(step_id: str, scope: str, *, is_exact: bool = False) -> bool:
-    """Return whether a step is in a closed scope: a single step, or concurrent branches.
-
-    The id of the latter is the prefix of their first branch, such as `03.`. The others have the next numbers,
-    and the journal does not say how many there are. `is_exact` accepts only the first.
-    """
-    first = re.fullmatch(r"(.*?)([0-9]{1,9})\.", scope)
-    if first is None or is_exact:
-        return step_id == scope or (first is not None and step_id.startswith(scope))
-    branch = re.match(rf"{re.escape(first[1])}([0-9]{{1,9}})\.", step_id)
-    return branch is not None and int(branch[1]) >= int(first[2])
+def _branches_of(step_id: str) -> Iterator[re.Match[str]]:
+    """Find the numbers of the concurrent branches that a step is in: 03 and 02 for the step 03.02.01."""
+    return islice(re.finditer(r"([0-9]{1,9})\.", step_id), DEPTH_MAX)
 
 
 def open_steps(steps: Iterable[Step]) -> list[Step]:

@@ -15,6 +15,8 @@ from kvstore.errors import ApiError, Code
 
 WHOLE_BYTES_MAX: Final = 16 << 10
 """A larger message is converted field by field. This one takes a few milliseconds."""
+ITEMS_MAX: Final = 50_000
+"""The most objects and fields in a request, far more than a txn may have. Parsing them takes time."""
 REASON_CHARACTERS_MAX: Final = 200
 """The parser's message may quote a whole value."""
 
@@ -26,12 +28,16 @@ _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 def parse(body: bytes, request_type: type[Message]) -> list[bytes]:
     """Return the serialized requests in a body, which has any number of JSON objects. Raises ApiError."""
     try:
+        if body.count(b"{") + body.count(b",") > ITEMS_MAX:
+            raise ValueError(f"it has more than {ITEMS_MAX} objects and fields")
         return [
             ParseDict(_checked(each, request_type.DESCRIPTOR), request_type()).SerializeToString()
             for each in _values(body.decode("utf-8-sig"))
         ]
     except (ValueError, TypeError, OverflowError, ParseError) as error:
         reason = str(error)[:REASON_CHARACTERS_MAX]
+    except SystemError:  # how protobuf fails to encode a name
+        reason = "it has a lone surrogate"
     except RecursionError:
         reason = "it is nested too deeply"
     raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON request: {reason}")

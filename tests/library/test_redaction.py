@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog import Message, Saga, SyncCoordinator
 from quorumlog.hints import tx_command
-from quorumlog.redaction import redact, redact_url, secrets_of
+from quorumlog.redaction import redact, redact_json, redact_url, secrets_of
 
 
 @pytest.mark.parametrize(
@@ -73,3 +73,7 @@ def test_an_id_stays_an_operand() -> None:
     assert tx_command("done", "--coordinator=x", "01/action", options="--reason TEXT") == (
         "quorumlog tx done --reason TEXT -- --coordinator=x 01/action"
     )
+
+
+def test_json_that_cannot_be_parsed_keeps_its_password_masked() -> None:
+    assert "hunter2" not in redact_json('{"password": "hunter2", "n": ' + "1" * 5_000 + "}")

@@ -44,11 +44,11 @@ def redact(text: str, secrets: Sequence[str] = ()) -> str:
 
 def redact_json(text: str) -> str:
     """Return a JSON value with the credentials of its URLs masked, and the strings in fields that are named
-    like credentials. Text that is not JSON is masked as by `redact`."""
+    like credentials. Other text is masked as by `redact`, or entirely if it has such a name."""
     try:
         return json.dumps(_redact_value(json.loads(text), is_secret=False), ensure_ascii=False)
     except (ValueError, RecursionError):
-        return redact(text)
+        return MASK if any(map(_SECRET_NAME.search, re.findall(r'"([^"]*)"\s*:', text))) else redact(text)
 
 
 def _redact_value(value: object, *, is_secret: bool) -> object:

@@ -60,7 +60,7 @@ class Acting(Intervening):
 
     def _with_effects(self, found: list[Json]) -> list[Json]:
         """Add what would happen to each workflow, or why the coordinator would refuse. Raises AskError."""
-        existing = {each["gid"]: each for each in found if each["status"]}
+        existing = {each["gid"]: dict(each) for each in found if each["status"]}
         dry_runs = concurrently(lambda gid: self._request(gid, dry_run="true"), [*existing])
         with Progress() as progress, closing(dry_runs):
             for number, (gid, answer) in enumerate(dry_runs, 1):
@@ -71,7 +71,7 @@ class Acting(Intervening):
                     existing[gid]["refusal"] = self._without_id(answer, gid).removeprefix("refused: ")
                 else:
                     raise AskError(f"a dry run has failed, so nothing was done: {answer}", Exit.UNAVAILABLE)
-        return found
+        return [existing.get(each["gid"], each) for each in found]
 
     def _left_alone(self, transaction: Json) -> str:
         return transaction.get("refusal") or super()._left_alone(transaction)

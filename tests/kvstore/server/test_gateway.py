@@ -135,8 +135,14 @@ def test_bad_json_is_refused_as_by_etcd(ports, path, body) -> None:
 
 @pytest.mark.parametrize(
     "body",
-    ["{}{}", "[" * 100_000, '{"success":[{"request_txn":' * 200 + "{}" + "}]}" * 200],
-    ids=["two objects", "deep lists", "deep txns"],
+    [
+        '{"\\ud800":1}',
+        '{"compare":[' + "{}," * 30_000 + "{}]}",
+        "{}{}",
+        "[" * 100_000,
+        '{"success":[{"request_txn":' * 200 + "{}" + "}]}" * 200,
+    ],
+    ids=["a surrogate", "many objects", "two objects", "deep lists", "deep txns"],
 )
 def test_strange_json_is_refused(ports, body) -> None:
     status, (error,) = post(ports[0], "kv/txn", body)

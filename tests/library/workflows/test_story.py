@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
 
 import pytest
@@ -326,6 +327,41 @@ async def test_no_route_shows_hidden_values(world: World, options) -> None:
             assert SECRET not in json.dumps(await get(world, path)), path
     assert "in look_up" in (await story(world, gid="fails"))["steps"][1]["failures"][0]["traceback"]
     assert "open" in (await story(world, gid="public"))["arguments"]
+
+
+@dataclass
+class Card:
+    number: str
+
+    def __post_init__(self) -> None:
+        raise ValueError(f"bad card {self.number}")
+
+
+@virtually
+async def test_the_reason_for_a_halt_quotes_no_hidden_value(world: World) -> None:
+    flows = Workflows("shop", patience_s=PATIENCE_S, hide_values=True)
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.receive("card", returns=Card)
+
+    @flows.workflow
+    async def pay(run: Run) -> None:
+        await run.step(read_card)
+
+    async with Process(world, flows):
+        await order.start("order")
+        await order.send_message("order", "card", {"number": SECRET})
+        await pay.start("pay")
+        await asyncio.sleep(2)
+        for gid in ("order", "pay"):
+            shown = await get(world, f"/v1/transactions/{gid}")
+            assert shown["attention"]
+            assert SECRET not in json.dumps(shown)
+
+
+def read_card() -> Card:
+    return {"number": SECRET}
 
 
 @virtually

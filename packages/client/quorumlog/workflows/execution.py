@@ -295,16 +295,20 @@ class Execution:
         if is_bug:
             now = self.world.unix_ms()
             self.journal.append(failure_entry(error)._replace(began=now, ended=now))
-            text = text.partition(":")[0] if self.hides_values else text
-        self.journal.flag(text)
+        self.journal.flag(self._for_operators(text))
         with suppress(Gone):
             await self._until(lambda: not (self.running or self.overdue), unless_halted=False)
-            self.journal.flag(text)
+            self.journal.flag(self._for_operators(text))
             self.journal.release("everywhere" if isinstance(error, ResultLost) else "here")
             await self._until(lambda: False, unless_halted=False)
         if is_bug:
             raise error
         raise NeedsAttention(self.gid, text) from error.__cause__
+
+    def _for_operators(self, text: str) -> str:
+        """Cut an error's text if values are hidden. It quotes them only after its first colon."""
+        summary = text.partition(":")[0]
+        return summary if self.hides_values and summary != "nondeterminism" else text
 
     def leave(self) -> None:
         """Start no further step, because the worker is shutting down."""
@@ -474,7 +478,8 @@ class Execution:
             return self.encode(value, "it", operation.work.returns)
         except (InvalidValue, Halted) as error:
             call = f"{operation.id}/action, {redact(operation.entry.name)}"
-            self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {error}")
+            why = self._for_operators(str(error))
+            self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {why}")
             return ""
 
     # --- what the function asks for -------------------------------------------------------------------------
@@ -651,7 +656,9 @@ class Execution:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.halt(
-                error if isinstance(error, Halted) else Halted(f"step {operation.id} has raised {error!r}")
+                error
+                if isinstance(error, Halted)
+                else Halted(f"step {operation.id} has raised {type(error).__name__}: {error}")
             )
         elif entry := attempts.outcome:
             self.journal.append(entry)
