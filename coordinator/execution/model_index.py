@@ -65,9 +65,8 @@ def listed_in(epoch: int) -> dict[str, bytes]:
 async def _compare(kv: KV, epoch: Epoch) -> None:
     end = keys.age(0) + "~"
     statuses = [keys.status_prefix(status) for status in Status]
-    stored, listed = (
-        IntersectionCursor([UnionCursor(kv, prefixes, end)]) for prefixes in (statuses, _PREFIXES)
-    )
+    # Only one of them yields to other tasks. Two would take each other's sleep for work, and sleep in turns.
+    stored, listed = IntersectionCursor([UnionCursor(kv, statuses, end)]), UnionCursor(kv, _PREFIXES, end)
     stored_at, listed_at = await stored.next(""), await listed.next("")
     different = []
     while stored_at is not None or listed_at is not None:
