@@ -65,7 +65,7 @@ def listed_in(epoch: int) -> dict[str, bytes]:
 async def _compare(kv: KV, epoch: Epoch) -> None:
     end = keys.age(0) + "~"
     statuses = [keys.status_prefix(status) for status in Status]
-    # Only one of them yields to other tasks. Two would take each other's sleep for work, and sleep in turns.
+    # An IntersectionCursor sleeps as long as it has worked. Two would count each other's sleep as work.
     stored, listed = IntersectionCursor([UnionCursor(kv, statuses, end)]), UnionCursor(kv, _PREFIXES, end)
     stored_at, listed_at = await stored.next(""), await listed.next("")
     different = []

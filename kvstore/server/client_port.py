@@ -12,6 +12,8 @@ from kvstore.server.http1 import Answerer, Http1Server
 
 
 class ClientPort(GrpcServer):
+    """A gRPC server that also answers HTTP requests. Calls by gRPC and as JSON share one `Gate`."""
+
     def __init__(
         self,
         methods: Mapping[str, AnyMethod],

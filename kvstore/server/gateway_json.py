@@ -14,11 +14,11 @@ from google.protobuf.message import Message
 from kvstore.errors import ApiError, Code
 
 WHOLE_BYTES_MAX: Final = 16 << 10
-"""A larger message is converted field by field. This one takes a few milliseconds."""
+"""A larger message is converted field by field, so that other tasks can run in between."""
 ITEMS_MAX: Final = 50_000
-"""The most objects and fields in a request, far more than a txn may have. Parsing them takes time."""
+"""The most objects and fields in a request. It bounds the time that parsing one can take."""
 REASON_CHARACTERS_MAX: Final = 200
-"""The parser's message may quote a whole value."""
+"""An error's reason is cut to this length, because the parser may quote a whole value."""
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 _SPACE: Final = re.compile(r"\s*")
@@ -53,7 +53,7 @@ def _values(text: str) -> Iterator[Any]:
 def _checked(value: Any, descriptor: Any) -> dict[str, Any]:
     """Return an object without its unknown fields. Raises ValueError.
 
-    `ParseDict` could ignore those, but would then also ignore a misspelt operator of a comparison. And it
+    `ParseDict` can ignore unknown fields, but then also ignores a misspelt operator of a comparison. And it
     decodes any text as base64, so a key that was not encoded would become another key.
     """
     if not isinstance(value, dict):

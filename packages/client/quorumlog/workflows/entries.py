@@ -59,6 +59,7 @@ class Entry(NamedTuple):
 _FIELDS: Final = frozenset(Entry._fields)
 
 ELSEWHERE: Final = "~"
+"""In `Entry.patches`, marks a patch whose new path only other branches have taken."""
 
 OUTCOME_KINDS: Final = frozenset(("done", "refused", "failed"))
 ASKED_KINDS: Final = OUTCOME_KINDS | {"begun", "timer", "wait", "lock"}

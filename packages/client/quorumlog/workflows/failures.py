@@ -21,7 +21,7 @@ INTERVAL_S: Final = 1.0
 """After its first failures, a step makes at most one report in this time, however short its backoff is."""
 MESSAGE_CHARACTERS_MAX: Final = 1_000
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
-"""The coordinator keeps no more."""
+"""The coordinator stores no more than this of a traceback."""
 
 _LIBRARY: Final = Path(__file__).parent.parent
 
@@ -50,7 +50,7 @@ def _traceback_of(error: BaseException) -> str:
 
 
 class FailureReports:
-    """Those of one step. A report that must wait is merged into the next one, which counts both."""
+    """Rate-limits the failure reports of one step. A delayed one is merged into the next, and counted."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
