@@ -18,6 +18,7 @@
     watch           changes, as they happen
     service         services that are registered, and found by name
     failover        which endpoint gets a request, and when it is retried
+    login           users, passwords and tokens
     connection      one endpoint
     arguments, endpoints    validation of what callers pass
 
@@ -38,8 +39,10 @@ from kvstore.client.connection import NoConnection
 from kvstore.client.errors import (
     Applied,
     AppliedWithFault,
+    AuthenticationFailed,
     ClientError,
     OutcomeUnknown,
+    PermissionDenied,
     PolicyUnmet,
     RequestRefused,
     Unavailable,
@@ -93,6 +96,7 @@ __all__ = [
     "AckWish",
     "Applied",
     "AppliedWithFault",
+    "AuthenticationFailed",
     "Client",
     "ClientError",
     "Compare",
@@ -116,6 +120,7 @@ __all__ = [
     "OpResult",
     "Operation",
     "OutcomeUnknown",
+    "PermissionDenied",
     "PolicyUnmet",
     "Put",
     "PutResult",

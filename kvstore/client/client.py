@@ -21,6 +21,7 @@ from kvstore.client.errors import AppliedWithFault, ClientError
 from kvstore.client.failover import Failover
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader
+from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
 from kvstore.client.watch import WatchEvent, follow_prefix, watch
@@ -53,6 +54,9 @@ class Client:
     "host:port" means TLS as well. Raises ValueError for a malformed endpoint or file, and OSError for a
     missing file.
 
+    `user` and `password` are for a cluster with authentication. The client logs in at its first call, and
+    again when its token expires (see kvstore.client.login). They do no harm while authentication is off.
+
     `timeout_s` is the timeout of each call as a whole, including failover and retries (see
     kvstore.client.failover). Each method has a parameter to override it. All methods raise ClientError (see
     kvstore.client.errors). You may make any number of concurrent calls on one event loop.
@@ -69,17 +73,23 @@ class Client:
         cacert: str = "",
         cert: str = "",
         key: str = "",
+        user: str = "",
+        password: str = "",
     ) -> None:
         parts = split_list(endpoints) if isinstance(endpoints, str) else endpoints
         self.endpoints = check_endpoints(parts, prefers_tls=bool(cacert or cert or key))
-        self._tls_files = {"cacert": cacert, "cert": cert, "key": key}
+        self._identity = {"cacert": cacert, "cert": cert, "key": key, "user": user, "password": password}
         credentials = None
         if any(endpoint.startswith(TLS_PREFIX) for endpoint in self.endpoints):
             credentials = ngrpc.channel_credentials(cacert, cert, key)
         self._timeout_s = timeout_s
         self._connect_timeout_s = connect_timeout_s
         self._calls = Failover(
-            self.endpoints, timeout_s=timeout_s, connect_timeout_s=connect_timeout_s, credentials=credentials
+            self.endpoints,
+            timeout_s=timeout_s,
+            connect_timeout_s=connect_timeout_s,
+            credentials=credentials,
+            login=Login(user, password) if user or password else None,
         )
 
     def elsewhere(self, endpoints: str | Iterable[str]) -> Client:
@@ -88,7 +98,7 @@ class Client:
             endpoints,
             timeout_s=self._timeout_s,
             connect_timeout_s=self._connect_timeout_s,
-            **self._tls_files,
+            **self._identity,
         )
 
     async def __aenter__(self) -> Client:

@@ -96,6 +96,7 @@ LEASE_LEASES: Final = Method("/etcdserverpb.Lease/LeaseLeases", rpc_pb2.LeaseLea
 # A stream in each direction, which ends with the requests: one renewal works like a unary call.
 LEASE_KEEP_ALIVE: Final = Method("/etcdserverpb.Lease/LeaseKeepAlive", rpc_pb2.LeaseKeepAliveResponse, False)
 WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False)
+AUTHENTICATE: Final = Method("/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse, False)
 SNAPSHOT: Final = Method("/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotResponse, False)
 
 Metadata = Sequence[tuple[str, str]]

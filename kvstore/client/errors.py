@@ -7,6 +7,8 @@ found this in jetcd in 2024).
 
     class              fault     applied   what to do
     RequestRefused     request   no        change the request: a retry will fail again
+      AuthenticationFailed       no        the same: give a user, and the right password
+      PermissionDenied           no        the same: the user needs another role
     Unavailable        cluster   no        retry later, or at another endpoint
     OutcomeUnknown     cluster   unknown   read the current state, then decide
     AppliedWithFault   cluster   yes       do not retry: the write is applied; read the message
@@ -29,6 +31,16 @@ Fault = Literal["request", "cluster", "nobody"]
 APPLIED_TRAILER = "quorumlog-applied"
 """The trailing metadata in which a quorumlog server says whether a failed write took effect. Its values are
 those of `Applied`. etcd has no equivalent."""
+
+_NO_USER_TEXT = "etcdserver: user name is empty"
+_LOGIN_FAILED_TEXT = "etcdserver: authentication failed, invalid user ID or password"
+PERMISSION_DENIED_TEXT = "etcdserver: permission denied"
+TOKEN_REJECTED_TEXTS = (
+    _NO_USER_TEXT,
+    "etcdserver: invalid auth token",
+    "etcdserver: revision of auth store is old",
+)
+"""The answers to a request whose token is missing, has expired, or is outdated. A new login helps."""
 
 
 class ClientError(Exception):
@@ -67,6 +79,19 @@ class RequestRefused(ClientError):
 
     def _explain(self, reason: str) -> str:
         return f"refused: {reason}"
+
+
+class AuthenticationFailed(RequestRefused):
+    """The cluster requires a login, and the client has no user, or the user name or password is wrong."""
+
+    def _explain(self, reason: str) -> str:
+        if self.message == _NO_USER_TEXT:
+            reason += ": the cluster requires a user and a password"
+        return super()._explain(reason)
+
+
+class PermissionDenied(RequestRefused):
+    """The user is logged in, but none of its roles permits the request."""
 
 
 class Unavailable(ClientError):
@@ -189,7 +214,18 @@ def classify(
         kind = _classify_write(code, message)
     else:
         kind = OutcomeUnknown
+    if kind is RequestRefused:
+        kind = refusal_for(message)
     return kind(message, code=code, endpoint=endpoint, is_write=is_write)
+
+
+def refusal_for(message: str) -> type[RequestRefused]:
+    """Return the most specific class for a request that the server has refused with `message`."""
+    if message == PERMISSION_DENIED_TEXT:
+        return PermissionDenied
+    if message == _LOGIN_FAILED_TEXT or message in TOKEN_REJECTED_TEXTS:
+        return AuthenticationFailed
+    return RequestRefused
 
 
 def _classify_read(code: str, message: str) -> type[ClientError]:

@@ -23,6 +23,7 @@ from google.protobuf.message import Message
 from kvstore.client.arguments import check_seconds
 from kvstore.client.connection import REQUIRE_LEADER, Connection, Deadline, Metadata, Method, NoConnection
 from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
+from kvstore.client.login import AuthenticatedConnection, Login
 
 _BACKOFF_S_MIN = 0.05
 _BACKOFF_S_MAX = 0.5
@@ -50,7 +51,13 @@ class Failover:
     None means that of the client."""
 
     def __init__(
-        self, endpoints: Sequence[str], *, timeout_s: float, connect_timeout_s: float, credentials: Any
+        self,
+        endpoints: Sequence[str],
+        *,
+        timeout_s: float,
+        connect_timeout_s: float,
+        credentials: Any,
+        login: Login | None = None,
     ) -> None:
         """`credentials`: ngrpc.channel_credentials, for endpoints with TLS."""
         check_seconds("timeout_s", timeout_s)
@@ -59,6 +66,7 @@ class Failover:
         self._timeout_s = timeout_s
         self._connect_timeout_s = connect_timeout_s
         self._credentials = credentials
+        self._login = login
         self._connections: dict[str, Connection] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._preferred = endpoints[0]
@@ -67,10 +75,12 @@ class Failover:
     def open(self) -> None:
         """Use the running event loop. Connects at the first call."""
         self._loop = asyncio.get_running_loop()
-        self._connections = {
-            endpoint: Connection(endpoint, self._connect_timeout_s, self._credentials)
-            for endpoint in self._endpoints
-        }
+        self._connections = {endpoint: self._new_connection(endpoint) for endpoint in self._endpoints}
+
+    def _new_connection(self, endpoint: str) -> Connection:
+        if self._login is None:
+            return Connection(endpoint, self._connect_timeout_s, self._credentials)
+        return AuthenticatedConnection(endpoint, self._connect_timeout_s, self._credentials, self._login)
 
     @property
     def is_open(self) -> bool:

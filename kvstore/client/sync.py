@@ -145,6 +145,8 @@ class SyncClient:
         cacert: str = "",
         cert: str = "",
         key: str = "",
+        user: str = "",
+        password: str = "",
     ) -> None:
         self._client = Client(
             endpoints,
@@ -153,6 +155,8 @@ class SyncClient:
             cacert=cacert,
             cert=cert,
             key=key,
+            user=user,
+            password=password,
         )
         self.endpoints = self._client.endpoints
         self._lock = threading.Lock()

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes
 from kvstore.client.connection import Connection, Deadline
-from kvstore.client.errors import ClientError, RequestRefused
+from kvstore.client.errors import ClientError, RequestRefused, refusal_for
 from kvstore.client.failover import Failover
 from kvstore.client.results import Header, KeyValue, RangeResult, key_value_from
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -87,7 +87,7 @@ async def watch(
         progress_notify=True,  # so that after a long silence the next revision is not compacted
     )
     events: list[WatchEvent] = []
-    gap = _Gap()
+    gap = _Gap(wanted.key)
 
     def next_request() -> rpc_pb2.WatchRequest:
         events.clear()  # the fragments of an incomplete revision, which is sent again
@@ -124,7 +124,9 @@ async def watch(
 class _Gap:
     """The period from the failure of a stream until the next stream has caught up."""
 
-    def __init__(self) -> None:
+    def __init__(self, key: bytes) -> None:
+        """`key`: the first key of the watch, which the user is therefore permitted to read."""
+        self._key = key or b"\0"
         self.is_open = False
         self._needed = 0
         """The revision that the watch must reach to have caught up."""
@@ -132,7 +134,7 @@ class _Gap:
     async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
         """While there is a gap, send progress requests. Before each, a linearizable read finds the latest
         acknowledged revision, and shows that the member has a majority."""
-        read = rpc_pb2.RangeRequest(key=b"\0", count_only=True)
+        read = rpc_pb2.RangeRequest(key=self._key, count_only=True)
         while self.is_open:
             with suppress(ClientError):
                 found = await connection.call(wire.RANGE, read, Deadline(PROGRESS_S), wire.REQUIRE_LEADER)
@@ -196,7 +198,9 @@ def _raise_if_canceled(response: rpc_pb2.WatchResponse) -> None:
     if response.compact_revision:
         raise HistoryCompacted(response.compact_revision)
     if response.canceled:
-        raise RequestRefused(response.cancel_reason or "the server cancelled the watch", code="CANCELLED")
+        # etcd formats some reasons as "rpc error: code = ... desc = REASON".
+        reason = response.cancel_reason.rpartition(" desc = ")[2] or "the server cancelled the watch"
+        raise refusal_for(reason)(reason, code="CANCELLED")
 
 
 def _event_from(message: kv_pb2.Event) -> WatchEvent:

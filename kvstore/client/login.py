@@ -1,0 +1,187 @@
+"""Logs in with a user name and a password, and sends the token with every request.
+
+The client logs in at its first request, at the member that gets that request. Concurrent requests wait for
+the same login. All members accept the token, so it is kept when the client fails over.
+
+A server rejects a token that has expired, or that is older than a change to users or roles. It does so before
+it carries the request out. So the client logs in again and repeats the request once, even if it is a write.
+While authentication is off, requests carry no token; the first rejection shows that it was turned on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from kvstore.client import connection as wire
+from kvstore.client.arguments import to_bytes
+from kvstore.client.connection import REQUIRE_LEADER, Connection, Deadline, Metadata, Method, Response
+from kvstore.client.errors import (
+    PERMISSION_DENIED_TEXT,
+    TOKEN_REJECTED_TEXTS,
+    ClientError,
+    RequestRefused,
+    Unavailable,
+)
+from kvstore.pb import rpc_pb2
+
+_AUTH_OFF_TEXT: Final = "etcdserver: authentication is not enabled"
+
+_LOGIN_TIMEOUT_S_MIN: Final = 5.0
+"""Checking a password is slow by design. A login outlasts an impatient request, for the benefit of the
+next."""
+
+
+class Login:
+    """A user's credentials and current token, which the connections of one client share."""
+
+    def __init__(self, user: str, password: str) -> None:
+        for name, value in (("user", user), ("password", password)):
+            if not isinstance(value, str):
+                raise TypeError(f"{name} must be str, not {type(value).__name__}")
+            to_bytes(name, value)
+        if not user:
+            raise ValueError("a password needs a user")
+        self.user = user
+        self.password = password
+        self.token: Metadata | None = None
+        """The metadata that carries the token. Empty if authentication is off; None if a login is due."""
+
+    def discard(self, token: Metadata) -> None:
+        """Forget a token that was rejected, unless another request has replaced it already."""
+        if self.token == token:
+            self.token = None
+
+
+class AuthenticatedConnection(Connection):
+    """A connection that logs in when necessary, and adds the token to each request."""
+
+    def __init__(self, endpoint: str, connect_timeout_s: float, credentials: Any, login: Login) -> None:
+        super().__init__(endpoint, connect_timeout_s, credentials)
+        self._login = login
+        self._logging_in: asyncio.Task[Metadata | ClientError] | None = None
+
+    async def _ask(
+        self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
+    ) -> tuple[Response, Any]:
+        token = await self._token(deadline, method.is_write)
+        try:
+            return await super()._ask(method, request, deadline, (*metadata, *token))
+        except RequestRefused as error:
+            if error.message not in TOKEN_REJECTED_TEXTS:
+                raise
+        self._login.discard(token)
+        token = await self._token(deadline, method.is_write)
+        return await super()._ask(method, request, deadline, (*metadata, *token))
+
+    def stream(
+        self, method: Method[Response], request: Message, silence_s: float, metadata: Metadata = ()
+    ) -> AsyncGenerator[Response, None]:
+        stream = super().stream
+        return self._responses(
+            lambda token: stream(method, request, silence_s, (*metadata, *token)), silence_s, asyncio.Event()
+        )
+
+    def subscribe(
+        self,
+        method: Method[Response],
+        request: Message,
+        first_s: float,
+        metadata: Metadata = (),
+        more: AsyncIterator[Message] | None = None,
+    ) -> AsyncGenerator[Response, None]:
+        subscribe = super().subscribe
+        accepted = asyncio.Event()
+
+        def begin(token: Metadata) -> AsyncGenerator[Response, None]:
+            # `more` can be iterated only once, so it is kept for the stream that the server accepts.
+            later = None if more is None else _after(accepted, more)
+            return subscribe(method, request, first_s, (*metadata, *token), later)
+
+        return self._responses(begin, first_s, accepted)
+
+    async def _responses(
+        self,
+        begin: Callable[[Metadata], AsyncGenerator[Response, None]],
+        login_s: float,
+        accepted: asyncio.Event,
+    ) -> AsyncGenerator[Response, None]:
+        """Yield the responses of the stream that `begin` opens with a token. Set `accepted` at the first.
+
+        If the token is rejected before that, open the stream once more with a new one. If it is rejected
+        later, raise Unavailable: only the caller knows where to resume.
+        """
+        for is_retry in (False, True):
+            token = await self._token(Deadline(login_s))
+            try:
+                async with aclosing(begin(token)) as responses:
+                    async for response in responses:
+                        if (reason := _token_rejection(response)) and (accepted.is_set() or not is_retry):
+                            break
+                        accepted.set()
+                        yield response
+                    else:
+                        return
+            except RequestRefused as error:
+                reason = error.message
+                if reason not in TOKEN_REJECTED_TEXTS or (is_retry and not accepted.is_set()):
+                    raise
+            self._login.discard(token)
+            if accepted.is_set():
+                raise Unavailable(reason, code="UNAUTHENTICATED", endpoint=self.endpoint)
+
+    async def _token(self, deadline: Deadline, is_write: bool = False) -> Metadata:
+        """Return the token, after a login if one is due. Raises RequestRefused or Unavailable, since the
+        request itself has not been sent."""
+        if self._login.token is not None:
+            return self._login.token
+        if self._logging_in is None or self._logging_in.done():
+            self._logging_in = asyncio.create_task(self._log_in(max(deadline.left_s, _LOGIN_TIMEOUT_S_MIN)))
+        login = self._logging_in
+        await asyncio.wait([login], timeout=deadline.left_s)
+        found = login.result() if login.done() else self._no_answer(deadline)
+        if not isinstance(found, ClientError):
+            return found
+        if found.code == "DEADLINE_EXCEEDED":
+            self.has_failed = True  # the member may be paused: try the others first
+        raise type(found)(found.message, code=found.code, endpoint=self.endpoint, is_write=is_write)
+
+    async def _log_in(self, timeout_s: float) -> Metadata | ClientError:
+        """Return the token or the error, for all requests that wait."""
+        request = rpc_pb2.AuthenticateRequest(name=self._login.user, password=self._login.password)
+        token: Metadata = ()
+        try:
+            response, _ = await super()._ask(wire.AUTHENTICATE, request, Deadline(timeout_s), REQUIRE_LEADER)
+            token = (("token", response.token),)
+        except ClientError as error:
+            if error.message != _AUTH_OFF_TEXT:
+                return error
+        self._login.token = token
+        return token
+
+    def _no_answer(self, deadline: Deadline) -> Unavailable:
+        return Unavailable(f"no answer to the login within {deadline.limit_s:g} s", code="DEADLINE_EXCEEDED")
+
+    async def close(self) -> None:
+        if self._logging_in is not None:
+            self._logging_in.cancel()
+        await super().close()
+
+
+def _token_rejection(response: Message) -> str:
+    """Return the reason for which a watch was cancelled, if a new token may help; otherwise "".
+
+    etcd 3.5.1 answers "permission denied" to a watch with an expired token, too.
+    """
+    reason = response.cancel_reason if isinstance(response, rpc_pb2.WatchResponse) else ""
+    return reason if reason.endswith((*TOKEN_REJECTED_TEXTS, PERMISSION_DENIED_TEXT)) else ""
+
+
+async def _after(event: asyncio.Event, messages: AsyncIterator[Message]) -> AsyncGenerator[Message, None]:
+    await event.wait()
+    async for message in messages:
+        yield message
