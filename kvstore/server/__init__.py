@@ -14,7 +14,8 @@
     command_kinds.py  commands that not every release knows, while members are upgraded
     watch.py          etcdserverpb.Watch: changes, as they happen
     cluster.py        the members, and how they change
-    maintenance.py    status, hashes, alarms, moving the leader, backups
+    maintenance.py    status, hashes, alarms, moving the leader
+    backups.py        streams a backup, to our clients and to etcd's
     differences.py    members whose state differs from that of the others
     room.py           refuses writes for which a disk has no room
     reserved.py       keeps clients from changing the keys below a reserved prefix
@@ -33,6 +34,7 @@ from __future__ import annotations
 
 from kvstore.server.ack import AckService, checked_labels
 from kvstore.server.auth import AuthService
+from kvstore.server.backups import BackupService
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, StreamMethod
 from kvstore.server.cluster import ClusterService, shown_with_tls
 from kvstore.server.context import ApiContext, ApiSettings
@@ -42,7 +44,7 @@ from kvstore.server.kv import KvService
 from kvstore.server.lease import LeaseService
 from kvstore.server.lock import LockService
 from kvstore.server.lock_queue import Candidates
-from kvstore.server.maintenance import BackupService, MaintenanceService
+from kvstore.server.maintenance import MaintenanceService
 from kvstore.server.watch import WatchService
 
 __all__ = [

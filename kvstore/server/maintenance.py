@@ -1,12 +1,8 @@
-"""etcdserverpb.Maintenance: Status, Alarm, Hash, HashKV, Defragment, MoveLeader. quorumlogpb.Maintenance:
-Snapshot, a backup as a stream."""
+"""etcdserverpb.Maintenance: Status, Alarm, Hash, HashKV, Defragment, MoveLeader."""
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import aclosing
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from kvstore.errors import (
@@ -18,9 +14,7 @@ from kvstore.errors import (
     NO_LEADER,
     NOT_THE_LEADER,
     RECOVERING,
-    TOO_MANY_REQUESTS,
 )
-from kvstore.pb.backup_pb2 import SnapshotRequest, SnapshotResponse
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -37,7 +31,7 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
 )
 from kvstore.replica import ReplicaStatus
-from kvstore.server.calls import Call, Method, Reply, StreamMethod
+from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext
 from kvstore.server.differences import differences
 from kvstore.server.room import reason
@@ -185,39 +179,3 @@ def _status_errors(status: ReplicaStatus) -> list[str]:
     if status.missing:
         found.append(MISSING + ", ".join(status.missing))
     return found
-
-
-BACKUPS_MAX = 4
-"""How many backups may be sent at a time. Each pins the files of the state in which it began."""
-
-
-class BackupService:
-    def __init__(self, context: ApiContext) -> None:
-        self._context = context
-        self._running = 0
-
-    def methods(self) -> list[StreamMethod]:
-        return [StreamMethod("/quorumlogpb.Maintenance/Snapshot", SnapshotRequest, self.snapshot)]
-
-    async def snapshot(self, request: SnapshotRequest, call: Call) -> AsyncGenerator[Reply, None]:
-        """Stream the state as of a moment after the call came in, including all that was acknowledged by
-        then. Any member may be asked."""
-        context = self._context
-        context.admit(call, for_learners=True)
-        if self._running >= BACKUPS_MAX:
-            raise TOO_MANY_REQUESTS.error()
-        self._running += 1
-        try:
-            await context.read_barrier(call)
-            replica = context.replica
-            pieces = context.store.backup(replica.cluster_id, replica.node_id, int(time.time() * 1000))
-            async with aclosing(pieces):
-                began = time.perf_counter()
-                async for piece in pieces:
-                    # Sleep as long as the work took, so that others get at least half of the loop's time.
-                    await asyncio.sleep(time.perf_counter() - began)
-                    if piece:
-                        yield SnapshotResponse(data=piece)
-                    began = time.perf_counter()
-        finally:
-            self._running -= 1

@@ -17,10 +17,12 @@
     trailer   zeros, where a chunk has its length and CRC                                      8
               number of records                                                                8
               SHA-256 of everything before it                                                  32
+    footer    zeros, up to a multiple of 512 bytes from the start of the file                  0 to 511
+              SHA-256 of everything before it                                                  32
 
-Numbers are big endian, and CRC-32 is zlib's. There is one trailer, and nothing follows it. Keys and values
-are those of kvstore/mvcc/keys.py, without the records that belong to one member: `m|format`, `m|position`,
-`m|base` and `m|member/...`.
+Numbers are big endian, and CRC-32 is zlib's. There is one trailer. Only a backup from etcd's Snapshot RPC has
+the footer, which etcd's clients check; release 7a785aa and earlier ones refuse it. Keys and values are those
+of kvstore/mvcc/keys.py, without the records that belong to one cluster or member (`is_own`).
 
 Writing is a generator: each chunk is produced on demand, so a slow reader costs no memory, and each step is
 as short as a slice of any long read. Reading validates everything. Truncation, a flipped bit and an extra
@@ -64,7 +66,8 @@ _CRC: Final = Struct(">I")
 _CHUNK: Final = Struct(">II")
 _PAIR: Final = Struct(">II")
 _COUNT: Final = Struct(">Q")
-_DIGEST_BYTES: Final = 32
+DIGEST_BYTES: Final = 32
+_SECTOR_BYTES: Final = 512
 
 CHUNK_BYTES_MAX: Final = 128 * 1024 * 1024
 """The largest chunk that a reader accepts. One record may be twice as large as the largest configurable
@@ -189,6 +192,30 @@ def _chunk_crc(payload: bytes) -> int:
     return crc32(payload, crc32(_CRC.pack(len(payload))))
 
 
+class EtcdFooter:
+    """Computes the footer of a backup. `etcdctl snapshot save` discards a file whose size is not 32 more than
+    a multiple of 512."""
+
+    def __init__(self) -> None:
+        self._digest = hashlib.sha256()
+        self._size_bytes = 0
+
+    def update(self, data: bytes) -> None:
+        """Take the next bytes of the backup."""
+        self._digest.update(data)
+        self._size_bytes += len(data)
+
+    def finish(self) -> tuple[bytes, bytes]:
+        """Return the padding and the SHA-256."""
+        padding = _padding(self._size_bytes)
+        self.update(padding)
+        return padding, self._digest.digest()
+
+
+def _padding(size_bytes: int) -> bytes:
+    return bytes(-size_bytes % _SECTOR_BYTES)
+
+
 class SnapshotReader:
     """Reads a backup once, from beginning to end: `for records in reader.chunks(): ...`.
 
@@ -258,14 +285,24 @@ class SnapshotReader:
     def _read_trailer(self, begin: int, count: int) -> None:
         (declared,) = _COUNT.unpack(self._take(_COUNT.size, "the trailer"))
         found = self._digest.digest()
-        digest = self._take(_DIGEST_BYTES, "the trailer")
+        digest = self._take(DIGEST_BYTES, "the trailer")
         if digest != found:
             raise SnapshotDamaged(begin, "the SHA-256 of the file is wrong")
         if declared != count:
             raise SnapshotDamaged(begin, f"it has {count} records, but its trailer says {declared}")
+        if self._offset != self._size_bytes:
+            self._read_footer()
         if self._offset != self._size_bytes or self._file.read(1):
             raise SnapshotDamaged(self._offset, "there is extra data after its end")
         self._summary = SnapshotSummary(self.header, count, self._size_bytes, digest)
+
+    def _read_footer(self) -> None:
+        self._begin = self._offset
+        padding = _padding(self._offset)
+        is_padded = self._take(len(padding), "the footer") == padding
+        found = self._digest.digest()
+        if self._take(DIGEST_BYTES, "the footer") != found or not is_padded:
+            raise SnapshotDamaged(self._begin, "what follows the trailer is not a valid footer")
 
     def _take(self, count: int, what: str) -> bytes:
         left = self._size_bytes - self._offset

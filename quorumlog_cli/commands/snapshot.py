@@ -34,6 +34,7 @@ not modified.
 """
 _STATUS_HELP = """\
 Read FILE to its end, verify every checksum, and print what it holds. This needs no cluster.
+FILE may also be one that `etcdctl snapshot save` took from a quorumlog cluster.
 Exit status 2: FILE is not a complete snapshot.
 """
 _RESTORE_HELP = """\

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+import subprocess
 from contextlib import closing
 from pathlib import Path
 
@@ -13,12 +15,30 @@ from kvstore import CommandKind, Store, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
 from raft import Command
 from tests.cli.helpers import assert_one_line, quorumlog
+from tests.etcd import ETCDCTL
+from tests.kvstore.replicas import LocalServer
 
 
 def test_etcd_refuses_and_the_reason_is_told(etcd: str, tmp_path: Path) -> None:
     outcome = quorumlog("snapshot", "save", str(tmp_path / "x"), endpoints=etcd)
     assert_one_line(outcome, 1, "quorumlog snapshot save: refused", "etcdctl snapshot save")
     assert list(tmp_path.iterdir()) == []
+
+
+def test_what_etcdctl_saves_is_verified_and_restored(tmp_path: Path) -> None:
+    file, server = tmp_path / "backup.db", LocalServer(str(tmp_path / "state"))
+    try:
+        for words in (("put", "k", "v"), ("snapshot", "save", str(file))):
+            command = [ETCDCTL, f"--endpoints=127.0.0.1:{server.port}", *words]
+            subprocess.run(command, check=True, capture_output=True, timeout=60)
+    finally:
+        server.stop()
+    status = json.loads(quorumlog("snapshot", "status", str(file), "-w", "json").stdout)
+    assert (status["revision"], status["keys"], status["size"]) == (2, 1, file.stat().st_size)
+    assert quorumlog("snapshot", "restore", str(file), "--data-dir", str(tmp_path / "new")).status == 0
+    file.write_bytes(file.read_bytes()[:-32] + bytes(32))
+    outcome = quorumlog("snapshot", "restore", str(file), "--data-dir", str(tmp_path / "other"))
+    assert_one_line(outcome, 2, "not a usable snapshot", "footer")
 
 
 def snapshot_file(path: Path, keys: int = 3) -> Path:

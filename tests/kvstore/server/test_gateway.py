@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import socket
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from hashlib import sha256
 from http.client import HTTPConnection, HTTPResponse
 
 import pytest
@@ -205,8 +206,71 @@ def test_a_stream_for_other_kinds_of_clients(server: LocalServer, more: str) -> 
 def test_every_method_of_etcd_that_is_served_has_a_route(server: LocalServer) -> None:
     served = {path for path in build_methods(server.context) if not path.startswith("/quorumlogpb.")}
     assert served - {*ROUTES.values()} <= {"/etcdserverpb.KV/RangeStream"}
-    assert {*ROUTES.values()} - served == {"/etcdserverpb.Maintenance/Snapshot"}
-    assert post(server.port, "maintenance/snapshot", {})[0] == 501
+    assert {*ROUTES.values()} <= served
+
+
+def test_a_snapshot_is_a_stream_that_ends_with_its_hash(ports) -> None:
+    for port in ports:
+        status, lines = post(port, "maintenance/snapshot", {})
+        *blobs, digest = (b64decode(line["result"]["blob"]) for line in lines)
+        assert (status, digest) == (200, sha256(b"".join(blobs)).digest())
+        assert sum(map(len, blobs)) % 512 == 0
+
+
+def test_locks_and_elections_end_as_in_etcd(ports) -> None:
+    same(ports, "lease/grant", {"TTL": 1000, "ID": 7})
+    _, (lock,) = post(ports[1], "lock/lock", {"name": b64("lock"), "lease": 7})
+    assert post(ports[0], "lock/lock", {"name": b64("lock"), "lease": 7})[1][0]["key"] == lock["key"]
+    assert same(ports, "lock/unlock", {"key": lock["key"]})[0] == 200
+    assert "kvs" not in same(ports, "kv/range", {"key": lock["key"]})[1][0]
+
+    election = {"name": b64("election")}
+    _, (won,) = same(ports, "election/campaign", election | {"lease": 7, "value": A})
+    leader = {"leader": won["leader"]}
+    assert same(ports, "election/proclaim", leader | {"value": B})[0] == 200
+    assert same(ports, "election/leader", election)[1][0]["kv"]["value"] == B
+    assert same(ports, "election/resign", leader)[0] == 200
+    for path, body in (("proclaim", leader), ("proclaim", {}), ("resign", {}), ("leader", election)):
+        assert same(ports, f"election/{path}", body)[0] == 500
+
+
+@pytest.mark.parametrize(
+    ("status", "path", "body"),
+    [
+        (400, "cluster/member/add", {"peerURLs": ["nonsense"]}),
+        (404, "cluster/member/update", {"ID": 5, "peerURLs": ["http://127.0.0.1:5"]}),
+        (404, "cluster/member/promote", {"ID": 5}),
+        (404, "cluster/member/remove", {"ID": 5}),
+        (400, "maintenance/transfer-leadership", {"targetID": 5}),
+    ],
+)
+def test_changes_of_the_cluster_are_refused_as_by_etcd(ports, status, path, body) -> None:
+    assert same(ports, path, body)[0] == status
+
+
+def test_a_member_is_added_promoted_made_the_leader_and_removed(server: LocalServer) -> None:
+    def done(path: str, **body):
+        status, (answer,) = post(server.port, path, body)
+        assert status == 200, answer
+        return answer
+
+    added = done("cluster/member/add", peerURLs=["http://127.0.0.1:5"], isLearner=True)["member"]
+    assert added["isLearner"]
+    moved = {"ID": added["ID"], "peerURLs": ["http://127.0.0.1:6"]}
+    assert moved | {"isLearner": True} in done("cluster/member/update", **moved)["members"]
+    assert moved in done("cluster/member/promote", ID=added["ID"])["members"]
+    assert done("maintenance/transfer-leadership", targetID=added["ID"]) == {}
+    assert server.replica.changes[-1] == ("transfer", int(added["ID"]))
+    assert len(done("cluster/member/remove", ID=added["ID"])["members"]) == 1
+
+
+def test_hash_and_hashkv_are_different_methods(server: LocalServer) -> None:
+    """In etcd before 3.5.10 they had the same route."""
+    post(server.port, "kv/put", {"key": A})
+    _, (whole,) = post(server.port, "maintenance/hash", {})
+    _, (history,) = post(server.port, "maintenance/hashkv", {})
+    assert whole.keys() == {"header", "hash"}
+    assert history["compact_revision"] == "-1" and history["hash"] != whole["hash"]
 
 
 def test_a_large_reply_is_converted_in_small_pieces() -> None:

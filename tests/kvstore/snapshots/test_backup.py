@@ -4,6 +4,7 @@ afterwards."""
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import io
 import time
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ import pytest
 from kvstore import ApiContext, GrpcServer, GrpcServerSettings, build_methods
 from kvstore.errors import ApiError
 from kvstore.mvcc.keys import EVENT, LATEST, META_BASE, META_RANGE_TOMBSTONE, is_own
+from kvstore.pb import rpc_pb2
 from kvstore.pb.backup_pb2 import SnapshotRequest, SnapshotResponse
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
@@ -25,7 +27,7 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.server.maintenance import BACKUPS_MAX
+from kvstore.server.backups import BACKUPS_MAX, BLOB_BYTES_MAX
 from kvstore.slices import SLICE_BYTES, run_at_once
 from kvstore.snapshots.backup import (
     SnapshotDamaged,
@@ -308,10 +310,14 @@ def test_a_member_without_a_leader_refuses(server: LocalServer, caller: Caller) 
     assert list(caller.begin()), "the refused ones no longer count"
 
 
-def test_etcds_own_snapshot_is_not_served(caller: Caller) -> None:
-    code, text = caller.failure(path="/etcdserverpb.Maintenance/Snapshot")
-    assert code is grpc.StatusCode.UNIMPLEMENTED
-    assert text == "unknown method Snapshot for service etcdserverpb.Maintenance"
+def test_etcds_stream_has_small_blobs_and_ends_with_their_hash(server: LocalServer, caller: Caller) -> None:
+    fill_server(server, 3, b"v" * 100_000)
+    stream = caller.channel.unary_stream("/etcdserverpb.Maintenance/Snapshot")(b"", timeout=20)
+    *responses, last = map(rpc_pb2.SnapshotResponse.FromString, stream)
+    assert all(0 < len(each.blob) <= BLOB_BYTES_MAX and each.remaining_bytes for each in responses)
+    data = b"".join(each.blob for each in responses)
+    assert len(data) % 512 == 0
+    assert last == rpc_pb2.SnapshotResponse(blob=hashlib.sha256(data).digest())
 
 
 @pytest.mark.slow

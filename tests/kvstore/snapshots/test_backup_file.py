@@ -15,6 +15,7 @@ from kvstore.snapshots.backup import (
     _HEADER,
     CHUNK_BYTES_MAX,
     MAGIC,
+    EtcdFooter,
     SnapshotDamaged,
     SnapshotHeader,
     SnapshotReader,
@@ -119,6 +120,35 @@ def test_what_follows_the_end_is_refused() -> None:
     with pytest.raises(SnapshotDamaged) as caught:
         read(data + b"\x00")
     assert caught.value.offset == len(data)
+
+
+def with_footer(data: bytes) -> bytes:
+    footer = EtcdFooter()
+    footer.update(data)
+    return data + b"".join(footer.finish())
+
+
+def test_a_footer_of_any_length_leaves_the_backup_the_same() -> None:
+    for length in range(512):
+        records = [(b"c", bytes(length))]
+        plain = written(records)
+        data = with_footer(plain)
+        assert len(data) % 512 == 32 and data[-32:] == hashlib.sha256(data[:-32]).digest()
+        reader, found = read(data)
+        assert (found, reader.summary.digest) == (records, plain[-32:])
+
+
+def test_a_damaged_footer_is_refused() -> None:
+    plain = written(SMALL)
+    data = with_footer(plain)
+    not_zeros = data[:-33] + b"x"
+    damaged = [data + b"\x00", not_zeros + hashlib.sha256(not_zeros).digest()]
+    for position in range(len(plain), len(data)):
+        damaged.append(data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :])
+    damaged += [data[:length] for length in range(len(plain) + 1, len(data))]
+    for each in damaged:
+        with pytest.raises(SnapshotDamaged):
+            read(each)
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00" * 4096, b"SQLite format 3\x00" * 300, MAGIC, MAGIC * 400])
