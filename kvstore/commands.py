@@ -31,6 +31,8 @@ class CommandKind(IntEnum):
     """quorumlogpb.LeaseCommand"""
     TXNS = 8
     """quorumlogpb.TxnsRequest: a batch of txns that compare and change single keys."""
+    ALARM = 10
+    """etcdserverpb.AlarmRequest that activates or deactivates an alarm."""
 
 
 KIND_BYTES = 1

@@ -206,9 +206,8 @@ RESPONSE_TOO_LARGE = Fault(
 )
 TOO_MANY_MEMBERS = _precondition("too many members in cluster")
 TOO_MANY_WATCHES = _unavailable("too many watches on this member, use another one")
-ALARM_UNSUPPORTED = Fault(
-    Code.UNIMPLEMENTED, "etcdserver: alarms are raised and cleared automatically, and can only be listed"
-)
+INVALID_ALARM = _invalid("unknown action or type in alarm request")
+TOO_MANY_ALARMS = _precondition("too many alarms are active, disarm some first")
 STATE_LOST = _unavailable("this member has lost its state, and is waiting for a snapshot from another")
 DISK_FULL = _unavailable(
     "the disk of this member is full: it only serves reads until somebody frees space there"
@@ -226,6 +225,7 @@ UNPARSABLE = Fault(Code.INTERNAL, "grpc: error unmarshalling request")
 """The client is at fault, but INTERNAL is the code that every gRPC server returns in this case."""
 
 # Entries for the `errors` field of a member's status. The member still responds.
+ALARM_ACTIVATED: Final = "writes are refused, since a client has activated the alarm "
 LOG_STALLED: Final = "log stalled: the disk of this member hangs"
 DISK_LOST: Final = "data directory lost: it was deleted, or its disk is gone"
 RECOVERING: Final = "recovering: this member lost durable data, and has no vote until it has it back"

@@ -103,6 +103,8 @@ class State(ABC):
         self._swept = facts.swept
         self._range_tombstones: list[RangeTombstone] = list(facts.range_tombstones)
         self.base = facts.base
+        self.alarms = facts.alarms
+        """The alarms that clients have activated."""
         self.leases = database.leases
         self._pages = PageCounts()
         self._delayed: Overlay | None = None

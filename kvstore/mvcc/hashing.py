@@ -19,6 +19,7 @@ from kvstore.mvcc.keys import (
     INDEX_TOMBSTONE,
     LATEST,
     LATEST_END,
+    META_ALARMS,
     META_LEASE,
     META_LEASE_CLOCK,
     META_MEMBER,
@@ -57,6 +58,7 @@ def hash_all(view: SnapshotView) -> Sliced[int]:
     apply."""
     found = yield from _hash(view.latest(LATEST, LATEST_END), 0)
     found = yield from _hash(view.items(META_MEMBER, META_MEMBER[:-1] + b"\xff"), found)
+    found = yield from _hash(view.items(META_ALARMS, META_ALARMS + b"\x00"), found)
     # The leases' key index is left out: it may have stale entries, and each key records its lease anyway.
     found = yield from _hash(view.items(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), found)  # "0" follows "/"
     found = yield from _hash_index(view, found)

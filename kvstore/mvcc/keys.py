@@ -5,8 +5,8 @@ r"""The layout of the state in LevelDB: four families of records, distinguished 
     r | main | sub               the event at that revision: flags, key, header, value.
     k | escaped key | main | sub index of r by key: empty for a put, one byte for a tombstone.
     m | name                     metadata: applied position, format, sweep cursor, range tombstones, leases,
-                                 the members' published attributes, the backup that the state was restored
-                                 from.
+                                 alarms, the members' published attributes, the backup that the state was
+                                 restored from.
 
 main and sub are 8 bytes each, big endian, so that byte order is the order of revisions. A read at an old
 revision R seeks the largest (main, sub) <= R among a key's `k` records, then gets that one `r`.
@@ -41,6 +41,7 @@ META_BASE = META + b"base"
 """In a restored cluster, this record names the backup that its log builds on
 (`kvstore.snapshots.restore.Base`), the same on every member. Without this record an empty state with a log
 from index 1 would look complete."""
+META_ALARMS = META + b"alarms"
 META_LEASE_CLOCK = META + b"lease-clock"
 META_LEASE = META + b"lease/"
 META_LEASED = META + b"leased/"
@@ -192,4 +193,4 @@ def leased_meta(lease_id: int, key: bytes = b"") -> bytes:
 def is_own(record: bytes) -> bool:
     """Tell whether a record is about this cluster or one of its members, and therefore not part of a
     backup."""
-    return record in (META_FORMAT, META_POSITION, META_BASE) or record.startswith(META_MEMBER)
+    return record in (META_FORMAT, META_POSITION, META_BASE, META_ALARMS) or record.startswith(META_MEMBER)

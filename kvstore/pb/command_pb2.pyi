@@ -19,7 +19,7 @@ class TxnsRequest(_message.Message):
     def __init__(self, txns: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls")
+    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -33,6 +33,7 @@ class PublishRequest(_message.Message):
     ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_JOURNALS_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_URLS_FIELD_NUMBER: _ClassVar[int]
+    ETCD_PATCH_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -46,7 +47,8 @@ class PublishRequest(_message.Message):
     room_bytes: int
     knows_journals: bool
     coordinator_urls: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ...) -> None: ...
+    etcd_patch: int
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ...) -> None: ...
 
 class LeaseCommand(_message.Message):
     __slots__ = ("grant", "revoke", "renew", "time", "expire")

@@ -14,7 +14,9 @@
     command_kinds.py  commands that not every release knows, while members are upgraded
     watch.py          etcdserverpb.Watch: changes, as they happen
     cluster.py        the members, and how they change
-    maintenance.py    status, hashes, alarms, moving the leader
+    maintenance.py    status, hashes, moving the leader
+    alarms.py         lists, activates and disarms alarms, and refuses the writes that they forbid
+    version.py        the version of etcd that a member reports
     backups.py        streams a backup, to our clients and to etcd's
     differences.py    members whose state differs from that of the others
     room.py           refuses writes for which a disk has no room
@@ -33,6 +35,7 @@ The services do not know the transport.
 from __future__ import annotations
 
 from kvstore.server.ack import AckService, checked_labels
+from kvstore.server.alarms import AlarmService
 from kvstore.server.auth import AuthService
 from kvstore.server.backups import BackupService
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, StreamMethod
@@ -74,6 +77,7 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *ElectionService(context, candidates).methods(),
         *WatchService(context).methods(),
         *MaintenanceService(context).methods(),
+        *AlarmService(context).methods(),
         *ClusterService(context).methods(),
         *AckService(context).methods(),
         *AuthService(context).methods(),

@@ -29,7 +29,7 @@ from kvstore.errors import (
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.pb.rpc_pb2 import PutRequest, ResponseHeader, TxnRequest
 from kvstore.replica import Replica
-from kvstore.server import command_kinds
+from kvstore.server import alarms, command_kinds
 from kvstore.server.ack_metadata import (
     ACK_KEY,
     LEADER_ACKED,
@@ -122,6 +122,8 @@ class ApiContext:
         """The watches of all clients. Consumers within this process follow `store.feed` instead."""
         self.shortages: Mapping[int, int] = {}
         """Members without space for new writes, and why (kvstore.server.room.Shortage)."""
+        self.differing: frozenset[int] = frozenset()
+        """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
         self.room = Room(store, lambda: len(replica.members))
         self.reserved = ReservedKeys(self.settings.reserved_prefix)
 
@@ -196,6 +198,8 @@ class ApiContext:
         """`asked` is the client's request, and `proposed` the one that `data` holds."""
         if len(data) > self.settings.max_request_bytes:
             raise REQUEST_TOO_LARGE.error()
+        if self.store.alarms or self.differing:
+            await alarms.check_write(self, kind, proposed, call)
         if self.room.is_plenty:
             return await self._propose(kind, call, asked, data)
         needed_bytes = await self.room.needed_bytes(proposed, len(data))

@@ -54,6 +54,8 @@ class DirectKv:
         context = self._context
         if len(data) > REQUEST_BYTES_MAX or not context.room.is_plenty or context.replica.is_learner:
             return False
+        if context.store.alarms or context.differing:
+            return False
         try:
             request = PutRequest.FromString(data)
             timeout_s = context.timeout_s(call)

@@ -1,4 +1,4 @@
-"""etcdserverpb.Maintenance: Status, Alarm, Hash, HashKV, Defragment, MoveLeader."""
+"""etcdserverpb.Maintenance: Status, Hash, HashKV, Defragment, MoveLeader."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from kvstore.errors import (
-    ALARM_UNSUPPORTED,
+    ALARM_ACTIVATED,
     BAD_TRANSFEREE,
     DISK_LOST,
     LOG_STALLED,
@@ -16,8 +16,6 @@ from kvstore.errors import (
     RECOVERING,
 )
 from kvstore.pb.rpc_pb2 import (
-    AlarmRequest,
-    AlarmResponse,
     AlarmType,
     DefragmentRequest,
     DefragmentResponse,
@@ -31,17 +29,16 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
 )
 from kvstore.replica import ReplicaStatus
+from kvstore.server import alarms
 from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext
 from kvstore.server.differences import differences
 from kvstore.server.room import reason
+from kvstore.server.version import etcd_version
 from raft import AckState, NotLeader, RaftError
 
 SLOW_S: Final = 0.5
 """A disk or a member that is slower than this is mentioned in the status. etcd's alerts begin there too."""
-
-ETCD_VERSION = "3.5.1"
-"""The etcd version whose behaviour this is. Clients choose features by it."""
 
 
 class MaintenanceService:
@@ -52,7 +49,6 @@ class MaintenanceService:
         path = "/etcdserverpb.Maintenance/"
         return [
             Method(path + "Status", StatusRequest, self.status),
-            Method(path + "Alarm", AlarmRequest, self.alarm),
             Method(path + "Hash", HashRequest, self.hash),
             Method(path + "HashKV", HashKVRequest, self.hash_kv),
             Method(path + "Defragment", DefragmentRequest, self.defragment),
@@ -72,7 +68,7 @@ class MaintenanceService:
         except OSError:  # open files work on without their directory
             size, lost = 0, [DISK_LOST]
         response = StatusResponse(
-            version=ETCD_VERSION,
+            version=etcd_version(context),
             dbSize=size,
             dbSizeInUse=size,
             leader=status.leader,
@@ -95,22 +91,10 @@ class MaintenanceService:
             found = differences(published, context.replica.members)
             for member in sorted(found.wrong | found.undecided):
                 response.errors.append(f"{published[member].name}: {found.about(member)}")
+        response.errors.extend(_alarm_errors(context))
         acks = context.replica.acks.settings
         if acks.policy.is_on and acks.state is not AckState.SYNC:
             response.errors.append(f"ack policy {acks.state.value}")
-        return context.with_header(response, context.store.revision)
-
-    async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
-        """List the members that are short of space. DEACTIVATE changes nothing, since the alarm ends by
-        itself once there is space. It is not an error, so that scripts made for etcd work."""
-        if request.action not in (AlarmRequest.GET, AlarmRequest.DEACTIVATE):
-            raise ALARM_UNSUPPORTED.error()
-        context = self._context
-        context.admit(call)
-        response = AlarmResponse()
-        if request.action == AlarmRequest.GET and request.alarm in (AlarmType.NONE, AlarmType.NOSPACE):
-            for member in context.shortages:
-                response.alarms.add(memberID=member, alarm=AlarmType.NOSPACE)
         return context.with_header(response, context.store.revision)
 
     async def hash(self, request: HashRequest, call: Call) -> HashResponse:
@@ -153,6 +137,15 @@ class MaintenanceService:
             except RaftError as error:
                 raise context.api_error(error) from error
         return MoveLeaderResponse()
+
+
+def _alarm_errors(context: ApiContext) -> Iterator[str]:
+    """Yield an explanation of the activated alarms, and then all alarms as etcd words them."""
+    for kind in sorted({alarm.type for alarm in context.store.alarms}):
+        yield f"{ALARM_ACTIVATED}{AlarmType.Name(kind)}"
+    for alarm in alarms.active(context):
+        member = f"memberID:{alarm.member_id} " if alarm.member_id else ""
+        yield f"{member}alarm:{AlarmType.Name(alarm.type)} "
 
 
 def _delays(status: ReplicaStatus, names: Mapping[int, str]) -> Iterator[str]:

@@ -14,6 +14,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvstore.mvcc.alarms import unpack_alarms
 from kvstore.mvcc.compaction import swept_whole
 from kvstore.mvcc.keys import (
     EVENT,
@@ -29,6 +30,7 @@ from kvstore.mvcc.keys import (
     LATEST,
     LATEST_END,
     LEASE_ID,
+    META_ALARMS,
     META_BASE,
     META_FORMAT,
     META_LEASE,
@@ -130,6 +132,8 @@ class RecordChecks:
             _check_member(key, value)
         elif key.startswith((META_LEASE, META_LEASED, META_LEASE_CLOCK)):
             _check_lease(key, value)
+        elif key == META_ALARMS:
+            unpack_alarms(value)
         elif key != META_BASE:
             raise ValueError("a record of an unknown kind")
         return 0

@@ -11,10 +11,12 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from kvstore.mvcc.alarms import Alarm, unpack_alarms
 from kvstore.mvcc.compaction import NOTHING_SWEPT
 from kvstore.mvcc.keys import (
     FORMAT,
     FORMATS_READ,
+    META_ALARMS,
     META_BASE,
     META_FORMAT,
     META_LEASE,
@@ -52,6 +54,7 @@ class StateFacts(NamedTuple):
     range_tombstones: tuple[RangeTombstone, ...] = ()
     """Large deletes whose records are not all removed yet, in the order of their revisions."""
     base: bytes = b""
+    alarms: frozenset[Alarm] = frozenset()
 
     @property
     def is_empty(self) -> bool:
@@ -225,5 +228,6 @@ def _read_facts(db: Any, slot: str) -> StateFacts:
     return facts._replace(
         swept=db.get(META_SWEPT, NOTHING_SWEPT, verify_checksums=True),
         base=db.get(META_BASE, b"", verify_checksums=True),
+        alarms=unpack_alarms(db.get(META_ALARMS, b"", verify_checksums=True)),
         range_tombstones=tuple(unpack_range_tombstone(record, value) for record, value in range_tombstones),
     )

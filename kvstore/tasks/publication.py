@@ -18,6 +18,7 @@ from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.replica import propose_own
 from kvstore.server.command_kinds import can_allow
 from kvstore.server.context import ApiContext
+from kvstore.server.version import ETCD_PATCH
 from raft import ChangeRefusal, ChangeRefused, RaftError, Stopping
 
 logger = logging.getLogger(__name__)
@@ -60,6 +61,7 @@ async def publish_member(
         and (before.may_go_back or not set(kinds) <= set(before.command_kinds)),
         shortage=context.shortages.get(member_id, 0),
         knows_journals=True,
+        etcd_patch=ETCD_PATCH,
     )
     while context.store.published_members().get(member_id) != request:
         if not await _publish(context, request):

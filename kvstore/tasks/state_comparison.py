@@ -7,6 +7,8 @@
     judged    A majority with one hash is right. A member with another hash marks its state as corrupt and
               exits, and its next start rebuilds the state. If there is no majority, and the members that are
               still hashing cannot make one, nobody can tell which state is right, and all report that.
+    alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes (kvstore.server.alarms).
+              It lasts while the next comparison runs, and comparisons are repeated until it ends.
 
 A member that runs release c576c7b keeps these records, but hashes nothing.
 """
@@ -16,10 +18,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Mapping
 from typing import Final
 
 from kvstore.errors import ApiError
 from kvstore.mvcc.hashing import FORM
+from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.context import ApiContext
 from kvstore.server.differences import UNFINISHED, Differences, differences, is_unfinished
 from kvstore.storage.errors import StateError
@@ -48,6 +52,7 @@ class StateComparison:
         self._compared_revision = -1
         self._known = Differences()
         """The differences that were logged."""
+        self._alarmed: frozenset[int] = frozenset()
 
     async def run(self) -> None:
         """Take part until cancelled. This member must have published its name, which has also removed what it
@@ -79,7 +84,8 @@ class StateComparison:
 
     def _is_due(self) -> bool:
         """Whether the next comparison should begin: nobody is hashing any more, and since the last one
-        something was written, or a member was started, or one went away before it had answered."""
+        something was written, or a member was started, or one went away before it had answered, or nobody
+        could tell which state is right."""
         members = self._replica.members
         published = self._store.published_members()
         unfinished = {
@@ -93,6 +99,7 @@ class StateComparison:
             return False
         is_wanted = (
             self._store.revision != self._compared_revision
+            or bool(self._known.undecided)
             or self._number in unfinished.values()
             or any(
                 known.hash_form and not known.compared
@@ -131,5 +138,14 @@ class StateComparison:
             for member in sorted(found.wrong | found.undecided):
                 logger.error("member %x (%s): %s", member, published[member].name, found.about(member))
         self._known = found
+        self._update_alarms(found.wrong | found.undecided, published)
         if self._replica.node_id in found.wrong:
             self._store.condemn(found.about(self._replica.node_id))
+
+    def _update_alarms(self, differing: frozenset[int], published: Mapping[int, PublishRequest]) -> None:
+        """A member that begins to hash withdraws its previous hash, which does not make its state right."""
+        replica = self._replica
+        present = {replica.node_id, *replica.status().connected}
+        if any(is_unfinished(published[member]) for member in present & published.keys()):
+            differing |= self._alarmed.intersection(replica.members)
+        self._context.differing = self._alarmed = differing

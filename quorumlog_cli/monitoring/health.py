@@ -13,13 +13,13 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvstore import ApiContext, ApiError, StateError
 from kvstore.errors import LEARNER_UNSUPPORTED, from_raft
+from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.server import alarms
 from kvstore.server.differences import differences
 from raft import RaftError
 
 KEY: Final = b"health"
 """The checks read this key. It need not exist."""
-
-NO_SPACE_ALARM: Final = "NOSPACE"
 
 SCRAPE_CHECK_S_MAX: Final = 1.0
 """The timeout of each check during a metrics scrape. Scrapers give up after a few seconds, and would get no
@@ -61,8 +61,8 @@ class Health:
 
     async def failure_reason(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str:
         """Return why /health is false; "" if it is true. `excluded`: alarms that do not count."""
-        if self._context.shortages and NO_SPACE_ALARM not in excluded:
-            reason = f"ALARM {NO_SPACE_ALARM}"
+        if names := {AlarmType.Name(kind) for kind in alarms.in_force(self._context)}.difference(excluded):
+            reason = f"ALARM {min(names)}"
         elif not is_serializable and not self._replica.leader:
             reason = "RAFT NO LEADER"
         else:
@@ -121,7 +121,9 @@ class Health:
         if store.is_lost:
             return ""
         found = differences(store.published_members(), replica.members)
-        return found.about(replica.node_id) if replica.node_id in found.wrong else ""
+        if replica.node_id in found.wrong:
+            return found.about(replica.node_id)
+        return "alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms.in_force(self._context) else ""
 
     async def _vote(self) -> str:
         return LEARNER_UNSUPPORTED.message if self._replica.is_learner else ""

@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector
 from kvstore import ApiContext, GrpcServer, Store
 from kvstore.errors import Code
 from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
-from kvstore.server.maintenance import ETCD_VERSION
+from kvstore.server.version import etcd_version
 from raft import BOUNDS_S, Durations, Node, PeerTls
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class Metrics:
         """Return their current values. Call it on the member's event loop. `checked`: which health checks
         pass."""
         return [
-            *_raft(self._node),
+            *_raft(self._node, etcd_version(self._context)),
             *_disks(self._node, self._context.store),
             *_watches(self._context),
             *_leases(self._context.store.lease_counts),
@@ -79,7 +79,7 @@ def as_text(metrics: Sequence[Metric]) -> str:
     return generate_latest(_Read(metrics)).decode()
 
 
-def _raft(node: Node) -> Iterator[Metric]:
+def _raft(node: Node, version: str) -> Iterator[Metric]:
     status, stats = node.status(), node.stats
     prefix = "etcd_server_"
     yield gauge(prefix + "has_leader", "Whether this member knows a leader.", status.leader != 0)
@@ -88,7 +88,7 @@ def _raft(node: Node) -> Iterator[Metric]:
         prefix + "is_learner", "Whether this member is a learner (a non-voting member).", node.is_learner
     )
     yield _info(prefix + "id", "server_id", f"{status.node_id:x}")
-    yield _info(prefix + "version", "server_version", ETCD_VERSION)
+    yield _info(prefix + "version", "server_version", version)
     yield counter(
         prefix + "leader_changes_seen",
         "Leader changes that this member has seen.",

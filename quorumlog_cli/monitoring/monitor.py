@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvstore import ApiContext, GrpcServer
 from kvstore.server.http1 import JSON, Answer, Http1Server, Request
-from kvstore.server.maintenance import ETCD_VERSION
+from kvstore.server.version import ETCD_SERIES, etcd_version
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
 from quorumlog_cli.monitoring.health import CheckId, Health
@@ -27,9 +27,6 @@ from raft import ListenError, Node, address_of
 if TYPE_CHECKING:
     from coordinator.coordinator import Coordinator
     from quorumlog_cli.monitoring.metrics import Metrics
-
-CLUSTER_VERSION: Final = ETCD_VERSION.rpartition(".")[0] + ".0"
-"""Clients choose features by this version."""
 
 HANDSHAKE_S_MAX: Final = 5.0
 UNREADY_REASON: Final = "this member is starting or stopping"
@@ -71,7 +68,11 @@ class Monitor:
         return await page(request.query)
 
     async def _version(self, query: Query) -> Answer:
-        versions = {"etcdserver": ETCD_VERSION, "etcdcluster": CLUSTER_VERSION, "quorumlog": release()}
+        versions = {
+            "etcdserver": etcd_version(self.context),
+            "etcdcluster": f"{ETCD_SERIES}.0",
+            "quorumlog": release(),
+        }
         return Answer(HTTPStatus.OK, json.dumps(versions, separators=(",", ":")), JSON)
 
     async def _health(self, query: Query) -> Answer:

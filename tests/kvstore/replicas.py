@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from kvstore import ApiContext, ApiSettings, LeaseExpiry, Store, build_methods
 from kvstore.commands import CommandKind, encode_command
-from kvstore.pb.command_pb2 import LeaseCommand
-from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
+from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.server.client_port import ClientPort
 from kvstore.server.grpc_server import GrpcServerSettings
 from kvstore.server.http1 import Answer, Request
@@ -41,6 +41,8 @@ KINDS = {
     DeleteRangeRequest: CommandKind.DELETE_RANGE,
     CompactionRequest: CommandKind.COMPACT,
     LeaseCommand: CommandKind.LEASE,
+    PublishRequest: CommandKind.PUBLISH,
+    AlarmRequest: CommandKind.ALARM,
 }
 
 

@@ -57,7 +57,7 @@ async def test_a_healthy_member(member: Member) -> None:
     ]
     status, version = await member.ask("/version")
     assert status == OK
-    assert version.startswith('{"etcdserver":"3.5.1","etcdcluster":"3.5.0",')
+    assert version.startswith('{"etcdserver":"3.5.16","etcdcluster":"3.5.0",')
 
 
 async def test_without_a_majority_only_livez_is_healthy(member: Member) -> None:
@@ -124,6 +124,23 @@ async def test_a_state_that_differs_is_not_ready(member: Member, monkeypatch: py
     status, text = await member.ask("/readyz")
     assert status is UNAVAILABLE and "[-]data_corruption failed: its state differs" in text
     assert (await member.ask("/livez"))[0] is OK
+
+
+async def test_alarms_make_a_member_unhealthy_unless_they_are_excluded(member: Member) -> None:
+    context = member.monitor.context
+    context.shortages = {2: 1, 3: 1}
+    assert await member.ask("/health") == (UNAVAILABLE, '{"health":"false","reason":"ALARM NOSPACE"}\n')
+    context.differing = frozenset({2})  # it is no reason to avoid this member
+    for url in ("/health?exclude=NOSPACE", "/readyz"):
+        assert (await member.ask(url))[0] is OK
+    context.differing = frozenset({2, member.replica.node_id})
+    assert "ALARM CORRUPT" in (await member.ask("/health?exclude=NOSPACE"))[1]
+    assert await member.ask("/readyz/data_corruption") == (
+        UNAVAILABLE,
+        "[-]data_corruption failed: alarm activated: CORRUPT\n",
+    )
+    for url in ("/health?exclude=NOSPACE&exclude=CORRUPT", "/livez"):
+        assert (await member.ask(url))[0] is OK
 
 
 async def test_other_paths_and_methods(member: Member) -> None:

@@ -89,7 +89,7 @@ async def test_the_status_tells_both_versions(tmp_path: Path) -> None:
     async with running(config), Client(config.listen_client_urls) as client:
         await served(client)
         status = await client.status(client.endpoints[0])
-    assert (status.version, status.release) == ("3.5.1", release())
+    assert (status.version, status.release) == ("3.5.16", release())
 
 
 def asked(url: str) -> int:
@@ -140,7 +140,10 @@ async def test_writes_are_refused_above_the_quota_until_a_compaction(tmp_path: P
                 await client.put(b"k", os.urandom(100_000))
         written = (await client.range(b"k")).header.revision
         [status] = (await client.status_all()).values()
-        assert status.errors == ("n1: no space for new writes: its state has reached --quota-backend-bytes",)
+        assert status.errors == (
+            "n1: no space for new writes: its state has reached --quota-backend-bytes",
+            f"memberID:{status.header.member_id} alarm:NOSPACE ",
+        )
         await client.compact(written, physical=True)
         async with asyncio.timeout(20):
             while True:

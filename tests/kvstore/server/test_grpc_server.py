@@ -289,12 +289,6 @@ def test_an_unexpected_error_is_logged_without_what_was_asked(
     assert "secret" not in caplog.text + answer.message
 
 
-def test_alarms_cannot_be_raised_by_a_client(client: Client) -> None:
-    for action in (AlarmRequest.ACTIVATE, 9):
-        answer = client.call("Maintenance/Alarm", AlarmRequest(action=action))  # type: ignore[arg-type]
-        assert answer.code == grpc.StatusCode.UNIMPLEMENTED and "alarms" in answer.message
-
-
 def test_what_is_not_served_says_so_even_to_a_silent_stream(client: Client) -> None:
     watch = client.channel.stream_stream("/etcdserverpb.Watch/Nothing")
     done = threading.Event()
@@ -410,7 +404,7 @@ def test_etcdctl_unmodified(server: LocalServer, tmp_path: Path) -> None:
         .endswith("one, http://127.0.0.1:1, http://127.0.0.1:5, false")
     )
     [status] = json.loads(etcdctl(server, "endpoint", "status", "-w", "json"))
-    assert status["Status"]["version"] == "3.5.1" and status["Status"]["leader"] == LocalStatus().node_id
+    assert status["Status"]["version"] == "3.5.16" and status["Status"]["leader"] == LocalStatus().node_id
     [hashed] = json.loads(etcdctl(server, "endpoint", "hashkv", "-w", "json"))
     assert hashed["HashKV"]["hash"]
     assert "is healthy" in etcdctl(server, "endpoint", "health")

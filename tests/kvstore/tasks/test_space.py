@@ -155,7 +155,10 @@ async def test_any_member_counts_while_it_is_there(member: Member, monkeypatch: 
     await member.watch.look()
     assert not await member.takes_writes()
     status = StatusResponse.FromString(await member.ask("Maintenance/Status", StatusRequest()))
-    assert status.errors == ["n5: no space for new writes: its state has reached --quota-backend-bytes"]
+    assert status.errors == [
+        "n5: no space for new writes: its state has reached --quota-backend-bytes",
+        f"memberID:{OTHER} alarm:NOSPACE ",
+    ]
     listed = AlarmResponse.FromString(await member.ask("Maintenance/Alarm", AlarmRequest()))
     assert [(alarm.memberID, alarm.alarm) for alarm in listed.alarms] == [(OTHER, AlarmType.NOSPACE)]
     disarm = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=OTHER, alarm=AlarmType.NOSPACE)

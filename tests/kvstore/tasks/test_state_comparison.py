@@ -80,6 +80,7 @@ class Cluster:
         self.index = 0
         self.failures: dict[int, Exception] = {}
         self.tasks = []
+        self.contexts = {}
         self.connected = set(range(2, size + 1))
         """To the leader."""
         self.is_busy = True
@@ -123,7 +124,7 @@ class Cluster:
             propose=self.propose,
             status=lambda: SimpleNamespace(connected=self.connected),
         )
-        context = SimpleNamespace(
+        context = self.contexts[member] = SimpleNamespace(
             store=store,
             replica=replica,
             publishing=asyncio.Lock(),
@@ -289,7 +290,7 @@ def test_nobody_waits_for_a_member_that_went_away(tmp_path, caplog) -> None:
     run_virtually(main())
 
 
-def test_where_nobody_can_tell_who_is_right_all_go_on_and_say_so(tmp_path, caplog) -> None:
+def test_where_nobody_can_tell_who_is_right_all_keep_running_and_say_so(tmp_path, caplog) -> None:
     async def main() -> None:
         cluster = Cluster(str(tmp_path), size=2)
         cluster.apply([cluster.put("a")])
@@ -304,6 +305,36 @@ def test_where_nobody_can_tell_who_is_right_all_go_on_and_say_so(tmp_path, caplo
         record.message for record in caplog.records if "none of them is that of a majority" in record.message
     ]
     assert len(told) == 4  # each member says it of both, once
+
+
+def test_the_alarm_lasts_until_a_comparison_finds_the_states_equal(tmp_path, monkeypatch) -> None:
+    async def main() -> None:
+        cluster = Cluster(str(tmp_path), size=2)
+        cluster.is_busy = False
+        cluster.apply([cluster.put("a")])
+        damaged = cluster.stores[1]
+        value = damaged._db.get(b"ca")
+        damaged._db.delete(b"ca")
+        cluster.start()
+        await asyncio.sleep(1.5 * PERIOD_S)
+        assert [each.differing for each in cluster.contexts.values()] == [{1, 2}] * 2
+
+        damaged._db.put(b"ca", value)
+        hashed, may_finish = damaged.hash_in_background, asyncio.Event()
+
+        async def slowly(hashing: asyncio.Task[int]) -> int:
+            await may_finish.wait()
+            return await hashing
+
+        monkeypatch.setattr(damaged, "hash_in_background", lambda: asyncio.create_task(slowly(hashed())))
+        await asyncio.sleep(3 * PERIOD_S)
+        assert [each.differing for each in cluster.contexts.values()] == [{1, 2}] * 2
+        may_finish.set()
+        await asyncio.sleep(PERIOD_S)
+        assert not any(each.differing for each in cluster.contexts.values())
+        await cluster.stop()
+
+    run_virtually(main())
 
 
 def test_a_member_that_was_started_and_removed_is_not_waited_for(tmp_path) -> None:

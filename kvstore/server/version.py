@@ -1,0 +1,31 @@
+"""The version of etcd that a member reports. Clients choose features by it.
+
+Kubernetes, for one, requests watch progress only from 3.5.13 on. A client may ask one member and then use
+another, so each member reports the lowest version that any has published.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.errors import ApiError
+from kvstore.server.command_kinds import Member
+from kvstore.storage.errors import StateError
+
+ETCD_SERIES: Final = "3.5"
+ETCD_PATCH: Final = 16
+"""This release behaves as this patch release of the series. Before you raise it, check each entry of etcd's
+changelog that a client can observe, and add it to docs/internals/etcd-version.md."""
+FIRST_ETCD_PATCH: Final = 1
+"""Reported by the releases that publish none."""
+
+
+def etcd_version(member: Member) -> str:
+    """Return the version whose behaviour all members have. One that has never started does not count."""
+    try:
+        published = member.store.published_members()
+    except (ApiError, StateError):  # without a state, the others are unknown
+        return f"{ETCD_SERIES}.{FIRST_ETCD_PATCH}"
+    others = (published.keys() & member.replica.members.keys()) - {member.replica.node_id}
+    patches = [published[other].etcd_patch or FIRST_ETCD_PATCH for other in others]
+    return f"{ETCD_SERIES}.{min([ETCD_PATCH, *patches])}"
