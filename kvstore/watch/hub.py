@@ -121,8 +121,8 @@ class WatchHub:
         """Events that were sent, once for each watch."""
         self.waiting = Waiting()
         self._end_following: Callable[[], None] | None = None
-        self._progress_requests: dict[WatchStream, None] = {}
-        """Streams with a progress request that is not answered yet."""
+        self._progress_requests: dict[WatchStream, int] = {}
+        """Streams with a progress request that is not answered yet, and the store's revision when it came."""
 
         self.position = 0
         """Synced watches have every event up to this revision."""
@@ -196,17 +196,17 @@ class WatchHub:
 
     def request_progress(self, stream: WatchStream) -> None:
         """Take a progress request. It is answered once all watches of the stream are synced to the same
-        revision."""
+        revision, which is not older than the request. Further requests meanwhile share the answer."""
         if stream.watchers:
-            self._progress_requests[stream] = None
+            self._progress_requests.setdefault(stream, self._store.revision)
             self.answer_progress_requests()
 
     def answer_progress_requests(self) -> None:
         """Answer the pending progress requests of streams whose watches are all current."""
         if not self._progress_requests or not self._knows_leader():
             return
-        for stream in tuple(self._progress_requests):
-            if all(map(self.is_current, stream.watchers.values())):
+        for stream, revision in tuple(self._progress_requests.items()):
+            if revision <= self.position and all(map(self.is_current, stream.watchers.values())):
                 del self._progress_requests[stream]
                 stream.send(self.position, WatchResponse(watch_id=-1))
 

@@ -93,6 +93,9 @@ class Client:
         self.told: dict[int, list[tuple[int, bytes, bytes | None]]] = {}
         self.wanted: dict[int, tuple[Span, int]] = {}
         self.compacted: dict[int, int] = {}
+        self.progress: list[tuple[int, dict[int, int]]] = []
+        """The revision of each progress notification, and how many events each watch had by then."""
+        self._created: list[int] = []
         self._random = random_
         self.task = asyncio.create_task(self._read())
 
@@ -101,6 +104,7 @@ class Client:
         self.told[id_] = []
         self.wanted[id_] = span, start
         wants_previous, allows_fragments = self._random.randrange(2) == 0, self._random.randrange(2) == 0
+        self.stream.send(0, WatchResponse(watch_id=id_, created=True))
         self.hub.add(
             Watcher(
                 self.stream,
@@ -120,6 +124,11 @@ class Client:
                 kv = event.kv
                 value = None if event.type else kv.value
                 self.told[message.watch_id].append((kv.mod_revision, kv.key, value))
+            if message.created:
+                self._created.append(message.watch_id)
+            if message.watch_id == -1:
+                counts = {id_: len(self.told[id_]) for id_ in self._created if id_ not in self.compacted}
+                self.progress.append((reply.revision, counts))
             if message.canceled:
                 self.compacted[message.watch_id] = message.compact_revision
             for _ in range(self._random.choice((0, 0, 1, 30))):
@@ -133,6 +142,9 @@ class Client:
                 assert self.wanted[id_][1] < self.compacted[id_]
                 expected = expected[: len(told)]
             assert told == expected
+        for revision, counts in self.progress:
+            for id_, count in counts.items():
+                assert count == sum(change[0] <= revision for change in model.expected(*self.wanted[id_]))
 
 
 async def until_dispatched(hub: WatchHub) -> None:
@@ -175,6 +187,8 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
             fill(store, CompactionRequest(revision=revision))
         if random_.randrange(3) == 0:
             store.sweep_slice()
+        for client in clients:
+            hub.request_progress(client.stream)
         for _ in range(random_.choice((0, 1, 20))):
             await asyncio.sleep(0)
     await until_delivered(hub)
@@ -215,6 +229,16 @@ PLANTED = {
             watcher, stream, id_, span, next_revision - 1, **options
         ),
     ),
+    "progress is reported to a watch that is behind": (
+        WatchHub,
+        "is_current",
+        lambda hub, watcher: hub.position == hub._dispatched and watcher.next_revision <= hub.position + 1,
+    ),
+    "progress is reported in the middle of a dispatch": (
+        WatchHub,
+        "is_current",
+        lambda hub, watcher: watcher in hub._synced,
+    ),
     "deletes at the compact revision are lost": (
         Store,
         "events_begin",
@@ -248,6 +272,22 @@ async def test_a_watch_from_the_compact_revision_misses_no_delete(store: Store, 
     reply = WatchResponse.FromString(b"".join((await stream.next_reply()).parts))
     assert (reply.canceled, reply.compact_revision) == ((True, 4) if is_delete else (False, 0))
     assert [event.kv.mod_revision for event in reply.events] == ([] if is_delete else [3])
+    hub.close(stream)
+
+
+async def test_requested_progress_is_not_older_than_the_request(store: Store) -> None:
+    """Also for a watch that began in the past, and has never had an event (etcd #17507)."""
+    fill(store, PutRequest(key=b"b"))
+    hub = WatchHub(store, 400, lambda: True)
+    stream = hub.open()
+    hub.add(Watcher(stream, 0, Span(b"a", None), 1))
+    for _ in range(2):  # first the watch is unsynced, and then only the dispatch lags
+        for _ in range(2):
+            fill(store, PutRequest(key=b"b"))
+        hub.request_progress(stream)
+        reply = await stream.next_reply()
+        assert WatchResponse.FromString(b"".join(reply.parts)) == WatchResponse(watch_id=-1)
+        assert reply.revision == store.revision
     hub.close(stream)
 
 
