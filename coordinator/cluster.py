@@ -17,8 +17,9 @@ class Member:
 
     name: str
     role: Literal["leader", "voter", "learner"]
-    is_reachable: bool
-    """Whether it answers the leader. Without a leader's report: whether this node is connected to it."""
+    is_reachable: bool | None
+    """Whether it answers the leader. Without a leader's report: whether this node is connected to it. None
+    for a member of etcd that this process does not ask."""
     lag_entries: int | None = None
     """How many entries of the leader's log it lacks; None without a leader's report."""
     problems: Sequence[str] = ()
@@ -55,7 +56,7 @@ class Fault:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
     node: str
-    """The member whose view this is."""
+    """The member whose view this is. With etcd, the name of the coordinator's process, which is no member."""
     leader: str | None
     term: int
     commit_index: int
@@ -63,6 +64,8 @@ class Cluster:
     ack_policy: AckPolicy | None = None
     """None if a majority is enough."""
     faults: Sequence[Fault] = ()
+    store: Literal["quorumlog", "etcd"] = "quorumlog"
+    """Whose members these are. With etcd, all of this is what they have told the process directly."""
 
 
 Observer: TypeAlias = Callable[[], Awaitable[Cluster]]

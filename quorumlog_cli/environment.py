@@ -33,6 +33,13 @@ _OTHER_VARIABLES: Final = frozenset(
         "SIGNING_SECRET",
         "SIGNING_MODE",
         "SIGNING_PATH_PREFIX",
+        "STORE",
+        "STORE_CACERT",
+        "STORE_CERT",
+        "STORE_KEY",
+        "STORE_USER",
+        "STORE_PASSWORD",
+        "STORE_PASSWORD_FILE",
     )
 )
 """Variables of other commands, and of the library for services."""

@@ -1,6 +1,6 @@
 """The command line: finds the command, runs it, and turns errors into exit statuses.
 
-A command loads only what it uses: `serve` alone imports the server, and gRPC is imported for a request.
+A command loads only what it uses: only servers import server code, and gRPC is imported for a request.
 """
 
 from __future__ import annotations
@@ -40,7 +40,15 @@ _LIBRARY_MISSING: Final = (
 )
 
 _HELP: Final = ("-h", "--help")
-_SERVE_SUMMARY = "run a member of a cluster"
+
+_SERVERS: Final = {
+    "serve": ("quorumlog_cli.server.serve", "run a member of a cluster"),
+    "coordinator": (
+        "quorumlog_cli.standalone.command",
+        "run a coordinator of transactions on an existing etcd",
+    ),
+}
+"""The commands that run a server, each with its module and its summary. --help does not import these."""
 
 _COMMANDS: Final = {
     "cluster": ("cluster",),
@@ -72,7 +80,7 @@ _COMMANDS: Final = {
 """The commands of each module of quorumlog_cli.commands, in the order of --help. Only the module of the given
 command is imported."""
 
-COMMAND_NAMES: Final = ("serve", *chain.from_iterable(_COMMANDS.values()))
+COMMAND_NAMES: Final = (*_SERVERS, *chain.from_iterable(_COMMANDS.values()))
 
 _GLOBAL_OPTIONS_WITH_VALUE: Final = frozenset(
     {
@@ -101,10 +109,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     name = f"quorumlog {command}" if command else "quorumlog"
     try:
         args = build_parser(command).parse_args(args_given)
-        if command == "serve":
-            from quorumlog_cli.server import serve
-
-            return int(serve.run(args))
         name = f"quorumlog {args.command}"  # the whole of `ack set`
         return int(args.run(args))
     except UsageError as error:
@@ -153,8 +157,8 @@ def build_parser(command: str | None = None, *, with_server: bool = False) -> ar
     """Return the parser for `command`, or for all commands. Exit with a usage error if there is no such
     command.
 
-    Building all parsers takes longer than most commands run. The server's flags, which take longest, are
-    there only for `serve` and `with_server`."""
+    Building all parsers takes longer than most commands run. The servers' flags, which take longest, are
+    there only for their own command and `with_server`."""
     parser = Parser(prog="quorumlog", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("--version", action=_VersionAction)
     add_global_options(parser, with_defaults=True)
@@ -165,14 +169,13 @@ def build_parser(command: str | None = None, *, with_server: bool = False) -> ar
         required=True,
         parser_class=CommandParser,
     )
-    if command == "serve" or with_server:
-        from quorumlog_cli.server import serve
-
-        serve.add_arguments(subparsers)
-    elif command is None:
-        subparsers.add_parser("serve", help=_SERVE_SUMMARY, add_help=False)
+    for server, (module, summary) in _SERVERS.items():
+        if command == server or with_server:
+            import_module(module).add_arguments(subparsers)
+        elif command is None:
+            subparsers.add_parser(server, help=summary, add_help=False)
     wanted = [module for module, names in _COMMANDS.items() if command is None or command in names]
-    if not wanted and command != "serve":
+    if not wanted and command not in _SERVERS:
         parser.refuse_command(str(command), COMMAND_NAMES)
     for module in wanted:
         import_module(f"quorumlog_cli.commands.{module}").add_arguments(subparsers)

@@ -53,11 +53,12 @@ def groups(writes: Iterable[Write]) -> Iterator[Sequence[Write]]:
     operations = size = 0
     for write in (each for each in writes if each.operations):
         own_size = sum(map(len, write.puts.values()))
-        if group and (operations + write.operations > OPERATIONS_MAX or size + own_size > VALUES_BYTES_MAX):
+        own_operations = max(write.operations, len(write.conditions))  # etcd limits both
+        if group and (operations + own_operations > OPERATIONS_MAX or size + own_size > VALUES_BYTES_MAX):
             yield group
             group, operations, size = [], 0, 0
         group.append(write)
-        operations += write.operations
+        operations += own_operations
         size += own_size
     if group:
         yield group

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Protocol
 from coordinator.acks import AckBarrier, no_policy
 from coordinator.clock import Clock
 from coordinator.counts import Counts
+from coordinator.execution.executor_registry import HEARTBEAT_TIMEOUT_S
 from coordinator.participants import Admission, Answer, Request, Slot, address_of
 from coordinator.participants.target import parse_url
 from coordinator.payloads import MissingResult, fill_in_results
@@ -86,6 +87,8 @@ class Tools:
     ack_barrier: AckBarrier = no_policy
     outdated_members: Callable[[], Sequence[str]] = tuple
     """Returns the names of the members whose release cannot read the journals of workflows."""
+    heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
+    """After how long without a heartbeat this node fences another executor."""
 
     def set_finish_time(self, transaction: Transaction) -> None:
         """Record that a transaction has finished now."""

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from coordinator.execution import model_index
 from coordinator.execution.calls import Tools
-from coordinator.execution.executor_registry import HEARTBEAT_TIMEOUT_S, HEARTBEATS_MISSED, ExecutorRegistry
+from coordinator.execution.executor_registry import HEARTBEATS_MISSED, ExecutorRegistry
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.steady_clock import TOLERANCE_MS, Reading
 from coordinator.storage import encoding, keys
@@ -134,7 +134,9 @@ class Membership:
             left = self.epoch.owner if self.epoch else 0
             others = {each: name for each, name in self.registry.executors.items() if each != left}
             try:
-                await self._change({**others, number: self._tools.node}, number, [left] if left else [])
+                executors = {**others, number: self._tools.node}
+                if not await self._change(executors, number, [left] if left else []):
+                    continue  # the winner may have the same number, and by mistake the same name
             except KVUnavailable as error:
                 logger.info("cannot register as an executor of transactions, will retry: %s", error)
                 await asyncio.sleep(JOIN_POLL_S)
@@ -179,15 +181,16 @@ class Membership:
         epoch: int,
         gone: Iterable[int],
         conditions: Mapping[str, int] | None = None,
-    ) -> None:
-        """Write a new registry, unless another node has changed it first."""
+    ) -> bool:
+        """Write a new registry. Return False if another node has changed it first."""
         registry, kv = self.registry, self._tools.kv
         puts = {keys.REGISTRY: registry.value(epoch, executors)}
         if epoch in executors:
             puts[keys.heartbeat_key(epoch)] = self.report()
         puts |= await model_index.inherit(kv, registry.epoch, epoch)
         deletes = [keys.heartbeat_key(number) for number in gone]
-        await kv.write(Write({keys.REGISTRY: registry.revision, **(conditions or {})}, puts, deletes))
+        write = Write({keys.REGISTRY: registry.revision, **(conditions or {})}, puts, deletes)
+        return await kv.write(write) is not None
 
     # --- heartbeats -----------------------------------------------------------------------------------------
 
@@ -232,11 +235,11 @@ class Membership:
 
     async def _fence_silent(self, epoch: HeldEpoch) -> None:
         """Fence executors that sent no heartbeat while the store was accepting those of this one."""
-        silent = {}
+        silent, timeout_s = {}, self._tools.heartbeat_timeout_s
         for number in self.registry.executors.keys() - {epoch.owner}:
             heartbeat = self._heartbeats.setdefault(number, _Heartbeat(0, _now_s()))
             heartbeat.missed += 1
-            if heartbeat.missed >= HEARTBEATS_MISSED and _now_s() - heartbeat.seen_s >= HEARTBEAT_TIMEOUT_S:
+            if heartbeat.missed >= HEARTBEATS_MISSED and _now_s() - heartbeat.seen_s >= timeout_s:
                 silent[number] = heartbeat.revision
         if silent:
             names = ", ".join(self.registry.executors[number] for number in silent)

@@ -1,6 +1,6 @@
 """The state of the coordinator in a key-value store, and the interface to that store.
 
-kv, store_kv              the interface, and its implementation on this process's store
+kv, store_kv, etcd        the interface, and its implementations on this process's store and on etcd
 keys, encoding            the keys of transactions, and their values
 schema, checked_kv        the form of each record, and what is read instead of a damaged one
 records, call_log         reading and writing a transaction

@@ -7,6 +7,7 @@
     quorumlog/tx/clock-unix                      the Unix time of that write
     quorumlog/tx/clock-steady                    the steady clock, with the Unix time of its reading
     quorumlog/tx/alerts                          why transactions need an operator, and who was notified
+    quorumlog/tx/marker                          only in etcd: empty, and put by every write
     quorumlog/tx/g/GID/state                     the state of a transaction, and the beginning of its timeline
     quorumlog/tx/g/GID/request                   the request of its initiator. It never changes
     quorumlog/tx/g/GID/branch/ID                 a branch that was registered later (TCC, XA)
@@ -53,6 +54,7 @@ CLOCK: Final = PREFIX + "clock"
 CLOCK_UNIX: Final = PREFIX + "clock-unix"
 CLOCK_STEADY: Final = PREFIX + "clock-steady"
 ALERTS: Final = PREFIX + "alerts"
+MARKER: Final = PREFIX + "marker"
 GROUP: Final = PREFIX + "g/"
 STATE_END: Final = "/state"
 STATUS: Final = PREFIX + "status/"

@@ -1,7 +1,12 @@
 """The interface to a key-value store that the coordinator needs: five methods.
 
-`store_kv.py` implements it on the store of this process. Any store with linearizable reads, conditional
-writes of several keys and a feed of changes would do, such as etcd.
+`store_kv.py` implements it on the store of this process, and the package `etcd` on an etcd cluster.
+
+**The feed comes first.** When a call returns, the followers have received every change up to the revision
+that it has seen: that of a write, of the change that made a condition fail, of a value that was read, or of
+whatever `catch_up` waited for. Reads are not behind the feed either. The coordinator mixes what it reads with
+what it has learned from the feed. If the feed lagged, it would deny a workflow that it has just created, or
+take its own registration for lost. The only exception is a feed that has reported lost changes.
 """
 
 from __future__ import annotations

@@ -267,6 +267,7 @@ _KINDS: Final = (
     Kind("models", _EPOCH),
     Kind("format", _object({"cluster": str}), b'{"cluster":""}'),
     Kind("alerts", _ALERTS, b"{}"),
+    Kind("marker", None),
 )
 _NAME: Final = r"[-\w.~% !$&'()*+,:;=@\[\]{}<>|^]*"
 """What `keys.escape` returns."""

@@ -1,4 +1,4 @@
-"""Runs the coordinator of distributed transactions inside a member."""
+"""Runs the coordinator of distributed transactions: inside a member, or in a process of its own."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from coordinator.acks import AckBarrier, no_policy
 from coordinator.alerts import Alerts
 from coordinator.api import Settings, build_server, read_tokens
 from coordinator.api.access import Token
@@ -22,11 +24,10 @@ from coordinator.clock import Clock
 from coordinator.cluster import Observer
 from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
+from coordinator.execution.executor_registry import HEARTBEAT_TIMEOUT_S
+from coordinator.execution.membership import Leadership
 from coordinator.participants import Admission, AllowList, Participants
-from coordinator.storage.registry import addresses_of
-from coordinator.storage.store_acks import StoreAcks
-from coordinator.storage.store_kv import StoreKV
-from kvstore import Store
+from coordinator.storage.kv import KV
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
 from ngrpc.tls import server_credentials
@@ -37,7 +38,7 @@ from quorumlog_cli.server.addresses import is_https
 from quorumlog_cli.server.descriptors import reserved_descriptors
 from quorumlog_cli.server.flags import CoordinatorConfig
 from quorumlog_cli.server.reloading import ReloadedFile
-from raft import ConfigError, Node, address_of
+from raft import ConfigError, address_of
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -48,22 +49,30 @@ SHUTDOWN_S: Final = 1.0
 """How long in-flight requests get to finish when the member stops."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backend:
+    """What a coordinator needs of the store that it runs on."""
+
+    kv: KV
+    cluster_id: int
+    """Records that another cluster has written come from a backup."""
+    leadership: Leadership
+    has_space: Callable[[], bool]
+    """Returns whether the store may grow."""
+    find_service: Callable[[str], Awaitable[list[str]]]
+    own_urls: Callable[[], Iterable[str]]
+    """Returns the addresses of the store's members, and the other ones of this process."""
+    observe_cluster: Observer
+    ack_barrier: AckBarrier = no_policy
+    outdated_members: Callable[[], Sequence[str]] = tuple
+    heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
+
+
 @asynccontextmanager
 async def coordinating(
-    config: CoordinatorConfig,
-    name: str,
-    node: Node,
-    store: Store,
-    has_space: Callable[[], bool],
-    signing_keys: Callable[[], Keys],
-    own_urls: Collection[str],
-    observe_cluster: Observer,
+    config: CoordinatorConfig, name: str, backend: Backend, signing_keys: Callable[[], Keys]
 ) -> AsyncIterator[Coordinator]:
-    """Take part in distributed transactions inside the `async with` block.
-
-    `has_space` says whether the store may grow. `own_urls`: where this member serves everything else,
-    and what it advertises. Raises ConfigError, OSError.
-    """
+    """Take part in distributed transactions inside the `async with` block. Raises ConfigError, OSError."""
     try:
         allowed = AllowList(config.participant_rules)
     except ValueError as error:
@@ -82,31 +91,31 @@ async def coordinating(
         version=release(),
         tokens=tokens,
         names=[_host_and_port(url)[0] for url in config.listen_urls],
-        observe_cluster=observe_cluster,
+        observe_cluster=backend.observe_cluster,
     )
-    participants = Participants(allowed, find_service=partial(addresses_of, store), signing_keys=signing_keys)
+    participants = Participants(allowed, find_service=backend.find_service, signing_keys=signing_keys)
     await participants.start()
     tools = Tools(
-        kv=StoreKV(store, node),
+        kv=backend.kv,
         clock=Clock(partial(time.clock_gettime, time.CLOCK_BOOTTIME)),  # also counts a suspension
         participants=participants,
         admission=Admission(),
         random=random.Random(),
         unix_ms=lambda: time.time_ns() // 1_000_000,
         node=name,
-        ack_barrier=StoreAcks(node).barrier,
-        outdated_members=partial(outdated_members, node, store),
+        ack_barrier=backend.ack_barrier,
+        outdated_members=backend.outdated_members,
+        heartbeat_timeout_s=backend.heartbeat_timeout_s,
     )
     coordinator = Coordinator(
         tools,
-        cluster=f"{node.cluster_id:x}",
-        leadership=_Leadership(node),
+        cluster=f"{backend.cluster_id:x}",
+        leadership=backend.leadership,
         retention_s=config.retention_s,
-        has_space=has_space,
+        has_space=backend.has_space,
     )
-    own_urls = {*config.listen_urls, *own_urls}
-    _deny_cluster_ports(allowed, own_urls, node, store)
-    background = [asyncio.create_task(_keep_denying_cluster_ports(allowed, own_urls, node, store))]
+    _deny_cluster_ports(allowed, config, backend)
+    background = [asyncio.create_task(_keep_denying_cluster_ports(allowed, config, backend))]
     if token_file:
         background.append(asyncio.create_task(token_file.watch(partial(_replace, tokens))))
     if recipients:
@@ -125,48 +134,19 @@ def _replace(tokens: list[Token], reloaded: list[Token]) -> None:
     tokens[:] = reloaded
 
 
-def outdated_members(node: Node, store: Store) -> list[str]:
-    """Return the names of the members whose release cannot read the journals of workflows.
-
-    A member that has published nothing yet does not count, or a new cluster with one member down could run no
-    workflow. One of an earlier release counts even without a coordinator, since it does not publish that.
-    """
-    return [
-        published.name
-        for member_id, published in store.published_members().items()
-        if not published.knows_journals and member_id in node.members
-    ]
-
-
-class _Leadership:
-    """Implements `coordinator.execution.membership.Leadership`."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-
-    def is_held(self) -> bool:
-        return self._node.leader == self._node.node_id
-
-
-def _deny_cluster_ports(allowed: AllowList, own_urls: Iterable[str], node: Node, store: Store) -> None:
-    """Forbid transactions to call the current members of this cluster: this one wherever it listens, and the
-    others at the addresses that they advertise."""
-    listening = set(own_urls)
-    for member in node.members.values():
-        listening.update(member.peer_urls)
-    for published in store.published_members().values():
-        listening.update(published.client_urls)
-    allowed.deny_own(_host_and_port(url) for url in listening)
+def _deny_cluster_ports(allowed: AllowList, config: CoordinatorConfig, backend: Backend) -> None:
+    """Forbid transactions to call this process, and the members of its store."""
+    allowed.deny_own(map(_host_and_port, {*config.listen_urls, *backend.own_urls()}))
 
 
 async def _keep_denying_cluster_ports(
-    allowed: AllowList, own_urls: Iterable[str], node: Node, store: Store
+    allowed: AllowList, config: CoordinatorConfig, backend: Backend
 ) -> None:
     """Refresh the denied addresses periodically, for members that join or move."""
     while True:
         await asyncio.sleep(MEMBERS_POLL_S)
         try:
-            _deny_cluster_ports(allowed, own_urls, node, store)
+            _deny_cluster_ports(allowed, config, backend)
         except Exception:
             logger.exception("cannot update the member addresses that transactions must not call; will retry")
 

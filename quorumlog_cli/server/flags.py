@@ -30,6 +30,7 @@ from raft import NO_NODE, ConfigError, DataDirectory, InitialMember, NodeId
 CLIENT_PORT: Final = 2379
 COORDINATOR_PORT: Final = 36789
 """The port that DTM uses."""
+COORDINATOR_URL: Final = f"http://localhost:{COORDINATOR_PORT}"
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
 """etcd has the same limit. With more, a cluster without a leader looks like a dead one."""
@@ -464,10 +465,12 @@ class NewMember(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
+def add_options(
+    parser: argparse.ArgumentParser, groups: Mapping[str, Sequence[Option]] = OPTION_GROUPS
+) -> None:
     """Add every setting as a flag. A flag that is not given is None, so that `load` looks elsewhere."""
     parser.add_argument("--config-file", metavar="PATH", help=f"TOML file ({ENV_PREFIX}CONFIG_FILE)")
-    for title, options in OPTION_GROUPS.items():
+    for title, options in groups.items():
         group = parser.add_argument_group(title)
         for option in options:
             _add_option(group, option)
@@ -488,8 +491,8 @@ def _add_option(group: argparse._ArgumentGroup, option: Option) -> None:
 def load(arguments: argparse.Namespace, environ: Mapping[str, str]) -> ServeConfig:
     """Collect and check the settings. Raises ConfigError with all errors."""
     faults: list[str] = []
-    values = _collect(arguments, environ, faults)
-    config = _Check(values, faults).config()
+    values = collect(OPTIONS, arguments, environ, faults)
+    config = Check(values, faults).config()
     if config is None:
         raise ConfigError(faults)
     warnings = _other_warnings(values, environ, config.data_dir)
@@ -501,21 +504,21 @@ def load_new_member(arguments: argparse.Namespace, environ: Mapping[str, str]) -
     without the certificates and ports of its member. Missing --initial-advertise-peer-urls are taken from
     --initial-cluster."""
     faults: list[str] = []
-    values = _collect(arguments, environ, faults)
-    member = _Check(values, faults).new_member()
+    values = collect(OPTIONS, arguments, environ, faults)
+    member = Check(values, faults).new_member()
     if member is None:
         raise ConfigError(faults)
     return member._replace(warnings=_other_warnings(values, environ, member.data_dir))
 
 
-def _collect(
-    arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
+def collect(
+    options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
 ) -> Mapping[str, str]:
     """Return the text of each setting. Raises ConfigError if one is not text."""
     path = arguments.config_file or plain_setting(environ, ENV_PREFIX + "CONFIG_FILE")
-    from_file = _read_file(path, faults) if path else {}
+    from_file = _read_file(path, options, faults) if path else {}
     values: dict[str, str] = {}
-    for option in OPTIONS:
+    for option in options:
         flag = getattr(arguments, option.name.replace("-", "_"), None)
         variable = (given if option.is_verbatim else plain_setting)(environ, option.env)
         for found in (flag, variable, from_file.get(option.name)):
@@ -553,7 +556,7 @@ def _strays(values: Mapping[str, str]) -> list[str]:
     return [f"--{name} {text!r} has {part}" for name, text, part in found if part]
 
 
-def _read_file(path: str, faults: list[str]) -> dict[str, str]:
+def _read_file(path: str, options: Sequence[Option], faults: list[str]) -> dict[str, str]:
     try:
         with open(path, "rb") as file:
             text = files.decoded(file.read())
@@ -567,7 +570,7 @@ def _read_file(path: str, faults: list[str]) -> dict[str, str]:
     except ValueError as error:
         faults.append(f"--config-file {path}: {error}")
         return {}
-    known = {option.name for option in OPTIONS}
+    known = {option.name for option in options}
     values = {}
     for key, value in content.items():
         if key not in known:
@@ -601,7 +604,7 @@ def _text(value: Any) -> str | None:
     return None
 
 
-class _Check:
+class Check:
     """Parses the settings, and collects every error."""
 
     def __init__(self, values: Mapping[str, str], faults: list[str]) -> None:
@@ -719,13 +722,16 @@ class _Check:
                 )
         if given.lower() == "none":
             return None
-        token_file = values["coordinator-token-file"]
-        urls, tls = addresses.coordinator_listen(given or f"http://localhost:{COORDINATOR_PORT}")
+        return self._coordinator_at(addresses, given or COORDINATOR_URL)
+
+    def _coordinator_at(self, addresses: Addresses, listen: str) -> CoordinatorConfig:
+        values = self._values
+        urls, tls = addresses.coordinator_listen(listen)
         return CoordinatorConfig(
             listen_urls=urls,
             tls=tls,
             participant_rules=tuple(split_list(values["participant-allow"])),
-            token_file=token_file,
+            token_file=values["coordinator-token-file"],
             signing_secret_file=values["coordinator-signing-secret-file"],
             notify_file=values["coordinator-notify-file"],
             retention_s=self._duration("coordinator-retention"),

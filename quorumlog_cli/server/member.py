@@ -321,7 +321,7 @@ class Member:
         if config.auto_compaction is not None:
             self._run_in_background(stack, self._compact(config.auto_compaction, context), "auto-compaction")
         if config.coordinator is not None:
-            await self._run_coordinator(stack, config.coordinator, monitor, node, store)
+            await self._run_coordinator(stack, config.coordinator, monitor, node)
         expiry = LeaseExpiry(context, now_s=asyncio.get_running_loop().time, sleep=asyncio.sleep)
         self._run_in_background(stack, expiry.run(), "leases")
         self._run_in_background(stack, self._publish(stack, context, space), "publish")
@@ -509,28 +509,24 @@ class Member:
         settings: CoordinatorConfig,
         monitor: Monitor,
         node: Node,
-        store: Store,
     ) -> None:
         """Take part in distributed transactions."""
         from quorumlog_cli.server.cluster_view import ClusterView
         from quorumlog_cli.server.coordinator import coordinating  # imported late: it takes 150 ms
+        from quorumlog_cli.server.member_backend import member_backend
         from quorumlog_cli.server.signing_secrets import signing_keys
 
         config, context = self._config, monitor.context
+        own_urls = (
+            *config.listen_client_urls,
+            *config.advertise_client_urls,
+            *config.listen_peer_urls,
+            *config.listen_metrics_urls,
+        )
+        view = ClusterView(config.name, node, context, self._faults)
+        keys = await stack.enter_async_context(signing_keys(settings.signing_secret_file))
         running = coordinating(
-            settings,
-            config.name,
-            node,
-            store,
-            has_space=lambda: not context.shortages,
-            signing_keys=await stack.enter_async_context(signing_keys(settings.signing_secret_file)),
-            own_urls=(
-                *config.listen_client_urls,
-                *config.advertise_client_urls,
-                *config.listen_peer_urls,
-                *config.listen_metrics_urls,
-            ),
-            observe_cluster=ClusterView(config.name, node, context, self._faults).observe,
+            settings, config.name, member_backend(node, context, own_urls, view.observe), keys
         )
         monitor.coordinator = coordinator = await stack.enter_async_context(running)
 

@@ -102,6 +102,7 @@ def populated() -> tuple[dict, float]:
     async def run():
         async with World() as world:
             await populate(world)
+            world.disk.write(Write(puts={keys.MARKER: b""}))  # as in etcd
             return dict(world.disk.items), asyncio.get_running_loop().time()
 
     return run_virtually(run())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from kvstore.pb.command_pb2 import PublishRequest
-from quorumlog_cli.server.coordinator import outdated_members
+from quorumlog_cli.server.member_backend import outdated_members
 
 
 def test_only_current_members_count_that_have_published_without_journals() -> None:

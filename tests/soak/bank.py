@@ -16,6 +16,10 @@ be complete. No message, no reservation and no prepared transaction may be left.
     python -m tests.soak.bank --minutes 1 --seed 7
     python -m tests.soak.bank --databases postgres,mariadb
     python -m tests.soak.bank --databases mysql,mysql    after tests/install-servers
+    python -m tests.soak.bank --store etcd
+
+With `--store etcd`, the nodes are three processes of `quorumlog coordinator` on three members of etcd. Both
+are killed and paused, independently of each other, and etcd compacts its history every few seconds.
 
 The seed decides the actions, and the machine their timing. If a check fails, the exit status is 1 and all
 files are kept.
@@ -51,8 +55,8 @@ from quorumlog import (
     outbox,
     reservations,
 )
-from tests.cluster.cluster import ClusterError, wait_until
-from tests.cluster.coordinators import Coordinators
+from tests.cluster.cluster import ClusterError, LocalCluster, wait_until
+from tests.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
 from tests.cluster.faults import cut_off, kill, pause
 from tests.cluster.links import FAULT_INJECTION
 from tests.coordinator.bank import audit, ledger, transfers
@@ -70,6 +74,8 @@ REPORT_S = 10.0
 PROBLEMS_SHOWN = 20
 QUICK_REPLAY = ("--state-flush-bytes", str(MB))
 """Nodes are killed often in this run, so they must start quickly."""
+QUICK_COMPACTION = ("--auto-compaction-retention", "5s", "--snapshot-count", "5000")
+"""For etcd. A coordinator that was paused may then find that the changes it has missed are gone."""
 QUICK: dict[str, Any] = {"timeout_to_fail_s": 10, "request_timeout_s": 3, "retry_interval_s": 1}
 RECOVERY_S_MAX = 120.0
 FINISH_S_MAX = 600.0
@@ -265,7 +271,11 @@ class Faults:
     once."""
 
     def __init__(self, cluster: Coordinators, banks: list[Bank], seed: int) -> None:
-        self._cluster = cluster
+        self._clusters: dict[str, LocalCluster] = {"nodes": cluster}
+        self._kinds: tuple[Any, ...] = (kill, kill, pause, cut_off, None)
+        if isinstance(cluster, CoordinatorsOnEtcd):
+            self._clusters["members of etcd"] = cluster.etcd
+            self._kinds = (kill, kill, pause, pause, None)
         self._banks = banks
         self._random = random.Random(seed)
         self.count = 0
@@ -275,24 +285,27 @@ class Faults:
     async def run(self, seconds: float) -> None:
         """Inject faults for this time, and return when all processes work again."""
         end_s = time.monotonic() + seconds
-        self._kill_all_nodes()  # so that even the shortest run kills every process
+        for name in self._clusters:
+            self._kill_all(name)  # so that even the shortest run kills every process
         await self._kill_all_banks()
-        self.count += 2
-        await asyncio.gather(self._strike_nodes(end_s), self._strike_banks(end_s))
+        self.count += len(self._clusters) + 1
+        await asyncio.gather(
+            *(self._strike(name, end_s) for name in self._clusters), self._strike_banks(end_s)
+        )
 
-    async def _strike_nodes(self, end_s: float) -> None:
-        kinds = (kill, kill, pause, cut_off, None)
+    async def _strike(self, name: str, end_s: float) -> None:
+        cluster = self._clusters[name]
         while time.monotonic() < end_s:
             await asyncio.sleep(self._random.uniform(1, 8))
-            fault = self._random.choice(kinds)
+            fault = self._random.choice(self._kinds)
             if fault is None:
-                self._kill_all_nodes()
+                self._kill_all(name)
             else:
-                await fault(self._cluster, self._random.choice(self._cluster.running()), self._while_s())
-                self.kills["nodes"] += fault is kill
+                await fault(cluster, self._random.choice(cluster.running()), self._while_s())
+                self.kills[name] += fault is kill
             self.count += 1
             if self._random.random() < 0.8:  # otherwise, the next fault comes while they recover
-                await self._cluster.wait_healthy(timeout_s=RECOVERY_S_MAX)
+                await cluster.wait_healthy(timeout_s=RECOVERY_S_MAX)
 
     async def _strike_banks(self, end_s: float) -> None:
         faults = [self._kill_bank, self._pause_bank]
@@ -309,11 +322,12 @@ class Faults:
     async def _pass(self) -> None:
         await asyncio.sleep(self._while_s())
 
-    def _kill_all_nodes(self) -> None:
-        indices = self._cluster.running()
-        self._cluster.kill(*indices)
-        self._cluster.start(*indices)
-        self.kills["nodes"] += len(indices)
+    def _kill_all(self, name: str) -> None:
+        cluster = self._clusters[name]
+        indices = cluster.running()
+        cluster.kill(*indices)
+        cluster.start(*indices)
+        self.kills[name] += len(indices)
 
     async def _kill_bank(self) -> None:
         bank = self._random.choice(self._banks)
@@ -413,12 +427,24 @@ async def _reports(load: Load, faults: Faults) -> AsyncIterator[None]:
         task.cancel()
 
 
+def _nodes(store: str, directory: Path) -> Coordinators:
+    if store == "etcd":
+        etcd = LocalCluster(directory / "etcd", kind="etcd", extra_args=QUICK_COMPACTION)
+        return CoordinatorsOnEtcd(directory / "nodes", etcd)
+    return Coordinators(directory / "nodes", extra_args=[*FAULT_INJECTION, *QUICK_REPLAY])
+
+
+def _logged(cluster: Coordinators, text: str) -> int:
+    """Return how often the nodes have logged a text."""
+    return sum(member.log_path.read_text(errors="replace").count(text) for member in cluster.members)
+
+
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     seconds, seed = arguments.minutes * 60, arguments.seed
     with ExitStack() as stack:
-        cluster = stack.enter_context(
-            Coordinators(directory / "nodes", extra_args=[*FAULT_INJECTION, *QUICK_REPLAY])
-        )
+        cluster = stack.enter_context(_nodes(arguments.store, directory))
+        if isinstance(cluster, CoordinatorsOnEtcd):
+            cluster.etcd.start()
         cluster.start()
         banks = []
         for number, kind in enumerate(arguments.databases):
@@ -457,6 +483,9 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
             "successes by model": load.successes,
             "faults": faults.count,
             "killed": dict(faults.kills),
+            "executors fenced": _logged(cluster, "after missed heartbeats"),
+            "reloads after a compaction of etcd": _logged(cluster, "loading the records from etcd again"),
+            "internal errors": _logged(cluster, "Traceback"),
             "s until all were finished": round(finished_s, 1),
             "MB of each node at the start": [round(size / MB) for size in memory],
             "MB of each node at the end": [round(Memory.of(one).total / MB) for one in cluster.members],
@@ -474,6 +503,9 @@ def main() -> int:
         type=lambda text: text.split(","),
         default=[SQLITE] * 3,
         help=f"that of each bank: {', '.join((SQLITE, *KINDS))} (default: three times {SQLITE})",
+    )
+    parser.add_argument(
+        "--store", choices=("quorumlog", "etcd"), default="quorumlog", help="(default: %(default)s)"
     )
     arguments = parser.parse_args()
     for kind in arguments.databases:

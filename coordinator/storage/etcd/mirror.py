@@ -1,0 +1,211 @@
+"""A copy of the coordinator's keys in etcd, and the feed of their changes."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing
+from itertools import count
+from os.path import commonprefix
+from typing import Final, NamedTuple
+
+from coordinator.storage.etcd.sorted_map import SortedMap
+from coordinator.storage.keys import PREFIX
+from coordinator.storage.kv import Change, Receiver
+from kvstore.client import Client, ClientError, Header, HistoryCompacted, RangeResult, prefix_range
+
+logger = logging.getLogger(__name__)
+
+PAGE_KEYS: Final = 2_000
+PAGE_TIMEOUT_S: Final = 60.0
+"""A page of large payloads may have hundreds of megabytes."""
+RETRY_BACKOFF_S: Final = 0.2
+STALL_S_MIN: Final = 0.5
+STALL_S_MAX: Final = 8.0
+"""A watch is replaced if it owes events and sends none for this long, as at a member that is frozen. The time
+doubles while that does not help: etcd may need long to find the events for a watch that is far behind."""
+
+
+class MirrorLost(Exception):
+    """The mirror cannot be kept any longer. Only a new process can go on."""
+
+    @classmethod
+    def of_file(cls, error: sqlite3.Error) -> MirrorLost:
+        return cls(
+            f"cannot keep a copy of the records in a temporary file, for which TMPDIR needs room: {error}"
+        )
+
+
+class _Follower(NamedTuple):
+    prefix: str
+    receive: Receiver
+    ignored: tuple[str, ...]
+
+
+class Mirror:
+    def __init__(self, client: Client) -> None:
+        self.items = SortedMap()
+        self.revision = 0
+        """`items` has all changes up to this one, and the followers have received them."""
+        self.cluster_id = 0
+        self._client = client
+        self._followers: list[_Follower] = []
+        self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
+        """A heap, by the revision that each waits for."""
+        self._numbers = count()
+        self._needed = 0
+        """The latest revision that is known to have an event."""
+        self._stall_s = STALL_S_MIN
+
+    def close(self) -> None:
+        self.items.close()
+
+    def follow(self, prefix: str, receive: Receiver, ignored: Sequence[str] = ()) -> Callable[[], None]:
+        """As in `coordinator.storage.kv.KV`."""
+        follower = _Follower(prefix, receive, tuple(ignored))
+        self._followers.append(follower)
+        return lambda: self._followers.remove(follower)
+
+    async def reach(self, revision: int) -> None:
+        """Wait until the mirror has a revision, which must have changed one of its keys."""
+        if revision > self.revision:
+            self._needed = max(self._needed, revision)
+            reached = asyncio.get_running_loop().create_future()
+            heapq.heappush(self._waiters, (revision, next(self._numbers), reached))
+            await reached
+
+    def check(self, header: Header, revision_before: int) -> None:
+        """Raise MirrorLost unless a linearizable response continues the history of the mirror, which had
+        `revision_before` when the request was sent."""
+        if self.cluster_id and header.cluster_id != self.cluster_id:
+            raise MirrorLost(
+                f"etcd's cluster id has changed from {self.cluster_id:x} to {header.cluster_id:x}"
+            )
+        if header.revision < revision_before:
+            raise MirrorLost(f"etcd's revision has gone back from {revision_before} to {header.revision}")
+
+    async def load(self) -> None:
+        """Read all keys, and replace the copy by them. Raises ClientError, MirrorLost."""
+        header = (await self._client.range(PREFIX, count_only=True)).header
+        self.check(header, self.revision)
+        loaded = SortedMap()
+        try:
+            async for page in _pages(self._client, header.revision):
+                loaded.apply(
+                    Change(kv.key.decode(), kv.value, kv.mod_revision) for kv in page if kv.key.isascii()
+                )
+            self.items, loaded = loaded, self.items
+        except sqlite3.Error as error:
+            raise MirrorLost.of_file(error) from error
+        finally:
+            loaded.close()
+        self.cluster_id = header.cluster_id
+        for follower in self._followers:
+            follower.receive(None)
+        self._advance(header.revision)
+
+    async def run(self) -> None:
+        """Keep the loaded copy up to date, until cancelled. Raises MirrorLost."""
+        is_compacted, logged = False, ""
+        while True:
+            try:
+                if is_compacted:
+                    await self.load()
+                    is_compacted = False
+                await self._watch_until_stalled()
+                logged = ""
+            except HistoryCompacted as error:
+                logger.warning("loading the records from etcd again: %s", error.message)
+                is_compacted = True
+            except ClientError as error:
+                if error.code != logged:
+                    logger.warning("cannot follow the changes in etcd, will retry: %s", error)
+                logged = error.code
+                await asyncio.sleep(RETRY_BACKOFF_S)
+            except sqlite3.Error as error:
+                raise MirrorLost.of_file(error) from error
+
+    async def _watch_until_stalled(self) -> None:
+        """Apply events until the watch breaks, or stops sending those that it owes."""
+        watching = asyncio.create_task(self._watch())
+        try:
+            while True:
+                before, is_behind = self.revision, self._needed > self.revision
+                if (await asyncio.wait([watching], timeout=self._stall_s))[0]:
+                    return watching.result()
+                if self.revision > before:
+                    self._stall_s = STALL_S_MIN
+                elif is_behind:
+                    logger.info("etcd's watch has sent nothing for %g s; opening another", self._stall_s)
+                    self._stall_s = min(2 * self._stall_s, STALL_S_MAX)
+                    self._waiters = sorted(waiter for waiter in self._waiters if not waiter[2].done())
+                    return
+        finally:
+            watching.cancel()
+            await asyncio.gather(watching, return_exceptions=True)
+
+    async def _watch(self) -> None:
+        """Apply events until the stream breaks.
+
+        The watch begins with a revision that the mirror has already. If it began with the next one, and
+        history was compacted at exactly that, older releases of etcd would silently leave out its deletes.
+        """
+        changes: list[Change] = []
+        watch = self._client.watch_prefix(PREFIX, start_revision=self.revision, tell_stale=True)
+        async with aclosing(watch) as events:
+            async for event in events:
+                kv = event.kv
+                if event.kind == "STALE":
+                    return
+                if kv.mod_revision <= self.revision:
+                    continue
+                if kv.key.isascii():  # any other key is not the coordinator's
+                    value = kv.value if event.kind == "PUT" else None
+                    changes.append(Change(kv.key.decode(), value, kv.mod_revision))
+                if not event.has_more:
+                    self.items.apply(changes)
+                    self._deliver(changes)
+                    self._advance(kv.mod_revision)
+                    changes = []
+
+    def _deliver(self, changes: Sequence[Change]) -> None:
+        for prefix, receive, ignored in self._followers:
+            wanted = [
+                each for each in changes if each.key.startswith(prefix) and not each.key.startswith(ignored)
+            ]
+            try:
+                if wanted:
+                    receive(wanted)
+            except Exception as error:  # any client of etcd can write a malformed record
+                logger.error("a record below %s cannot be read: %s", prefix, type(error).__name__)
+                receive(None)
+
+    def _advance(self, revision: int) -> None:
+        self.revision = revision
+        while self._waiters and self._waiters[0][0] <= revision:
+            if not (reached := heapq.heappop(self._waiters)[2]).done():
+                reached.set_result(None)
+
+
+async def _pages(client: Client, revision: int) -> AsyncIterator[RangeResult]:
+    """Yield the coordinator's keys as of a revision.
+
+    For each page, etcd counts all keys up to the end of the range, which would make loading quadratic. So a
+    request covers only the prefix that the keys of the last page have in common. When that is exhausted, it
+    is shortened.
+    """
+    start = within = PREFIX.encode()
+    while True:
+        _, end = prefix_range(within)
+        page = await client.range(start, end, limit=PAGE_KEYS, revision=revision, timeout_s=PAGE_TIMEOUT_S)
+        yield page
+        if page.more:
+            start = page.kvs[-1].key + b"\0"
+            within = commonprefix([page.kvs[0].key, page.kvs[-1].key]) or within  # noqa: RUF071
+        elif len(within) > len(PREFIX):
+            start, within = end, within[:-1]
+        else:
+            return

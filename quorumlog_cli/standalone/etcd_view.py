@@ -1,0 +1,112 @@
+"""What this process knows of its etcd: the members, their addresses, and whether one is full.
+
+It asks the members at the endpoints of --store, and at no other address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final
+
+from coordinator.cluster import Cluster, Member
+from coordinator.errors import NotFound
+from kvstore import client
+from kvstore.client import Client, ClientError, MemberStatus, RequestRefused
+from raft import address_of
+
+logger = logging.getLogger("quorumlog.coordinator")
+
+REFRESH_INTERVAL_S: Final = 1.0
+ANSWER_S_MAX: Final = 1.0
+"""A member that takes longer counts as unreachable."""
+NO_SPACE_ALARM: Final = "NOSPACE"
+NO_SPACE_HELP: Final = (
+    "etcd is full, so no transaction can begin or continue. Compact it, defragment it, and disarm its alarm: "
+    "see `quorumlog manual etcd`"
+)
+
+
+class EtcdView:
+    def __init__(self, name: str, etcd: Client) -> None:
+        """`name` is that of this process."""
+        self._name = name
+        self._client = etcd
+        self._members: tuple[client.Member, ...] = ()
+        self.statuses: dict[str, MemberStatus] = {}
+        """The latest answers, by endpoint."""
+        self._errors: dict[str, ClientError] = {}
+        """Why the other endpoints have given none."""
+        self._member_at: dict[str, int] = {}
+        """Who has last answered at each endpoint. A member may advertise another address."""
+        self.is_full = False
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(REFRESH_INTERVAL_S)
+            await self.refresh()
+
+    async def refresh(self) -> None:
+        answers, _ = await asyncio.gather(
+            self._client.status_all(timeout_s=ANSWER_S_MAX), self._list_members()
+        )
+        self.statuses = {at: each for at, each in answers.items() if isinstance(each, MemberStatus)}
+        self._errors = {at: each for at, each in answers.items() if isinstance(each, ClientError)}
+        self._member_at |= {at: each.header.member_id for at, each in self.statuses.items()}
+        if self.statuses:
+            was_full = self.is_full
+            self.is_full = any(
+                NO_SPACE_ALARM in text for each in self.statuses.values() for text in each.errors
+            )
+            if self.is_full and not was_full:
+                logger.error("%s", NO_SPACE_HELP)
+            elif was_full and not self.is_full:
+                logger.info("etcd accepts writes again")
+
+    async def _list_members(self) -> None:
+        with suppress(ClientError):
+            self._members = (
+                await self._client.member_list(linearizable=False, timeout_s=ANSWER_S_MAX)
+            ).members
+
+    def member_urls(self) -> Iterator[str]:
+        """Yield the TCP addresses that the members advertise."""
+        for member in self._members:
+            for url in (*member.peer_urls, *member.client_urls):
+                with suppress(ValueError):  # such as a Unix socket
+                    yield f"http://{address_of(url, may_be_https=True)}"
+
+    async def observe(self) -> Cluster:
+        """Implements `coordinator.cluster.Observer`. Raises NotFound if this process may not know."""
+        refusals = [error for error in self._errors.values() if isinstance(error, RequestRefused)]
+        if refusals and not self.statuses:
+            raise NotFound(f"etcd does not tell this process the state of its members: {refusals[0].message}")
+        answered = {status.header.member_id: status for status in self.statuses.values()}
+        term = max((status.raft_term for status in answered.values()), default=0)
+        leader = max((each.leader for each in answered.values() if each.raft_term == term), default=0)
+        members = [self._described(member, leader, answered) for member in self._members]
+        return Cluster(
+            node=self._name,
+            leader=next((member.name for member in members if member.role == "leader"), None),
+            term=term,
+            commit_index=max((status.raft_index for status in answered.values()), default=0),
+            members=sorted(members, key=lambda member: member.name),
+            store="etcd",
+        )
+
+    def _described(self, member: client.Member, leader: int, answered: Mapping[int, MemberStatus]) -> Member:
+        status = answered.get(member.member_id)
+        errors = [
+            f"{endpoint}: {error.message}"
+            for endpoint, error in self._errors.items()
+            if self._member_at.get(endpoint) == member.member_id
+            or {endpoint, f"http://{endpoint}"}.intersection(member.client_urls)
+        ]
+        return Member(
+            name=member.name or f"{member.member_id:x}",
+            role="leader" if member.member_id == leader else "learner" if member.is_learner else "voter",
+            is_reachable=status is not None if status or errors else None,
+            problems=status.errors if status else errors,
+        )
