@@ -45,12 +45,13 @@ class Actions:
         self._operator = operator
 
     async def send_event(self, name: str, data: str) -> list[str]:
-        await self._flows.send(self._gid, name, data, self._operator)
-        return [f"It gets the event {name}."]
+        is_new = await self._flows.send(self._gid, name, data, self._operator)
+        return [_describe_delivery(f"the event {name}", is_new=is_new)]
 
     async def send_message(self, name: str, data: str, message_id: str) -> list[str]:
-        await self._flows.send_message(self._service, self._gid, name, data, message_id, self._operator)
-        return [f"It gets the message {name}."]
+        flows = self._flows
+        is_new = await flows.send_message(self._service, self._gid, name, data, message_id, self._operator)
+        return [_describe_delivery(f"the message {name}", is_new=is_new)]
 
     async def complete(self, step: CallKey, result: str) -> list[str]:
         """Have a failing step or compensation end with a result. The step may also be given by its name."""
@@ -136,6 +137,10 @@ class Actions:
                 raise type(error)(f"workflow {self._gid} {refusal}: {error}") from None
 
         await self._flows.store.apply(self._service, self._gid, explained, self._operator)
+
+
+def _describe_delivery(what: str, *, is_new: bool) -> str:
+    return f"It gets {what}." if is_new else f"Nothing changes: it has got {what} already."
 
 
 def _completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:

@@ -33,6 +33,8 @@ JOURNAL_BYTES_MAX: Final = 48 << 20
 """More than the library's limits allow a worker to append. A rollback may exceed it."""
 _ENTRY_BYTES: Final = 200
 """About what an entry takes besides its texts."""
+_BEFORE_FLAG: Final = ". Before that: "
+"""Separates the text of a flag from the reason for attention that a worker had reported."""
 
 Functions: TypeAlias = Mapping[str, Sequence[int]]
 """The workflow functions that a worker has announced, each with `at_once` and `per_minute`."""
@@ -187,11 +189,16 @@ def convert(claimed: Decision, reason: str, unix_ms: int) -> Decision:
     return _notify(run, [*entries, *claimed.entries])._replace(attention=claimed.attention)
 
 
-def flag(run: Run, attention: str) -> Decision:
-    """Say why a workflow would wait forever for a slot, a lock or a worker; "" if it no longer does."""
-    if run.is_flagged == bool(attention):
+def flag(run: Run, why: str, attention: str) -> Decision:
+    """Say why a workflow would wait forever for a slot, a lock or a worker; "" if it no longer does.
+
+    `attention` is its present reason for attention. What a worker has reported outlasts the flag.
+    """
+    if run.is_flagged == bool(why):
         return Decision(run)
-    return Decision(run._replace(is_flagged=bool(attention)), attention=attention)
+    if not why:
+        return Decision(run._replace(is_flagged=False), attention=attention.partition(_BEFORE_FLAG)[2])
+    return Decision(run._replace(is_flagged=True), attention=why + (attention and _BEFORE_FLAG + attention))
 
 
 # --- the owner's requests -----------------------------------------------------------------------------------
@@ -296,6 +303,8 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
         timers=timers,
         expiries=0 if request.is_healthy else run.expiries,
     )
+    if run.is_flagged and request.attention is not None:  # the report replaces the text of the flag
+        run = run._replace(is_flagged=False)
     return Decision(run, entries, attention=request.attention)
 
 

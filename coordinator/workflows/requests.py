@@ -372,9 +372,9 @@ class Workflows:
 
     async def send_message(
         self, service: str, gid: str, name: str, data: str, message_id: str, operator: Operator | None = None
-    ) -> None:
-        """Send a message to a workflow of `service`. An id that was used before must have an equal message.
-        Raises Conflict."""
+    ) -> bool:
+        """Send a message to a workflow of `service`, and return whether it is new. An id that was used before
+        must have an equal message. Raises Conflict."""
         key, digest = (
             journals.message_key(gid, message_id),
             journals.event_digest(f"[{json.dumps(name)}, {data}]"),
@@ -403,14 +403,17 @@ class Workflows:
             return decision
 
         try:
-            await self.store.apply(service, gid, decide, operator)
+            applied = await self.store.apply(service, gid, decide, operator)
         except NotRunning:
             await self.of_service(gid, service)
             if not await was_sent():
                 raise Conflict(f"workflow {gid} receives no more messages: it has ended") from None
+            return False
+        return bool(applied.before.action)
 
-    async def send(self, gid: str, name: str, data: str, operator: Operator | None = None) -> None:
-        """Send an event. A name that was used before must have an equal value. Raises Conflict."""
+    async def send(self, gid: str, name: str, data: str, operator: Operator | None = None) -> bool:
+        """Send an event, and return whether it is new. A name that was used before must have an equal value.
+        Raises Conflict."""
         digest = journals.event_digest(data)
 
         async def decide(workflow: Workflow) -> Decision:
@@ -439,10 +442,12 @@ class Workflows:
         if call is None:
             raise Conflict(f"transaction {gid} waits for no event: it is {transaction.status}")
         try:
-            await self.store.apply(call.service, gid, decide, operator)
+            applied = await self.store.apply(call.service, gid, decide, operator)
         except NotRunning:
             if not await self._was_sent(call.service, gid, name, digest):
                 raise Conflict(f"transaction {gid} waits for no event: it has ended") from None
+            return False
+        return bool(applied.before.action)
 
     async def _was_sent(self, service: str, gid: str, name: str, digest: bytes) -> bool:
         """Return whether this event was sent before. Raises Conflict if its name was, with other data."""

@@ -74,9 +74,9 @@ class Watchdog:
                 found |= dict.fromkeys(islice(gids, FLAGGED_MAX), _why_unserved(name, function) * is_due)
         return found
 
-    async def _flag(self, gid: str, attention: str) -> None:
+    async def _flag(self, gid: str, why: str) -> None:
         async def decide(workflow: Workflow) -> Decision:
-            return machine.flag(workflow.run, attention)
+            return machine.flag(workflow.run, why, (await workflow.stored()).transaction.last_error)
 
         if found := self._index.find(gid):
             with suppress(NotRunning, Unreadable):

@@ -291,7 +291,7 @@ def _no_member_answers(facts: Facts) -> Finding:
         endpoints.setdefault(seen.problem, []).append(seen.endpoint)
     listed = "; ".join(f"{', '.join(those)}: {problem}" for problem, those in endpoints.items())
     start = (
-        "Start the members."
+        "Start the members. If the cluster has others, name them with --endpoints."
         if len(facts.seen) > 1
         else "Other members may be running: name them with --endpoints. Otherwise, start the members."
     )

@@ -66,6 +66,7 @@ def test_nothing_is_wrong() -> None:
     [
         (Facts([silent(1)]), "", "no member answers at h1:2379: connection refused", "Other members may be"),
         (Facts([silent(1), silent(2)]), "", "no member answers at h1:2379, h2:2379", "Start the members"),
+        (Facts([silent(1), silent(2)]), "", "no member answers", "others, name them with --endpoints"),
         (
             Facts(
                 [Observation("h1:2379", problem="its certificate is refused: unknown"), silent(2), silent(3)]

@@ -77,3 +77,9 @@ def test_an_id_stays_an_operand() -> None:
 
 def test_json_that_cannot_be_parsed_keeps_its_password_masked() -> None:
     assert "hunter2" not in redact_json('{"password": "hunter2", "n": ' + "1" * 5_000 + "}")
+    assert "hunter2" not in redact_json('{"password": "hunter2", "n": ')
+
+
+def test_json_keeps_its_numbers_as_they_are_written() -> None:
+    text = '[0.1000000000000000055511, 1e999, -0, 1.50, {"é": [true, null, "1", NaN], "": {}}]'
+    assert redact_json(text) == text

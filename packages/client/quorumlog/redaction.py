@@ -33,6 +33,7 @@ _WORD: Final = re.compile(r'[^\s"<>`]+')
 _PUNCTUATION: Final = ".,:;')]}\\"
 _PUBLIC_PARAMETER: Final = "method"
 """It names the operation of a JSON-RPC call, as a path does."""
+_to_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def redact(text: str, secrets: Sequence[str] = ()) -> str:
@@ -46,22 +47,32 @@ def redact_json(text: str) -> str:
     """Return a JSON value with the credentials of its URLs masked, and the strings in fields that are named
     like credentials. Other text is masked as by `redact`, or entirely if it has such a name."""
     try:
-        return json.dumps(_redact_value(json.loads(text), is_secret=False), ensure_ascii=False)
+        return _redact_value(json.loads(text, parse_int=_Number, parse_float=_Number), is_secret=False)
     except (ValueError, RecursionError):
         return MASK if any(map(_SECRET_NAME.search, re.findall(r'"([^"]*)"\s*:', text))) else redact(text)
 
 
-def _redact_value(value: object, *, is_secret: bool) -> object:
-    if isinstance(value, dict):
-        return {
-            redact(name): _redact_value(each, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
-            for name, each in value.items()
-        }
-    if isinstance(value, list):
-        return [_redact_value(each, is_secret=is_secret) for each in value]
+class _Number(str):
+    """A JSON number as it is written. A float would round it."""
+
+    __slots__ = ()
+
+
+def _redact_value(value: object, *, is_secret: bool) -> str:
+    """Return a parsed value as JSON again."""
+    if isinstance(value, _Number):
+        return value
     if isinstance(value, str):
-        return MASK if is_secret and value else redact(value)
-    return value
+        return _to_json(MASK if is_secret and value else redact(value))
+    if isinstance(value, list):
+        return "[" + ", ".join([_redact_value(each, is_secret=is_secret) for each in value]) + "]"
+    if isinstance(value, dict):
+        fields = []
+        for name, each in value.items():
+            shown = _redact_value(each, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
+            fields.append(f"{_to_json(redact(name))}: {shown}")
+        return "{" + ", ".join(fields) + "}"
+    return _to_json(value)
 
 
 def redact_url(url: str) -> str:

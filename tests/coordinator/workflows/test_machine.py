@@ -164,7 +164,15 @@ def test_a_full_journal_still_takes_a_rollback() -> None:
 
 
 def test_the_flag_of_a_deadlock_ends_with_it() -> None:
-    flagged = machine.flag(QUEUED, "it waits for a slot")
+    flagged = machine.flag(QUEUED, "it waits for a slot", "")
     assert flagged.attention == "it waits for a slot"
-    assert machine.flag(flagged.run, "") == Decision(QUEUED, attention="")
+    assert machine.flag(flagged.run, "", flagged.attention) == Decision(QUEUED, attention="")
     assert claim(flagged.run, Lease.RELEASED, has_slot=True).attention == ""
+
+
+def test_a_flag_erases_no_report_of_a_worker() -> None:
+    flagged = machine.flag(OWNED, "no worker", "KeyError")
+    assert flagged.attention == "no worker. Before that: KeyError"
+    assert machine.flag(flagged.run, "", flagged.attention) == Decision(OWNED, attention="KeyError")
+    reported = append(flagged.run, attention="OSError")
+    assert machine.flag(reported.run, "", reported.attention).attention is None

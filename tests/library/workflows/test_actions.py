@@ -87,8 +87,12 @@ async def test_events_and_messages_are_delivered_once_and_recorded_with_who_and_
             await act(world, "send?event=ok", '{"by": "phone"}')
             await act(world, "send?message=note&message_id=7", "1")
         assert "different data" in await refusal(world, "send?event=ok&dry_run=true", "2")
+        again = await act(world, "send?event=ok&dry_run=true", '{"by": "phone"}')
+        assert again["effects"] == ["Nothing changes: it has got the event ok already."]
         await act(world, "send?message=note")
         assert await flow.result("1") == [{"by": "phone"}, 1, None]
+        again = await act(world, "send?message=note&message_id=7&dry_run=true", "1")
+        assert again["effects"] == ["Nothing changes: it has got the message note already."]
     assert await recorded(world) == ["send event ok by ada: why", *["send message note by ada: why"] * 2]
 
 

@@ -210,3 +210,15 @@ async def test_workflows_need_attention_while_no_worker_runs(world: World) -> No
         async with serving(world, work, wait, nap, limits={"at_once": 1}, grace_s=0):
             await asyncio.sleep(5)
             assert await needing_attention() == []
+
+
+@virtually
+async def test_a_halted_workflow_keeps_its_error_while_no_worker_runs(world: World) -> None:
+    async with connected(world) as shop:
+        async with serving(world, unstorable):
+            await shop.start(unstorable, "1")
+            await until(lambda: world.state("1").tried)
+            error = await world.attention("1")
+        await asyncio.sleep(NO_WORKER_S + 10)
+        attention = await world.attention("1")
+        assert attention.startswith("no running worker") and attention.endswith(f"Before that: {error}")
