@@ -146,11 +146,16 @@ def describe_state(transaction: Json) -> str:
     calls = [call for call in calls if call["op"] not in _FOLLOW_UPS] or calls
     done = sum(call["status"] == "succeed" for call in calls)
     if is_forward and transaction["type"] == "workflow":  # its number of steps is not known in advance
-        return f"submitted: going forward, {done} step{'s' * (done != 1)} done"
+        state = "halted" if _is_halted(transaction) else "going forward"
+        return f"submitted: {state}, {done} step{'s' * (done != 1)} done"
     direction = "submitted: going forward" if is_forward else "aborting: being rolled back"
     if is_forward and done == len(calls):
         return f"submitted: decided, all {done} steps are done, and follow-up calls are in progress"
     return f"{direction}, {done} of {len(calls)} steps done"
+
+
+def _is_halted(transaction: Json) -> bool:
+    return (transaction.get("runs_in") or {}).get("state") == "halted"
 
 
 def next_event(transaction: Json, now: datetime) -> str:
@@ -166,6 +171,8 @@ def next_event(transaction: Json, now: datetime) -> str:
             return f"waits for a lock, behind {short(', '.join(runs_in['blocked_by']))}"
         if runs_in.get("waits_for") == "wait":
             return "suspended until its timer, event, message or child wakes it"
+        if _is_halted(transaction):
+            return "resumes when a fix is deployed, or after `quorumlog tx retry`"
         if not runs_in["process"]:
             return f"resumes when a worker of {short(runs_in['service'])} can run it"
         host = f", on {short(runs_in['host'])}" if runs_in.get("host") else ""

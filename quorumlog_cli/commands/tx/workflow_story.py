@@ -6,7 +6,9 @@ These are pure functions of the coordinator's JSON and its time.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
 from itertools import groupby
 from typing import Final
@@ -23,6 +25,7 @@ _FAILING_SHOWN_MAX: Final = 3
 """Steps whose failures are printed. `--step` prints those of any other."""
 _CODE: Final = ("step", "transaction", "undo")
 """The types of steps that are named after a function."""
+_START_OF_MEMBER: Final = re.compile(r"[^\s,:]")
 
 
 def facts(story: Json, now: datetime) -> Iterator[tuple[str, str]]:
@@ -32,7 +35,7 @@ def facts(story: Json, now: datetime) -> Iterator[tuple[str, str]]:
         yield "function", f"{short(story['function'])}{service}"
     if story["values_hidden"]:
         yield "values", "hidden by its service"
-    if arguments := _arguments(story["arguments"]):
+    if arguments := as_in_a_call(story["arguments"]):
         yield "arguments", short(arguments)
     if story["generation"]:
         yield "continued", f"as new {_times(story['generation'])}; the steps are those of its current run"
@@ -54,16 +57,26 @@ def _listed(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str,
         )
 
 
-def _arguments(text: str | None) -> str:
-    """Return arguments as in a call. Those of DTM's clients may be any text."""
-    try:
-        match json.loads(text or "[[], {}]"):
-            case [list(positional), dict(named)]:
-                pairs = (*(("", each) for each in positional), *((f"{k}=", v) for k, v in named.items()))
-                return ", ".join(name + json.dumps(value, ensure_ascii=False) for name, value in pairs)
-    except (ValueError, RecursionError):
-        pass
-    return text or ""
+def as_in_a_call(arguments: str | None) -> str:
+    """Return `[[1], {"a": 2}]` as `1, a=2`. The arguments of DTM's clients may be any text."""
+    text = arguments or "[[], {}]"
+    with suppress(ValueError, RecursionError):
+        match json.loads(text):
+            case [list(), dict()]:
+                positional, named = map(_members, _members(text.strip()))
+                pairs = zip(named[::2], named[1::2], strict=True)
+                return ", ".join([*positional, *(f"{json.loads(name)}={value}" for name, value in pairs)])
+    return text
+
+
+def _members(text: str) -> list[str]:
+    """Split a JSON array into its values, or an object into names and values. Each stays as it is written,
+    since parsing would round long numbers."""
+    decoder, members, end = json.JSONDecoder(), [], 1
+    while found := _START_OF_MEMBER.search(text, end, len(text) - 1):
+        _, end = decoder.raw_decode(text, found.start())
+        members.append(text[found.start() : end])
+    return members
 
 
 def _wait(wait: Json, now: datetime) -> str:

@@ -195,10 +195,11 @@ async def test_a_result_of_the_wrong_type_is_not_used_and_can_be_corrected(world
         assert await flow.result("1") == "1Z"
 
 
+@pytest.mark.parametrize("has_undo", [True, False])
 @virtually
-async def test_a_step_whose_result_could_not_be_stored_is_completed(world: World) -> None:
+async def test_a_step_whose_result_could_not_be_stored_is_completed(world: World, has_undo: bool) -> None:
     async def order(run: Run) -> object:
-        return await run.step(lambda: object(), undo=lambda: None)
+        return await run.step(lambda: object(), undo=(lambda: None) if has_undo else None)
 
     async with running(world, order) as flow:
         with pytest.raises(NeedsAttention):

@@ -13,6 +13,7 @@ import pytest
 from coordinator.storage import failures
 from quorumlog import NeedsAttention, Refused, Retry, Run, Workflows
 from quorumlog_cli.commands.tx.story import describe
+from quorumlog_cli.commands.tx.workflow_story import as_in_a_call
 from tests.coordinator.api.guarded import Api
 from tests.library.workflows.world import PATIENCE_S, Process, World, outcome, running, virtually
 
@@ -385,3 +386,30 @@ async def test_wrong_arguments_name_the_function(world: World) -> None:
             await flow.start("1", 1)
         with pytest.raises(TypeError, match=r"the function echo .* too many positional arguments"):
             await flow.run("1")
+
+
+@virtually
+async def test_a_halted_workflow_is_not_said_to_go_forward(world: World) -> None:
+    async def order(run: Run) -> None:
+        look_up("tracking")
+
+    async with running(world, order) as flow:
+        with pytest.raises(KeyError):
+            await flow.run("1")
+        text = await shown(world)
+        assert "submitted: halted, 0 steps done" in text and "resumes when a fix is deployed" in text
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (
+            '[[0.1000000000000000055511, [1e999]], {"a": {"b": 1.50}}]',
+            '0.1000000000000000055511, [1e999], a={"b": 1.50}',
+        ),
+        ('[[], {"a": "], {\\"", "b": null}]', 'a="], {\\"", b=null'),
+        ("[[1], {}, 2]", "[[1], {}, 2]"),
+    ],
+)
+def test_arguments_are_shown_as_in_a_call(arguments: str, expected: str) -> None:
+    assert as_in_a_call(arguments) == expected

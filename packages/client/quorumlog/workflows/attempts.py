@@ -150,7 +150,11 @@ class Attempts:
                 if limit:
                     self.execution.withdraw_attempt(operation, attempts)
                 break
-            except Halted:
+            except Halted as error:
+                if isinstance(
+                    error, ResultLost
+                ):  # so that the story has the step, and an operator can complete it
+                    self._report(error, began, None)
                 raise
             except Exception as error:
                 is_retried = attempts != limit and not self._is_stopped
