@@ -1,10 +1,10 @@
 // What an operator can do to one transaction. Each action returns what `act` needs.
 
-import { submit } from "./api.js";
+import { dryRun, submit } from "./api.js";
 import { input, labelled, question, select } from "./dialog.js";
 import { $, make } from "./dom.js";
 import { COMPENSATIONS, isOver, relevantCalls, stepName } from "./explain.js";
-import { act } from "./notice.js";
+import { act, notify } from "./notice.js";
 import { completeForm, failingSteps, rerunForm, sendForm } from "./workflow-actions.js";
 
 export function showActions(transaction, story) {
@@ -12,8 +12,9 @@ export function showActions(transaction, story) {
   $("retry").onclick = () => act(() => retry(transaction));
   const isInWorker = Boolean(story && transaction.runs_in); // the workflows of DTM's clients are not
   const goesForward = isInWorker && transaction.status !== "aborting";
-  $("complete").hidden = !(isInWorker && failingSteps(story).length);
-  $("complete").onclick = () => act(() => actOnWorkflow(story, completeForm(story), "is completing the step"));
+  const failing = isInWorker ? failingSteps(story, transaction.runs_in) : [];
+  $("complete").hidden = !failing.length;
+  $("complete").onclick = () => act(() => actOnWorkflow(story, completeForm(failing), "is completing the step"));
   $("send").hidden = !goesForward;
   $("send").onclick = () => act(() => actOnWorkflow(story, sendForm(story), "has got it"));
   $("rerun").hidden = !(goesForward && story.steps.length);
@@ -25,11 +26,17 @@ export function showActions(transaction, story) {
   $("stop").onclick = () => act(() => stop(transaction, story));
 }
 
+/** Submit an action. Without a majority, the answer takes several seconds. */
+function change(gid, request, reason) {
+  notify("Waiting for the node…");
+  return submit(gid, request, { reason });
+}
+
 /** Ask for a confirmation and a reason, and then change the transaction. Return the response. */
 async function intervene({ gid }, name, { title, text, yes }) {
   const reason = input("reason");
   await question({ title, text: [...text, labelled("Reason", reason)], yes });
-  return submit(gid, { name }, { reason: reason.value });
+  return change(gid, { name }, reason.value);
 }
 
 /** Ask for the fields of a form and a reason. Before a rerun, show what it undoes. */
@@ -39,10 +46,10 @@ async function actOnWorkflow({ gid }, form, outcome) {
   await question({ title: `${form.title}: ${gid}`, text, yes: form.yes, isDangerous: false });
   const request = form.request();
   if (request.name === "rerun") {
-    const { effects } = await submit(gid, request, { dry_run: true });
+    const { effects } = await dryRun(gid, request);
     await question({ title: `Run ${gid} again?`, text: effects.map((each) => make("p", {}, each)), yes: "Undo and run again" });
   }
-  return [`${gid} ${outcome}.`, await submit(gid, request, { reason: reason.value })];
+  return [`${gid} ${outcome}.`, await change(gid, request, reason.value)];
 }
 
 async function retry(transaction) {
@@ -73,8 +80,8 @@ async function repair(transaction) {
   text[2].hidden = true;
   how.onchange = () => (text[2].hidden = how.value !== "redirect");
   await question({ title: `Repair a step of ${transaction.gid}`, text, yes: "Repair" });
-  const query = { step: step.value, reason: reason.value, ...(how.value === "redirect" && { url: url.value }) };
-  const answer = await submit(transaction.gid, { name: how.value, query });
+  const query = { step: step.value, ...(how.value === "redirect" && { url: url.value }) };
+  const answer = await change(transaction.gid, { name: how.value, query }, reason.value);
   return [`${step.value}: ${REPAIRS[how.value]}.`, answer];
 }
 
@@ -83,6 +90,11 @@ function compensations({ type, calls }) {
   const begun = calls.filter((call) => !COMPENSATIONS.includes(call.op) && (call.attempts || call.status === "succeed"));
   const branches = new Set(begun.map((call) => call.branch));
   return calls.filter((call) => COMPENSATIONS.includes(call.op) && (["tcc", "xa"].includes(type) || branches.has(call.branch)));
+}
+
+function listOfSteps(lines, story) {
+  const list = make("ul", {}, ...lines.map((line) => make("li", {}, line)));
+  return story?.isPartial ? [list, make("p", {}, "This list has only the steps that the page shows.")] : [list];
 }
 
 async function rollBack(transaction, story) {
@@ -95,8 +107,7 @@ async function rollBack(transaction, story) {
   let meaning = "It is rolled back now, and ends as failed. ";
   if (story) meaning += "Its worker runs the compensations in reverse order, also that of a step that is under way.";
   else meaning += calls.length ? "These compensations are called:" : "There is nothing to compensate.";
-  const items = calls.map((text) => make("li", {}, text));
-  const text = [make("p", {}, meaning), make("ul", {}, ...items)];
+  const text = [make("p", {}, meaning), ...listOfSteps(story ? calls.toReversed() : calls, story)];
   const answer = await intervene(transaction, "rollback", { title: `Roll back ${gid}?`, text, yes: "Roll back" });
   return [`${gid} is being rolled back.`, answer];
 }
@@ -109,8 +120,7 @@ async function stop(transaction, story) {
   const done = story
     ? story.steps.filter((step) => step.state === "done" && step.name).map((step) => `${step.id} was done: ${step.name}`)
     : relevantCalls(transaction).filter((call) => call.status === "succeed").map((call) => `${stepName(call)} was done: ${call.url}`);
-  const items = done.map((text) => make("li", {}, text));
-  const text = [make("p", {}, meaning), make("ul", {}, ...items)];
+  const text = [make("p", {}, meaning), ...listOfSteps(done, story)];
   const answer = await intervene(transaction, "stop", { title: `Stop ${gid} permanently?`, text, yes: "Force stop" });
   return [`${gid} was stopped.`, answer];
 }

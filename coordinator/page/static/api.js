@@ -16,7 +16,7 @@ export const pathOf = (gid) => `/v1/transactions/${encodeURIComponent(gid)}`;
 
 /** Read this node's own copy of the store, which works without a majority. The alerts say when it may be old. */
 export function get(path, timeoutMs = ANSWER_MS_MAX) {
-  return request(path, { headers: { "Quorumlog-Consistency": "serializable" } }, timeoutMs);
+  return request(path, { headers: { "Quorumlog-Consistency": "serializable" } }, timeoutMs).catch(asNotApplied);
 }
 
 /** `body` is JSON text, which is sent as it is: parsing would round large numbers. */
@@ -27,6 +27,16 @@ export function post(path, body) {
 /** Send the action `name` for one transaction. `more` are further parameters. */
 export function submit(gid, { name, query, body }, more) {
   return post(`${pathOf(gid)}/${name}?${new URLSearchParams({ ...query, ...more })}`, body);
+}
+
+/** Ask what `submit` would do. The response says that in `effects`. */
+export function dryRun(gid, action) {
+  return submit(gid, action, { dry_run: true }).catch(asNotApplied);
+}
+
+/** A request that only reads has changed nothing, however it has failed. */
+function asNotApplied(error) {
+  throw Object.assign(error, { applied: "no" });
 }
 
 /** Return the body of the response. Throws Declined, NoAnswer, or an Error with the message, the `applied`

@@ -3,16 +3,17 @@
 // As in `quorumlog tx`, the page lists them, says what will happen to how many, and after a confirmation acts on
 // exactly those, with one request each. So each has the action in its own timeline.
 
-import { get, submit } from "./api.js";
+import { dryRun, get, submit } from "./api.js";
 import { input, labelled, question, select } from "./dialog.js";
 import { counted, make } from "./dom.js";
-import { notify } from "./notice.js";
+import { notify, undisturbed } from "./notice.js";
 import { completeForm, rerunForm, sendForm } from "./workflow-actions.js";
 
 const TRANSACTIONS_MAX = 10_000; // more take longer than one should keep a tab open for
 const CONCURRENT_REQUESTS = 4; // a browser has six connections to a host, and the alerts need one
 const GROUPS_SHOWN = 5;
 const UNFINISHED = ["prepared", "submitted", "aborting"];
+const REFUSALS = [400, 404, 409]; // these statuses concern one transaction, any other would hit the rest too
 
 /** Return the form of an action that has neither fields nor a dry run. */
 const plain = (name, title, effect) => () => ({ title, text: [make("p", {}, effect)], effect, request: () => ({ name }) });
@@ -32,24 +33,39 @@ export async function actOnAll(filter) {
   const request = form.request();
   if (!form.effect && (filter.get("type") ?? "workflow") !== "workflow") throw new Error("Only workflows have this action");
   const found = await findUnfinished(form.effect ? filter : new URLSearchParams([...filter, ["type", "workflow"]]));
-  if (!found.length) return ["No unfinished transaction matches, so nothing was done."];
+  if (!found.size) return ["No unfinished transaction matches, so nothing was done."];
 
-  const plan = form.effect
-    ? new Map(found.map((gid) => [gid, { text: form.effect }]))
-    : await forEach(found, "Checked", (gid) => submit(gid, request, { dry_run: true }));
-  if (plan.size < found.length) throw new Error("The check has failed, because the node is unavailable. Nothing was done");
-  const chosen = found.filter((gid) => !plan.get(gid).isError);
+  const plan = form.effect ? predict(found, request, form.effect) : await check([...found.keys()], request);
+  const chosen = [...found.keys()].filter((gid) => !plan.get(gid).error);
   notify("");
   if (!chosen.length) throw new Error(`Nothing was done. ${summarize(plan).join(" ")}`);
   const text = [make("ul", {}, ...summarize(plan).map((line) => make("li", {}, line)))];
   await question({ title: `${form.title}: ${counted(chosen.length, "transaction")}?`, text, yes: `Apply to ${chosen.length}` });
 
   const results = await forEach(chosen, "Done", (gid) => submit(gid, request, { reason }));
-  const errors = new Map([...results].filter(([, result]) => result.isError));
+  const errors = new Map([...results].filter(([, result]) => result.error));
   const done = `${form.title}: done for ${results.size - errors.size} of ${chosen.length}.`;
   const untried = results.size < chosen.length ? [`${chosen.length - results.size} were not tried.`] : [];
-  if (errors.size) throw new Error([done, ...summarize(errors), ...untried].join(" "));
-  return [done, [...results.values()].find((result) => result.ack)];
+  const ack = [...results.values()].find((result) => result.ack)?.ack;
+  if (errors.size) throw Object.assign(new Error([done, ...summarize(errors), ...untried].join(" ")), { ack });
+  return [done, { ack }];
+}
+
+/** Return what an action without a dry run would do to each transaction, in the form of `forEach`. */
+function predict(found, { name }, effect) {
+  function resultOf({ status, irreversible }) {
+    const why = status === "aborting" ? "it is being rolled back already" : irreversible && `it cannot be rolled back: ${irreversible}`;
+    return name === "rollback" && why ? { text: `not changed: ${why}.`, error: new Error(why) } : { text: effect };
+  }
+  return new Map([...found].map(([gid, transaction]) => [gid, resultOf(transaction)]));
+}
+
+/** Return the result of a dry run for each workflow. Throws an error that is not a refusal. */
+async function check(gids, request) {
+  const plan = await forEach(gids, "Checked", (gid) => dryRun(gid, request));
+  const failed = [...plan.values()].find(({ error }) => error && !REFUSALS.includes(error.status));
+  if (failed) throw failed.error;
+  return plan;
 }
 
 async function askAction(filter) {
@@ -69,31 +85,33 @@ async function askAction(filter) {
   return [form, reason.value];
 }
 
+/** Return the `status` and `irreversible` of each transaction, by id. */
 async function findUnfinished(filter) {
-  const gids = new Set();
+  const found = new Map();
   for (const status of UNFINISHED.filter((each) => each === (filter.get("status") ?? each))) {
     let cursor = "";
     do {
       const query = new URLSearchParams({ ...Object.fromEntries(filter), status, limit: 1000, cursor });
       const page = await get(`/v1/transactions?${query}`);
-      for (const { gid } of page.transactions) gids.add(gid);
-      if (gids.size > TRANSACTIONS_MAX) {
+      for (const { gid, irreversible } of page.transactions) found.set(gid, { status, irreversible });
+      if (found.size > TRANSACTIONS_MAX) {
         throw new Error(`More than ${TRANSACTIONS_MAX.toLocaleString()} match: narrow the filter, or use quorumlog tx`);
       }
-      notify(`Found ${gids.size.toLocaleString()}…`);
+      notify(`Found ${found.size.toLocaleString()}…`);
       cursor = page.next_cursor;
     } while (cursor);
   }
-  return [...gids];
+  return found;
 }
 
-/** Send a request for each id, and return the results by id. A refusal concerns one transaction. Any other
- * error would hit the rest too, so they are left out. */
+/** Send a request for each id, and return the results by id. After an error that is not a refusal, the rest are
+ * left out. */
 async function forEach(gids, verb, send) {
   const results = new Map();
   const queue = [...gids].reverse();
   async function work() {
     while (queue.length) {
+      notify(`${verb} ${results.size.toLocaleString()} of ${gids.length.toLocaleString()}. Keep this page open.`);
       const gid = queue.pop();
       try {
         const { effects = [], ack } = await send(gid);
@@ -101,13 +119,12 @@ async function forEach(gids, verb, send) {
       } catch (error) {
         const outcome = { no: "not changed", yes: "changed, with an error" }[error.applied] ?? "outcome unknown";
         const message = error.message.replace(`workflow ${gid}`, "it").replace(`transaction ${gid}`, "it");
-        results.set(gid, { text: `${outcome}: ${message}.`, isError: true });
-        if (![400, 404, 409].includes(error.status)) queue.length = 0;
+        results.set(gid, { text: `${outcome}: ${message}.`, error });
+        if (!REFUSALS.includes(error.status)) queue.length = 0;
       }
-      notify(`${verb} ${results.size.toLocaleString()} of ${gids.length.toLocaleString()}. Keep this page open.`);
     }
   }
-  await Promise.all(Array.from({ length: CONCURRENT_REQUESTS }, work));
+  await undisturbed(Promise.all(Array.from({ length: CONCURRENT_REQUESTS }, work)));
   return results;
 }
 
@@ -118,5 +135,5 @@ function summarize(results) {
     return `${gids.length > 1 ? `${gids.length.toLocaleString()}, such as ` : ""}${gids[0]}: ${text}`;
   });
   const others = groups.slice(GROUPS_SHOWN).reduce((sum, [, gids]) => sum + gids.length, 0);
-  return others ? [...lines, `${others.toLocaleString()} have other results.`] : lines;
+  return others ? [...lines, `${others.toLocaleString()} more, with other results.`] : lines;
 }

@@ -2,11 +2,16 @@
 
 export const $ = (id) => document.getElementById(id);
 
+// Control characters, except for tab and line feed, and those that change the direction of the text after them.
+const UNPRINTABLE = /(?![\t\n])[\p{Control}\p{Bidi_Control}]/gu;
+
+const printable = (text) => text.replace(UNPRINTABLE, (found) => `\\u${found.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
 /** Make an element. Strings among the children become text. */
 export function make(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children.filter((child) => child !== ""));
+  element.append(...children.filter((child) => child !== "").map((child) => (child instanceof Node ? child : printable(`${child}`))));
   return element;
 }
 
@@ -35,7 +40,8 @@ function hasSameTag(one, other) {
 }
 
 export function say(id, text) {
-  if ($(id).textContent !== text) $(id).textContent = text;
+  const shown = printable(text);
+  if ($(id).textContent !== shown) $(id).textContent = shown;
 }
 
 export function fillList(id, items, otherwise) {

@@ -44,10 +44,12 @@ export function holdUp({ waits_for: participant }) {
   return `waits for ${participant.address}, which ${participant.failing_since ? problem(participant) : busy}`;
 }
 
-/** Say what an operator can do about a transaction that needs attention. */
+/** Say what an operator can do about a transaction that needs attention; "" if its reason says that. */
 export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
   if (runsIn?.waits_for === "operator") return "“Retry now” retries the step, and “Roll back” compensates the others.";
   if (runsIn?.waits_for === "lock") return "Roll back one of the workflows that wait for each other.";
+  if (runsIn?.state === "halted") return `Deploy a fix to ${runsIn.service}, which resumes it. Or run it again from a step, or roll it back.`;
+  if (runsIn && !runsIn.process) return "";
   if (runsIn) return `Repair the service ${runsIn.service}. Then retry, or complete the step by hand.`;
   const failing = calls.filter((call) => call.failures).sort((a, b) => b.failures - a.failures);
   if (failing.some((call) => call.last_result === "forbidden")) {
@@ -61,11 +63,12 @@ export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
 export function nextEvent(transaction) {
   if (isOver(transaction)) return `ended ${ago(transaction.finished)}`;
   if (transaction.runs_in) {
-    const { service, process, host, waits_for: need, blocked_by: ahead } = transaction.runs_in;
+    const { service, process, host, state, waits_for: need, blocked_by: ahead } = transaction.runs_in;
     if (need === "operator") return "waits for an operator";
     if (need === "turn") return "queued behind the concurrency or rate limit of its function";
     if (need === "lock") return `waits for a lock, behind ${ahead.join(", ")}`;
     if (need === "wait") return "suspended until its timer, event, message or child wakes it";
+    if (state === "halted") return "resumes when a fix is deployed, or after a retry";
     if (!process) return `resumes when a worker of ${service} can run it`;
     return `runs in worker ${process} of ${service}${host ? ` on ${host}` : ""}`;
   }

@@ -21,11 +21,40 @@ export async function act(action) {
   try {
     const [message, { ack } = {}] = await action();
     await reload();
-    if (ack) notify(`${message} The ack policy is ${ack.verdict}, so only a majority has this change: ${ack.detail}.`, "warn");
-    else notify(message);
+    notify(message + ackWarning(ack), ack ? "warn" : "");
   } catch (error) {
-    if (error instanceof Declined) return;
+    if (error instanceof Declined) return notify("");
     reload(); // some of it may have been done
-    notify(`${error.message.replace(/\.$/, "")}. ${APPLIED[error.applied] ?? ""}`.trim(), "bad");
+    notify(`${error.message.replace(/\.$/, "")}. ${APPLIED[error.applied] ?? ""}`.trim() + ackWarning(error.ack), "bad");
   }
 }
+
+function ackWarning(ack) {
+  return ack ? ` The ack policy is ${ack.verdict}, so only a majority has this change: ${ack.detail}.` : "";
+}
+
+/** Wait for long work that reports its progress in the notice. Meanwhile no other action can begin, since its
+ * result would be overwritten, and the browser asks before it leaves the page. */
+export async function undisturbed(work) {
+  const views = document.querySelectorAll("main");
+  const askFirst = (event) => event.preventDefault();
+  addEventListener("beforeunload", askFirst);
+  for (const view of views) view.inert = true;
+  try {
+    await work;
+  } finally {
+    removeEventListener("beforeunload", askFirst);
+    for (const view of views) view.inert = false;
+  }
+}
+
+/** The second click of a double click may hit a button that the first has brought up, such as the confirmation of
+ * the next question, or "Resume" after "Pause". */
+function ignoreSecondClick(event) {
+  if (event.detail > 1 && event.target.closest("button")) {
+    event.preventDefault();
+    event.stopPropagation();
+  }
+}
+
+addEventListener("click", ignoreSecondClick, { capture: true });

@@ -20,16 +20,17 @@ const TONES = {
 };
 
 /** The parameter `offset` selects a page of the steps; `step` selects one, with its whole result. */
-export function loadStory(gid, parameters) {
+export async function loadStory(gid, parameters) {
   const selection = ["offset", "step"].filter((name) => parameters.has(name)).map((name) => [name, parameters.get(name)]);
-  return get(`${pathOf(gid)}/story?${new URLSearchParams([["limit", STEPS_PAGE], ...selection])}`);
+  const story = await get(`${pathOf(gid)}/story?${new URLSearchParams([["limit", STEPS_PAGE], ...selection])}`);
+  return { ...story, isPartial: parameters.has("step") || story.steps.length < story.steps_total };
 }
 
 export function showStory(story, parameters) {
   const { gid, service, function: name, generation, parent, children, unreceived } = story;
   fillFacts("values", [
     ["Function", name && [link({ service: service ?? "", function: name }, name), service ? minor(` of ${service}`) : ""]],
-    ["Generation", generation > 1 && `${generation}`],
+    ["Continued", generation && `as new ${generation === 1 ? "once" : `${generation} times`}; the steps are those of its current run`],
     ["Values", story.values_hidden && minor("hidden by the service")],
     ["Arguments", story.arguments && value(`${gid} arguments`, withoutBrackets(story.arguments))],
     ["Progress", story.progress && value(`${gid} progress`, story.progress)],
@@ -59,7 +60,7 @@ export function describeWaits({ waits, service }) {
       retry: [`the next attempt of ${what}`, time && ` (${until(deadline)})`],
       step: [what],
       slot: [`its turn under the concurrency or rate limit of ${name}`],
-      worker: [link({ view: "workers" }, "a worker"), ` of ${service} that defines ${name}`],
+      worker: [link({ view: "workers" }, "a worker"), ` of ${service} that can run ${name}`],
       operator: ["an operator"],
     };
     return make("div", {}, ...(words[type] ?? [type]));
@@ -140,6 +141,7 @@ function pageLinks({ gid: tx, steps, steps_offset: offset, steps_total: total },
   if (parameters.has("step")) return [link({ tx }, "All steps")];
   if (!total) return ["No step has been recorded yet."];
   if (steps.length === total) return [];
+  if (!steps.length) return [`None of ${total.toLocaleString()}`, link({ tx }, "Last steps")];
   const end = offset + steps.length;
   return [
     `${offset + 1} to ${end} of ${total.toLocaleString()}`,

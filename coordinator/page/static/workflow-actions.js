@@ -1,18 +1,17 @@
 // The actions that only workflows have, for one of them (actions.js) or for many (bulk.js).
 //
 // Each is a function that returns a form: its `title`, its `text` with the fields, its `yes` button, and
-// `request()`, which returns the API's `name`, the `query` and the `body` for what was entered. With the story
-// of a workflow it offers its steps; without one, it asks for the name of a step.
+// `request()`, which returns the API's `name`, the `query` and the `body` for what was entered. For one
+// workflow it offers its steps; for many, it asks for the name of a step.
 
 import { input, jsonField, labelled, select } from "./dialog.js";
 import { make } from "./dom.js";
 
 const required = (name, attributes = {}) => input(name, { required: "", spellcheck: "false", ...attributes });
 
-/** Return the steps that can be completed. A workflow that has halted may not get past one that was running. */
-export function failingSteps({ steps, waits }) {
-  const isHalted = waits.some((wait) => wait.type === "operator");
-  return steps.filter(({ state }) => state === "retrying" || (isHalted && state === "running"));
+/** Return the waits for steps that can be completed. A halted workflow may not get past one that was running. */
+export function failingSteps({ waits }, { state }) {
+  return waits.filter(({ type }) => type === "retry" || (type === "step" && state === "halted"));
 }
 
 export function sendForm(story) {
@@ -35,9 +34,9 @@ export function sendForm(story) {
   };
 }
 
-export function completeForm(story) {
-  const choice = ({ id, op, name }) => [`${id}/${op}`, `${id} ${op === "compensate" ? "undo: " : ""}${name}`];
-  const step = story ? select("step", failingSteps(story).map(choice)) : required("step", { placeholder: "its id or name" });
+export function completeForm(failing) {
+  const choice = ({ step: id, op, name }) => [`${id}/${op}`, `${id} ${op === "compensate" ? "undo: " : ""}${name}`];
+  const step = failing ? select("step", failing.map(choice)) : required("step", { placeholder: "its id or name" });
   const result = jsonField("result");
   const meaning = "The step is not retried, and the workflow goes on with this result. Do the step's work by hand first.";
   const withOp = (text) => (/\/(action|compensate)$/.test(text) ? text : `${text}/action`);

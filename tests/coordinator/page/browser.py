@@ -124,6 +124,20 @@ class Browser:
         await self.wait(f"document.querySelector({selector!r})?.checkVisibility()")
         await self.run(f"document.querySelector({selector!r}).click()")
 
+    async def click_with_mouse(self, selector: str, count: int = 1) -> None:
+        """Click where an element is, as a user does. With `count` 2, it is the second of a double click."""
+        await self.wait(f"document.querySelector({selector!r})?.checkVisibility()")
+        box = await self.run(f"document.querySelector({selector!r}).getBoundingClientRect().toJSON()")
+        x, y = box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
+        for kind in ("mousePressed", "mouseReleased"):
+            await self.send("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=count)
+
+    async def choose(self, selector: str, value: str) -> None:
+        """Wait until a select element is visible, and choose an option."""
+        field = f"document.querySelector({selector!r})"
+        await self.wait(f"{field}?.checkVisibility()")
+        await self.run(f"{field}.value = {json.dumps(value)}; {field}.dispatchEvent(new Event('change'))")
+
     async def enter(self, selector: str, text: str) -> None:
         """Wait until a field is visible, and replace its text."""
         await self.wait(f"document.querySelector({selector!r})?.checkVisibility()")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -19,7 +21,7 @@ NOW = "Sun, 20 Dec 2026 03:12:00 GMT"
 EPOCH = 1_766_199_999_123
 
 
-CHANGES = ("retry", "rollback", "stop", "skip", "done", "redirect")
+CHANGES = ("retry", "rollback", "stop", "skip", "done", "redirect", "send", "rerun")
 
 
 def at(minute: int, second: int = 0, ms: int = 0) -> str:
@@ -235,6 +237,8 @@ class FakeCoordinator:
         """False for a node of an earlier release."""
         self.ack: dict[str, Any] = {}
         """What the answer to a change says of the ack policy."""
+        self._may_change = asyncio.Event()
+        self._may_change.set()
         self.next_cursor = ""
         self.export_breaks = False
         """Whether the export breaks after its first line."""
@@ -245,6 +249,15 @@ class FakeCoordinator:
 
     def add(self, *transactions: dict[str, Any]) -> None:
         self.transactions |= {transaction["gid"]: transaction for transaction in transactions}
+
+    @contextmanager
+    def holding_changes(self) -> Iterator[None]:
+        """Answer no change of a transaction until the block ends."""
+        self._loop.call_soon_threadsafe(self._may_change.clear)
+        try:
+            yield
+        finally:
+            self._loop.call_soon_threadsafe(self._may_change.set)
 
     def __enter__(self) -> FakeCoordinator:
         self._thread.start()
@@ -320,6 +333,9 @@ class FakeCoordinator:
 
     async def _change(self, request: web.Request) -> web.Response:
         gid = request.match_info["gid"]
+        if "dry_run" in request.query:
+            return _json({"gid": gid, "effects": ["It would work."]})
+        await self._may_change.wait()
         if gid in self.transactions and request.match_info["change"] == "rollback":
             self.transactions[gid] |= {"status": "aborting", "attention": ""}
         if gid in self.transactions and request.match_info["change"] == "stop":

@@ -26,7 +26,7 @@ from tests.coordinator.page.fake import (
 STATIC = Path(page.__file__).parent / "static"
 HOSTILE = "<img src=x onerror=alert(1)>&amp;\"'"
 TOKEN = "s3cret"
-REDIRECT = "step=02%2Faction&reason=has+moved&url=http%3A%2F%2Fb.example%2Ftake"
+REDIRECT = "step=02%2Faction&url=http%3A%2F%2Fb.example%2Ftake&reason=has+moved"
 
 
 def test_users_text_stays_text_and_the_page_loads_nothing_external() -> None:
