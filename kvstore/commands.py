@@ -31,6 +31,8 @@ class CommandKind(IntEnum):
     """quorumlogpb.LeaseCommand"""
     TXNS = 8
     """quorumlogpb.TxnsRequest: a batch of txns that compare and change single keys."""
+    AUTH = 9
+    """quorumlogpb.AuthCommand"""
     ALARM = 10
     """etcdserverpb.AlarmRequest that activates or deactivates an alarm."""
 

@@ -21,6 +21,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TypeVar
 
+from kvstore.auth.state import Auth
 from kvstore.errors import (
     BACKUP_ENDED,
     COMPACTED,
@@ -39,7 +40,15 @@ from kvstore.mvcc.compaction import events_begin, swept_end
 from kvstore.mvcc.deletes import DeferredDelete, count_deleted
 from kvstore.mvcc.hashing import hash_all, hash_revisions
 from kvstore.mvcc.history import events_after, lookup
-from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_LEASES, LATEST, LATEST_END, META_MEMBER
+from kvstore.mvcc.keys import (
+    FORMAT,
+    FORMAT_WITH_AUTH,
+    FORMAT_WITH_LEASES,
+    LATEST,
+    LATEST_END,
+    META_MEMBER,
+    Span,
+)
 from kvstore.mvcc.known_keys import learn
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import PageCounts, RangeResult, check_revision, range_over
@@ -66,7 +75,7 @@ Part = TypeVar("Part")
 class State(ABC):
     """The read-only base class of Store. Everything that changes the state is in Store."""
 
-    __slots__ = ("__dict__", "__weakref__", "applied_index", "base", "compact_revision", "revision")
+    __slots__ = ("__dict__", "__weakref__", "applied_index", "auth", "base", "compact_revision", "revision")
     """Attributes on the hot path are slots, which are faster."""
 
     applied_index: int
@@ -105,6 +114,8 @@ class State(ABC):
         self.base = facts.base
         self.alarms = facts.alarms
         """The alarms that clients have activated."""
+        self.auth = Auth(facts.auth_record)
+        """The users and roles."""
         self.leases = database.leases
         self._pages = PageCounts()
         self._delayed: Overlay | None = None
@@ -158,12 +169,14 @@ class State(ABC):
                 return None
         return stored
 
-    async def range(self, request: RangeRequest, share: AnswerShare | None = None) -> RangeResult:
+    async def range(
+        self, request: RangeRequest, share: AnswerShare | None = None, hidden: Span | None = None
+    ) -> RangeResult:
         """Answer a range, as of now or as of request.revision. Raises ApiError.
 
-        `share`: the response's share of the memory budget for responses.
+        `share`: the response's share of the memory budget for responses. `hidden`: keys to skip.
         """
-        return await self.read(lambda view: range_over(view, request, self._pages, share))
+        return await self.read(lambda view: range_over(view, request, self._pages, share, hidden))
 
     async def scan(
         self, start: bytes, stop: bytes, limit: int = 0, *, backwards: bool = False
@@ -308,7 +321,7 @@ class State(ABC):
         """
         with _Reading(self) as view:
             header = SnapshotHeader(
-                FORMAT_WITH_LEASES if self.leases else FORMAT,
+                FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT,
                 cluster_id,
                 member_id,
                 self.applied_index,

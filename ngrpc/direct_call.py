@@ -51,6 +51,18 @@ class DirectCall(Call):
         """The request was the only message."""
         return EOF
 
+    def metadata(self, key: str) -> str | None:
+        """Return the value of a key that the server's `ignored_metadata` name."""
+        wanted = key.encode()
+        for name, value in self._stream.headers:
+            if name == wanted:
+                return value.decode("latin-1")
+        return None
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """Return the names in the client's certificate, under the keys of grpcio, or {} without one."""
+        return self._link.auth_context()
+
     def answer(self, response: bytes, trailing_metadata: Metadata = ()) -> None:
         """Send the response, with the status OK."""
         if self.is_over:

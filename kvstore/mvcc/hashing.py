@@ -20,6 +20,7 @@ from kvstore.mvcc.keys import (
     LATEST,
     LATEST_END,
     META_ALARMS,
+    META_AUTH,
     META_LEASE,
     META_LEASE_CLOCK,
     META_MEMBER,
@@ -53,12 +54,13 @@ def hash_revisions(view: SnapshotView, revision: int) -> Sliced[int]:
 
 
 def hash_all(view: SnapshotView) -> Sliced[int]:
-    """Return the CRC-32 of every record that all members have in common: `c`, `k`, `r`, leases and what
-    members published. The applied index is left out: it differs between members while there is nothing to
-    apply."""
+    """Return the CRC-32 of every record that all members have in common: `c`, `k`, `r`, leases, alarms,
+    users and roles, and what members published. The applied index is left out: it differs between members
+    while there is nothing to apply."""
     found = yield from _hash(view.latest(LATEST, LATEST_END), 0)
     found = yield from _hash(view.items(META_MEMBER, META_MEMBER[:-1] + b"\xff"), found)
-    found = yield from _hash(view.items(META_ALARMS, META_ALARMS + b"\x00"), found)
+    for record in (META_ALARMS, META_AUTH):
+        found = yield from _hash(view.items(record, record + b"\x00"), found)
     # The leases' key index is left out: it may have stale entries, and each key records its lease anyway.
     found = yield from _hash(view.items(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), found)  # "0" follows "/"
     found = yield from _hash_index(view, found)

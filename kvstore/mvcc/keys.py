@@ -5,8 +5,8 @@ r"""The layout of the state in LevelDB: four families of records, distinguished 
     r | main | sub               the event at that revision: flags, key, header, value.
     k | escaped key | main | sub index of r by key: empty for a put, one byte for a tombstone.
     m | name                     metadata: applied position, format, sweep cursor, range tombstones, leases,
-                                 alarms, the members' published attributes, the backup that the state was
-                                 restored from.
+                                 alarms, users and roles, the members' published attributes, the backup that
+                                 the state was restored from.
 
 main and sub are 8 bytes each, big endian, so that byte order is the order of revisions. A read at an old
 revision R seeks the largest (main, sub) <= R among a key's `k` records, then gets that one `r`.
@@ -42,6 +42,7 @@ META_BASE = META + b"base"
 (`kvstore.snapshots.restore.Base`), the same on every member. Without this record an empty state with a log
 from index 1 would look complete."""
 META_ALARMS = META + b"alarms"
+META_AUTH = META + b"auth"
 META_LEASE_CLOCK = META + b"lease-clock"
 META_LEASE = META + b"lease/"
 META_LEASED = META + b"leased/"
@@ -56,6 +57,8 @@ FORMATS_READ = (1, FORMAT)
 """Opening a state of format 1 upgrades it to format 2, which changes only the format record."""
 FORMAT_WITH_LEASES = 3
 """The format in the header of a backup with leases. Releases that do not know leases refuse to restore it."""
+FORMAT_WITH_AUTH = 4
+"""The same for a backup with users or roles. An older release would serve its keys to everybody."""
 
 INDEX_TERMINATOR = b"\x00\x01"
 INDEX_TOMBSTONE = b"\x01"
@@ -114,6 +117,23 @@ class Span(NamedTuple):
     @property
     def is_empty(self) -> bool:
         return self.end is not None and self.end != b"" and self.key >= self.end
+
+    def overlaps(self, other: Span | None) -> bool:
+        """Return whether some key is in both. `other` must be a range with an upper bound, or None."""
+        if other is None or self.is_empty:
+            return False
+        assert other.end
+        if self.end is None:
+            return other.key <= self.key < other.end
+        return self.key < other.end and (not self.end or other.key < self.end)
+
+    def without(self, other: Span | None) -> list[Span]:
+        """Return the parts before and after `other`, which is as in `overlaps`."""
+        if other is None or not self.overlaps(other):
+            return [self]
+        assert other.end
+        parts = [] if self.end is None else [Span(self.key, other.key), Span(other.end, self.end)]
+        return [part for part in parts if not part.is_empty]
 
 
 def request_span(key: bytes, range_end: bytes) -> Span:

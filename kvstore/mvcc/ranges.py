@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple, TypeAlias
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE
@@ -107,20 +107,27 @@ class PageCounts:
 
 
 def range_over(
-    view: View, request: RangeRequest, pages: PageCounts | None = None, share: AnswerShare | None = None
+    view: View,
+    request: RangeRequest,
+    pages: PageCounts | None = None,
+    share: AnswerShare | None = None,
+    hidden: Span | None = None,
 ) -> Sliced[RangeResult]:
     """Answer `request` from `view`. Raises ApiError.
 
     `share`: a read's share of the memory budget for responses. A read may be refused when that budget is
     exhausted, but a command that is being applied may not.
+    `hidden`: keys to treat as if they did not exist.
     """
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)
     revision = request.revision if 0 < request.revision < view.revision else 0
     if span.is_empty:
         return RangeResult([], 0, False, view.revision)
+    if span.overlaps(hidden):
+        pages = None  # its counts include the hidden keys
     if request.count_only:
-        count = yield from _count(view, span, revision)
+        count = yield from _count_visible(view, span, hidden, revision)
         return RangeResult([], count, False, view.revision)
     order, target = request.sort_order, request.sort_target
     wanted = _filter(request)
@@ -136,7 +143,9 @@ def range_over(
     fetch = limit + 1 if cut_first and limit else 0
     as_of = revision or view.revision
     known = pages.of(as_of, span) if pages is not None else None
-    items, count = yield from _collect(view, span, revision, fetch, headers_only, wanted, known, share)
+    items, count = yield from _collect(
+        view, span, hidden, revision, fetch, headers_only, wanted, known, share
+    )
     if sorts:
         items = yield from _sort(items, target, order == RangeRequest.DESCEND, limit + 1 if limit else 0)
     more = bool(limit) and len(items) > limit
@@ -173,6 +182,7 @@ def _filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
 def _collect(
     view: View,
     span: Span,
+    hidden: Span | None,
     revision: int,
     fetch: int,
     headers_only: bool,
@@ -183,7 +193,7 @@ def _collect(
     """Return the first `fetch` (0: all) items that are `wanted`, and the count of all in `span`."""
     items: list[Item] = []
     count = collected = shared = worked = 0
-    for found in _stored(view, span, revision):
+    for found in chain.from_iterable(_stored(view, part, revision) for part in span.without(hidden)):
         if found is None:
             yield
             continue
@@ -208,7 +218,7 @@ def _collect(
             if known_count is not None:
                 count = known_count
             elif span.end is not None:
-                count += yield from _count(view, Span(key + b"\x00", span.end), revision)
+                count += yield from _count_visible(view, Span(key + b"\x00", span.end), hidden, revision)
             break
     return items, count
 
@@ -229,6 +239,13 @@ def _stored(view: View, span: Span, revision: int) -> Iterator[Item | None]:
                 continue
             key = index_key(version[:-REVISION_BYTES])
             yield key, stored_at(view, version, key)
+
+
+def _count_visible(view: View, span: Span, hidden: Span | None, revision: int) -> Sliced[int]:
+    count = 0
+    for part in span.without(hidden):
+        count += yield from _count(view, part, revision)
+    return count
 
 
 def _count(view: View, span: Span, revision: int) -> Sliced[int]:

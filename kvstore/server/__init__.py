@@ -23,7 +23,8 @@
     reserved.py       keeps clients from changing the keys below a reserved prefix
     ack.py            quorumlogpb.Ack: how many members must acknowledge a write
     ack_metadata.py   semi-sync acknowledgements that a single write asks for
-    auth.py           tells clients that there are no users
+    auth.py           etcdserverpb.Auth: logging in, users and roles
+    access.py         authenticates and authorizes every call, by the rules in access_rules.py
     grpc_server.py    listens for clients, and calls `answer` for each request
     gateway.py        does the same for JSON over HTTP, with gateway_json.py and the server in http1.py
     client_port.py    serves both on one port
@@ -83,4 +84,4 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *AuthService(context).methods(),
         *BackupService(context).methods(),
     ]
-    return {method.path: method for method in served}
+    return {method.path: context.access.guard(method) for method in served}

@@ -40,6 +40,10 @@ class Call(Protocol):
 
     def metadata(self, key: str) -> str | None: ...
 
+    def common_name(self) -> str | None:
+        """Return the common name of the client's verified certificate, if it has one."""
+        ...
+
     def metadata_under(self, prefix: str) -> Sequence[tuple[str, str | bytes]]:
         """Return the pairs whose key begins with `prefix`, in the order they came, repeated ones too."""
         ...
@@ -55,8 +59,8 @@ class Call(Protocol):
 
 
 class DirectCall(Protocol):
-    """A request without metadata that is answered by `answer` or `fail`, now or later. After it is over, both
-    do nothing."""
+    """A request without options in its metadata that is answered by `answer` or `fail`, now or later. After
+    it is over, both do nothing."""
 
     @property
     def is_over(self) -> bool:
@@ -66,6 +70,10 @@ class DirectCall(Protocol):
     def time_left_s(self) -> float | None:
         """Return the client's timeout, counted from the arrival of the request; None if it waits forever."""
         ...
+
+    def metadata(self, key: str) -> str | None: ...
+
+    def common_name(self) -> str | None: ...
 
     def answer(self, reply: bytes, trailers: Trailers = ()) -> None: ...
 

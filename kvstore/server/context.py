@@ -14,9 +14,9 @@ from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from kvstore.auth.tokens import Tokens
 from kvstore.commands import FIRST_KINDS_MAX, PREFIXES, CommandKind
 from kvstore.errors import (
-    INVALID_AUTH_TOKEN,
     LEARNER_UNSUPPORTED,
     NO_LEADER,
     REQUEST_TOO_LARGE,
@@ -30,6 +30,7 @@ from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.pb.rpc_pb2 import PutRequest, ResponseHeader, TxnRequest
 from kvstore.replica import Replica
 from kvstore.server import alarms, command_kinds
+from kvstore.server.access import Access
 from kvstore.server.ack_metadata import (
     ACK_KEY,
     LEADER_ACKED,
@@ -94,6 +95,8 @@ class ApiSettings:
     """The version of the program, for the status of this member."""
     reserved_prefix: bytes = b""
     """Clients may change keys that begin with this only as a repair (kvstore.server.reserved)."""
+    auth_token_ttl_s: float = 300.0
+    """How long a token stays valid without being used (etcd: 5 minutes)."""
 
     @property
     def reply_bytes_max(self) -> int:
@@ -126,6 +129,8 @@ class ApiContext:
         """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
         self.room = Room(store, lambda: len(replica.members))
         self.reserved = ReservedKeys(self.settings.reserved_prefix)
+        tokens = Tokens(self.settings.auth_token_ttl_s)
+        self.access = Access(store, replica, self.reserved, tokens, self.read_barrier)
 
     def fill_header(self, header: ResponseHeader, revision: int = 0) -> None:
         """Complete the header of a top-level answer. `revision` 0 leaves it as it is.
@@ -146,14 +151,11 @@ class ApiContext:
 
     def admit(self, call: Call, *, for_learners: bool = False) -> None:
         """Refuse at once what this member cannot serve. A learner refuses nearly everything. While no leader
-        is known, any member refuses everything if the client asks for that (`hasleader`). There are no users,
-        so no token is valid; etcd's clients continue without it when they get that error."""
+        is known, any member refuses everything if the client asks for that (`hasleader`)."""
         if not for_learners and self.replica.is_learner:
             raise LEARNER_UNSUPPORTED.error()
         if call.metadata("hasleader") == "true" and not self.replica.leader:
             raise NO_LEADER.error()
-        if call.metadata("token") is not None:
-            raise INVALID_AUTH_TOKEN.error()
 
     def share_for(self, call: Call) -> AnswerShare:
         """Return the object that counts the memory of the answer to a read."""

@@ -3,6 +3,8 @@
 They are most of what clients send, and a task with its coroutines costs more than the put or get itself. What
 arrives in one iteration of the event loop is proposed, or read, together. All other requests take the general
 path (kv.py), which gives the same answers.
+
+While authentication is enabled, puts wait at the read barrier too, together with the gets (access.py).
 """
 
 from __future__ import annotations
@@ -12,7 +14,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import ApiError
+from kvstore.auth.state import Auth
+from kvstore.errors import PERMISSION_DENIED, TIMEOUT, ApiError
 from kvstore.mvcc.ranges import add_items
 from kvstore.pb.rpc_pb2 import (
     PutRequest,
@@ -20,6 +23,7 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
 )
+from kvstore.server.access_rules import Required, put_rule, range_rule
 from kvstore.server.ack_metadata import trailers_of
 from kvstore.server.calls import DirectCall
 from kvstore.server.context import ApiContext
@@ -28,14 +32,15 @@ from kvstore.server.write_batches import REQUEST_BYTES_MAX, TIMEOUT_SPREAD_MAX
 from kvstore.validation import (
     check_range,
     is_plain_get,
+    is_plain_put,
 )
 from raft import AckedResult, RaftError
 
-GETS_MAX: Final = 256
-"""The most gets that are answered in one batch. This takes 2 ms."""
+BATCH_MAX: Final = 256
+"""The most requests that wait at one read barrier, and are then handled in one batch. This takes 2 ms."""
 
-GETS_WAITING_MAX: Final = 65_536
-"""The limit for gets that wait at the read barrier, including cancelled ones. It equals
+WAITING_MAX: Final = 65_536
+"""The limit for requests that wait at the read barrier, including cancelled ones. It equals
 NodeConfig.reads_waiting_max."""
 
 
@@ -44,10 +49,10 @@ class DirectKv:
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._open: _Gets | None = None
-        """The batch of gets of this iteration of the event loop."""
+        self._open: _Batch | None = None
+        """The batch of this iteration of the event loop."""
         self._waiting = 0
-        """How many gets wait at the read barrier."""
+        """How many requests wait at the read barrier."""
         self._reading: set[asyncio.Task[None]] = set()
 
     def put(self, data: bytes, call: DirectCall) -> bool:
@@ -63,9 +68,20 @@ class DirectKv:
             return False
         if request.key.startswith(context.reserved.prefixes):
             return False
+        if not context.access.is_open:
+            return self._put_checked(request, data, timeout_s, call)
         if not context.write_batches.join(request, data, timeout_s, _Put(context, call)):
             return False
         call.when_cancelled(context.write_batches.forget_cancelled)
+        return True
+
+    def _put_checked(self, request: PutRequest, data: bytes, timeout_s: float, call: DirectCall) -> bool:
+        context = self._context
+        if not (context.store.auth.is_enabled and context.replica.leader and is_plain_put(request)):
+            return False
+        if self._refusal(call, put_rule(request)) or (batch := self._join(timeout_s)) is None:
+            return False
+        batch.puts.append((request, data, call))
         return True
 
     def get(self, data: bytes, call: DirectCall) -> bool:
@@ -80,34 +96,69 @@ class DirectKv:
             return False
         if not is_plain_get(request):
             return False
+        if context.store.auth.is_enabled and self._refusal(call, range_rule(request)):
+            return False
         if request.serializable:
             self._answer(request.key, call)
             return True
-        if self._waiting >= GETS_WAITING_MAX:
+        if (batch := self._join(timeout_s)) is None:
             return False
-        gets = self._open
-        if gets is None or len(gets.keys) >= GETS_MAX:
-            gets = self._open = _Gets(timeout_s)
-            task = asyncio.ensure_future(self._read(gets))
-            self._reading.add(task)
-            task.add_done_callback(self._reading.discard)
-        elif abs(timeout_s - gets.timeout_s) > TIMEOUT_SPREAD_MAX * gets.timeout_s:
-            return False
-        gets.keys.append((request.key, call))
-        self._waiting += 1
+        batch.gets.append((request, call))
         return True
 
-    async def _read(self, gets: _Gets) -> None:
-        """Answer gets as of a moment after the last of them came."""
-        if self._open is gets:
+    def _refusal(self, call: DirectCall, required: Required, *, is_admitted: bool = False) -> ApiError | None:
+        """Return the error for a caller that does not meet `required`."""
+        access = self._context.access
+        try:
+            permissions = access.permissions(call, is_admitted=is_admitted)
+        except ApiError as error:
+            return error
+        return None if access.allows(permissions, required) else PERMISSION_DENIED.error()
+
+    def _join(self, timeout_s: float) -> _Batch | None:
+        """Return the batch for one more request; None if the request must take the general path."""
+        if self._waiting >= WAITING_MAX:
+            return None
+        batch = self._open
+        if batch is None or batch.size >= BATCH_MAX:
+            batch = self._open = _Batch(timeout_s, self._context.store.auth)
+            task = asyncio.ensure_future(self._handle(batch))
+            self._reading.add(task)
+            task.add_done_callback(self._reading.discard)
+        elif abs(timeout_s - batch.timeout_s) > TIMEOUT_SPREAD_MAX * batch.timeout_s:
+            return None
+        batch.size += 1
+        self._waiting += 1
+        return batch
+
+    async def _handle(self, batch: _Batch) -> None:
+        """Answer the gets and propose the puts, as of a moment after the last of them came."""
+        if self._open is batch:
             self._open = None
-        failure = await self._wait_for_log(gets.timeout_s)
-        self._waiting -= len(gets.keys)
-        for key, call in gets.keys:
-            if failure is not None:
-                call.fail(failure)
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + batch.timeout_s
+        failure = await self._wait_for_log(batch.timeout_s)
+        self._waiting -= batch.size
+        has_changed = self._context.store.auth is not batch.auth
+        for get, call in batch.gets:
+            if error := failure or (has_changed and self._refusal(call, range_rule(get), is_admitted=True)):
+                call.fail(error)
             elif not call.is_over:
-                self._answer(key, call)
+                self._answer(get.key, call)
+        for put, data, call in batch.puts:
+            if error := failure or (has_changed and self._refusal(call, put_rule(put), is_admitted=True)):
+                call.fail(error)
+            elif not call.is_over:
+                self._propose(put, data, deadline_s - now_s(), call)
+
+    def _propose(self, put: PutRequest, data: bytes, timeout_s: float, call: DirectCall) -> None:
+        if timeout_s <= 0:
+            call.fail(TIMEOUT.error())
+            return
+        batches, waiter = self._context.write_batches, _Put(self._context, call)
+        if not batches.join(put, data, timeout_s, waiter):
+            batches.propose_alone(data, timeout_s, waiter)
+        call.when_cancelled(batches.forget_cancelled)
 
     async def _wait_for_log(self, timeout_s: float) -> ApiError | None:
         """Wait at the read barrier. Return None on success, and otherwise the error for the clients."""
@@ -128,10 +179,16 @@ class DirectKv:
             call.answer(reply)
 
 
-class _Gets:
-    def __init__(self, timeout_s: float) -> None:
+class _Batch:
+    """The requests that wait at one read barrier."""
+
+    def __init__(self, timeout_s: float, auth: Auth) -> None:
         self.timeout_s = timeout_s
-        self.keys: list[tuple[bytes, DirectCall]] = []
+        self.auth = auth
+        """The users and roles against which the first of them was checked."""
+        self.size = 0
+        self.gets: list[tuple[RangeRequest, DirectCall]] = []
+        self.puts: list[tuple[PutRequest, bytes, DirectCall]] = []
 
 
 class _Put:

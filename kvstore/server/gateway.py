@@ -59,7 +59,25 @@ _SERVICES: Final = {
         "maintenance/snapshot": "Snapshot",
         "maintenance/transfer-leadership": "MoveLeader",
     },
-    "etcdserverpb.Auth": {"auth/authenticate": "Authenticate", "auth/status": "AuthStatus"},
+    "etcdserverpb.Auth": {
+        "auth/authenticate": "Authenticate",
+        "auth/status": "AuthStatus",
+        "auth/enable": "AuthEnable",
+        "auth/disable": "AuthDisable",
+        "auth/user/add": "UserAdd",
+        "auth/user/get": "UserGet",
+        "auth/user/list": "UserList",
+        "auth/user/delete": "UserDelete",
+        "auth/user/changepw": "UserChangePassword",
+        "auth/user/grant": "UserGrantRole",
+        "auth/user/revoke": "UserRevokeRole",
+        "auth/role/add": "RoleAdd",
+        "auth/role/get": "RoleGet",
+        "auth/role/list": "RoleList",
+        "auth/role/delete": "RoleDelete",
+        "auth/role/grant": "RoleGrantPermission",
+        "auth/role/revoke": "RoleRevokePermission",
+    },
     "v3lockpb.Lock": {"lock/lock": "Lock", "lock/unlock": "Unlock"},
     "v3electionpb.Election": {
         "election/campaign": "Campaign",
@@ -112,7 +130,9 @@ class JsonCall:
         self.sending = ExitStack()
         """Closed once the response has been sent."""
         self._metadata = [
-            (name.removeprefix(_METADATA), value) for name, value in headers if name.startswith(_METADATA)
+            (name.removeprefix(_METADATA), value)
+            for name, value in headers
+            if name.startswith(_METADATA) or name == "authorization"
         ]
 
     def time_left_s(self) -> float | None:
@@ -120,6 +140,9 @@ class JsonCall:
 
     def metadata(self, key: str) -> str | None:
         return next((value for name, value in self._metadata if name == key), None)
+
+    def common_name(self) -> None:
+        """As in etcd, a request as JSON needs a token."""
 
     def metadata_under(self, prefix: str) -> list[tuple[str, str]]:
         return [(name, value) for name, value in self._metadata if name.startswith(prefix)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-IGNORED_METADATA: Final = ("hasleader", "client-api-version")
-"""Most clients send these. `Method.direct` need not know them: it takes requests only while there is a
-leader, and the version is only for statistics."""
+IGNORED_METADATA: Final = ("hasleader", "client-api-version", "token")
+"""Most clients send these, so they must not rule out `Method.direct`. That takes requests only while there is
+a leader, and checks the token. The version is only for statistics."""
 
 RECEIVE_SLACK_BYTES = 512 * 1024
 """Accepted above max_request_bytes (as in etcd). So the API refuses a request that is slightly too large,
@@ -104,6 +104,9 @@ class GrpcCall:
                 return value if isinstance(value, str) else None
         return None
 
+    def common_name(self) -> str | None:
+        return _common_name(self._context.auth_context())
+
     def metadata_under(self, prefix: str) -> list[tuple[str, str | bytes]]:
         return [(name, value) for name, value in self._received() if name.startswith(prefix)]
 
@@ -138,6 +141,12 @@ class GrpcDirectCall:
     def time_left_s(self) -> float | None:
         return self._call.timeout_s
 
+    def metadata(self, key: str) -> str | None:
+        return self._call.metadata(key)
+
+    def common_name(self) -> str | None:
+        return _common_name(self._call.auth_context())
+
     def answer(self, reply: bytes, trailers: Trailers = ()) -> None:
         self._call.answer(reply, trailers)
 
@@ -154,6 +163,11 @@ class GrpcDirectCall:
             if code is ngrpc.StatusCode.CANCELLED and self._cancelled is not None:
                 self._cancelled()
         calls.__exit__()
+
+
+def _common_name(auth_context: Mapping[str, Sequence[bytes]]) -> str | None:
+    names = auth_context.get("x509_common_name")
+    return names[-1].decode(errors="replace") if names else None
 
 
 class GrpcServer:

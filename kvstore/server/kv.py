@@ -65,7 +65,7 @@ class KvService:
             await context.read_barrier(call)
         if is_plain_get(request):
             return get_now(context, request.key)
-        result = await context.store.range(request, context.share_for(call))
+        result = await context.store.range(request, context.share_for(call), context.access.hidden_from(call))
         response = RangeResponse(count=result.count, more=result.more)
         context.fill_header(response.header, result.revision)
         if _is_small(result):

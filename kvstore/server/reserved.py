@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 
 from kvstore.errors import ApiError, Code
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
+from kvstore.mvcc.keys import Span, request_span
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -60,6 +61,7 @@ class ReservedKeys:
         self.prefixes = (prefix,) if prefix else ()
         """For `key.startswith`."""
         self.end = prefix_range(prefix)[1]
+        self.span = Span(prefix, self.end) if prefix else None
 
     def guard(self, request: Message | None, call: Call) -> Narrowed | None:
         """Return what to propose instead of a client's request; None to propose it as it is. Raises
@@ -128,12 +130,10 @@ class ReservedKeys:
 
     def _parts(self, delete: DeleteRangeRequest) -> list[DeleteRangeRequest]:
         """Return the parts before and after the prefix of a delete that reaches it."""
-        ranges = []
-        if delete.key < self.prefix:
-            ranges.append((delete.key, self.prefix))
-        if delete.range_end == EVERY_KEY_FROM or delete.range_end > self.end:
-            ranges.append((self.end, delete.range_end))
-        return [DeleteRangeRequest(key=key, range_end=end, prev_kv=delete.prev_kv) for key, end in ranges]
+        return [
+            DeleteRangeRequest(key=part.key, range_end=part.end or EVERY_KEY_FROM, prev_kv=delete.prev_kv)
+            for part in request_span(delete.key, delete.range_end).without(self.span)
+        ]
 
     def _replacement(self, op: RequestOp) -> list[RequestOp]:
         """Return the operations that are proposed for one of a txn."""

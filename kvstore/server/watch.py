@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from kvstore.errors import COMPACTED, NO_LEADER, TOO_MANY_WATCHES
-from kvstore.mvcc.keys import request_span
+from kvstore.auth.permissions import Permissions
+from kvstore.errors import COMPACTED, NO_LEADER, PERMISSION_DENIED, TOO_MANY_WATCHES, ApiError
+from kvstore.mvcc.keys import Span, request_span
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvstore.server.access_rules import Required
 from kvstore.server.calls import BidiMethod, Call, Reply
 from kvstore.server.context import ApiContext
 from kvstore.watch.stream import KIB, WatchStream
@@ -22,6 +24,7 @@ REFUSED_ID: Final = -1
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
+DENIED: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED.message}"
 
 WATCHERS_MAX: Final = 200_000
 """The limit for the watches of one member. Each takes about a kilobyte."""
@@ -48,6 +51,10 @@ class WatchService:
         self._large_replies = asyncio.Semaphore(LARGE_REPLIES_MAX)
         self._requiring_leader: set[WatchStream] = set()
         self._clock: asyncio.Task[None] | None = None
+        self._callers: dict[WatchStream, tuple[Call, Permissions]] = {}
+        """The call of each stream, with the permissions against which its watches were last checked."""
+        self._checked_auth = context.store.auth
+        self._unfollow: Callable[[], None] = lambda: None
 
     def methods(self) -> list[BidiMethod]:
         return [BidiMethod("/etcdserverpb.Watch/Watch", WatchRequest, self.watch)]
@@ -58,12 +65,15 @@ class WatchService:
         if call.metadata("hasleader") == "true" and not self._context.replica.leader:
             await self._await_leader()
         self._context.admit(call)
+        permissions = self._context.access.permissions(call, is_admitted=True)
         stream = self._hub.open()
+        self._callers[stream] = call, permissions
         if call.metadata("hasleader") == "true":
             self._requiring_leader.add(stream)
         if self._clock is None:
             self._clock = asyncio.create_task(self._run_timers())
-        reader = asyncio.create_task(self._read(requests, stream))
+            self._unfollow = self._context.store.feed.follow_groups(self._check_again)
+        reader = asyncio.create_task(self._read(requests, stream, call))
         try:
             while True:
                 reply = await stream.next_reply()
@@ -77,10 +87,12 @@ class WatchService:
         finally:
             reader.cancel()
             self._requiring_leader.discard(stream)
+            del self._callers[stream]
             self._hub.close(stream)
             if not self._hub.streams:
                 self._clock.cancel()
                 self._clock = None
+                self._unfollow()
 
     async def _await_leader(self) -> None:
         """Return when there is a leader, or when an election should have ended. etcd's clients abandon a
@@ -108,14 +120,14 @@ class WatchService:
             timer.cancel()
             release()
 
-    async def _read(self, requests: AsyncIterator[WatchRequest], stream: WatchStream) -> None:
+    async def _read(self, requests: AsyncIterator[WatchRequest], stream: WatchStream, call: Call) -> None:
         """Answer requests in order, since clients match responses to requests by their order."""
         try:
             async for request in requests:
                 await stream.wait_for_room()
                 kind = request.WhichOneof("request_union")
                 if kind == "create_request":
-                    self._create(request.create_request, stream)
+                    await self._create(request.create_request, stream, call)
                 elif kind == "cancel_request":
                     watcher = stream.watchers.get(request.cancel_request.watch_id)
                     if watcher is not None:
@@ -129,10 +141,12 @@ class WatchService:
     def _send(self, stream: WatchStream, message: WatchResponse) -> None:
         stream.send(self._context.store.revision, message)
 
-    def _create(self, request: WatchCreateRequest, stream: WatchStream) -> None:
+    async def _create(self, request: WatchCreateRequest, stream: WatchStream, call: Call) -> None:
         span = request_span(request.key or b"\x00", request.range_end)
-        refusal = ""
-        if span.is_empty:
+        access, refusal = self._context.access, ""
+        if not await self._may_watch(span, call):
+            refusal = DENIED
+        elif span.is_empty:
             refusal = EMPTY_RANGE
         elif request.watch_id and request.watch_id in stream.watchers:
             refusal = DUPLICATE_ID
@@ -146,6 +160,7 @@ class WatchService:
             refused = WatchResponse(watch_id=REFUSED_ID, created=True, canceled=True, cancel_reason=refusal)
             self._send(stream, refused)
             return
+        self._check_again(None)  # so that all watches of a stream are checked against the same permissions
         watch_id = request.watch_id or stream.free_id()
         self._send(stream, WatchResponse(watch_id=watch_id, created=True))
         self._hub.add(
@@ -159,8 +174,46 @@ class WatchService:
                 wants_previous=request.prev_kv,
                 allows_fragments=request.fragment,
                 wants_progress=request.progress_notify,
+                hidden_prefixes=self._context.reserved.prefixes
+                if span.overlaps(access.hidden_from(call))
+                else (),
             )
         )
+
+    async def _may_watch(self, span: Span, call: Call) -> bool:
+        try:
+            await self._context.access.authorize(call, Required(scans=[span]), is_admitted=True)
+        except ApiError as error:
+            if error.code is not PERMISSION_DENIED.code:
+                raise
+            return False
+        return True
+
+    def _check_again(self, _: object) -> None:
+        """End the watches that a change of users or roles forbids. The store calls this for each group of
+        commands, before the hub dispatches its events."""
+        access, auth = self._context.access, self._context.store.auth
+        if auth is self._checked_auth:
+            return
+        self._checked_auth = auth
+        for stream, (call, checked) in self._callers.items():
+            try:
+                permissions = access.permissions(call, is_admitted=True)
+            except ApiError as error:
+                stream.fail(error)
+                continue
+            if permissions == checked:
+                continue
+            self._callers[stream] = call, permissions
+            for watcher in tuple(stream.watchers.values()):
+                keys = [watcher.span]
+                if not access.allows(
+                    permissions, Required(scans=keys) if watcher.hidden_prefixes else Required(reads=keys)
+                ):
+                    self._hub.remove(watcher)
+                    self._send(
+                        stream, WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=DENIED)
+                    )
 
     async def _run_timers(self) -> None:
         """Send periodic progress notifications, and end streams that require a leader when there is none."""

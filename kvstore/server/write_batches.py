@@ -115,6 +115,13 @@ class WriteBatches:
         batch.waiting.append(waiter)
         return True
 
+    def propose_alone(self, data: bytes, timeout_s: float, waiter: Waiter) -> None:
+        """Propose a put that could not `join` a batch."""
+        batch = _Batch(CommandKind.PUTS, timeout_s, 0)
+        batch.requests.append(data)
+        batch.waiting.append(waiter)
+        self._propose(batch)
+
     def forget_cancelled(self) -> None:
         """Handle a cancelled call: withdraw the batches that nobody awaits any more, as far as that is
         possible."""

@@ -4,7 +4,7 @@
     --------  -------------------------------------------------------------------------------  ------------
     header    magic 89 51 4C 53 4E 41 50 0A                                                    8
               version of this format                                                           4
-              format of the records (keys.FORMAT): 2, or 3 with leases. 1 is read as 2         4
+              format of the records (keys.FORMAT): 2; 3 with leases; 4 with users. 1 is 2      4
               cluster id, member id                                                            8, 8
               index and term of the last command in the state                                  8, 8
               revision, compact revision (-1: never compacted), both signed                    8, 8
@@ -38,6 +38,7 @@ from struct import Struct
 from typing import BinaryIO, Final, NamedTuple
 from zlib import crc32
 
+from kvstore.auth.state import without_token_key
 from kvstore.mvcc.history import event_records, index_records
 from kvstore.mvcc.keys import (
     EVENT,
@@ -45,6 +46,7 @@ from kvstore.mvcc.keys import (
     INDEX_END,
     LATEST,
     LATEST_END,
+    META_AUTH,
     META_LEASE,
     META_LEASE_CLOCK,
     META_RANGE_TOMBSTONE,
@@ -79,7 +81,7 @@ class SnapshotHeader(NamedTuple):
     """The metadata of a backup. Its origin is informational: no decision depends on it."""
 
     state_format: int
-    """`kvstore.mvcc.keys.FORMAT` of the records, or FORMAT_WITH_LEASES."""
+    """`kvstore.mvcc.keys.FORMAT` of the records, or FORMAT_WITH_LEASES, or FORMAT_WITH_AUTH."""
     cluster_id: int
     member_id: int
     """The member that wrote it."""
@@ -137,7 +139,7 @@ def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
         if record == META_LEASE_CLOCK:
             # It is meaningless without leases, and releases without lease support could not transfer it.
             is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
-        yield None if is_left_out else (record, value)
+        yield None if is_left_out else (record, without_token_key(value) if record == META_AUTH else value)
     yield from event_records(view, view.revision)
     yield from view.items(EVENT_END, b"\xff")
 

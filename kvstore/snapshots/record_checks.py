@@ -14,6 +14,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvstore.auth.state import parse_state
 from kvstore.mvcc.alarms import unpack_alarms
 from kvstore.mvcc.compaction import swept_whole
 from kvstore.mvcc.keys import (
@@ -31,6 +32,7 @@ from kvstore.mvcc.keys import (
     LATEST_END,
     LEASE_ID,
     META_ALARMS,
+    META_AUTH,
     META_BASE,
     META_FORMAT,
     META_LEASE,
@@ -134,6 +136,8 @@ class RecordChecks:
             _check_lease(key, value)
         elif key == META_ALARMS:
             unpack_alarms(value)
+        elif key == META_AUTH:
+            _check_auth(value)
         elif key != META_BASE:
             raise ValueError("a record of an unknown kind")
         return 0
@@ -213,6 +217,13 @@ def _check_member(key: bytes, value: bytes) -> None:
         raise ValueError("what a member has published cannot be parsed") from None
     if len(key) != len(META_MEMBER) + META_NUMBER.size:
         raise ValueError("what a member has published lacks its id")
+
+
+def _check_auth(value: bytes) -> None:
+    try:
+        parse_state(value)
+    except DecodeError:
+        raise ValueError("its users and roles cannot be parsed") from None
 
 
 def _check_lease(key: bytes, value: bytes) -> None:

@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvstore.mvcc.keys import (
     FORMAT,
+    FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
     FORMATS_READ,
     META_BASE,
@@ -66,7 +67,7 @@ def restore_state(file: BinaryIO, size_bytes: int, path: str, *, bump_revision: 
     """
     reader = SnapshotReader(file, size_bytes)
     header = reader.header
-    if header.state_format not in (*FORMATS_READ, FORMAT_WITH_LEASES):
+    if header.state_format not in (*FORMATS_READ, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH):
         raise SnapshotVersionUnknown(
             f"its records have format {header.state_format}, and this program knows {FORMAT}"
         )

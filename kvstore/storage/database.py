@@ -17,6 +17,7 @@ from kvstore.mvcc.keys import (
     FORMAT,
     FORMATS_READ,
     META_ALARMS,
+    META_AUTH,
     META_BASE,
     META_FORMAT,
     META_LEASE,
@@ -55,6 +56,7 @@ class StateFacts(NamedTuple):
     """Large deletes whose records are not all removed yet, in the order of their revisions."""
     base: bytes = b""
     alarms: frozenset[Alarm] = frozenset()
+    auth_record: bytes | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -229,5 +231,6 @@ def _read_facts(db: Any, slot: str) -> StateFacts:
         swept=db.get(META_SWEPT, NOTHING_SWEPT, verify_checksums=True),
         base=db.get(META_BASE, b"", verify_checksums=True),
         alarms=unpack_alarms(db.get(META_ALARMS, b"", verify_checksums=True)),
+        auth_record=db.get(META_AUTH, verify_checksums=True),
         range_tombstones=tuple(unpack_range_tombstone(record, value) for record, value in range_tombstones),
     )

@@ -428,6 +428,7 @@ class WatchHub:
                     watcher.wants_deletes,
                     watcher.wants_previous,
                     watcher.allows_fragments,
+                    watcher.hidden_prefixes,
                 )
                 if form not in shared:
                     shared[form] = await self._encode_batch(watcher, events, budget)

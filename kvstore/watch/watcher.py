@@ -17,6 +17,7 @@ class Watcher:
     __slots__ = (
         "allows_fragments",
         "had_events",
+        "hidden_prefixes",
         "id",
         "is_open",
         "next_revision",
@@ -40,6 +41,7 @@ class Watcher:
         wants_previous: bool = False,
         allows_fragments: bool = False,
         wants_progress: bool = False,
+        hidden_prefixes: tuple[bytes, ...] = (),
     ) -> None:
         self.stream = stream
         self.id = id_
@@ -55,12 +57,16 @@ class Watcher:
         fragment)."""
         self.wants_progress = wants_progress
         """Whether the client wants periodic progress notifications (etcd: progress_notify)."""
+        self.hidden_prefixes = hidden_prefixes
+        """The prefixes of keys whose events its user may not see."""
         self.had_events = False
         """Whether it was sent an event since the last round of progress notifications."""
         self.is_open = True
 
     def wants(self, event: Event) -> bool:
         """Whether an event for one of its keys passes its filters, and has not been sent yet."""
+        if self.hidden_prefixes and event.key.startswith(self.hidden_prefixes):
+            return False
         return self.next_revision <= event.revision and (
             self.wants_puts if event.is_put else self.wants_deletes
         )

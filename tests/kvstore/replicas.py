@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from kvstore import ApiContext, ApiSettings, LeaseExpiry, Store, build_methods
 from kvstore.commands import CommandKind, encode_command
+from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.server.client_port import ClientPort
@@ -42,6 +43,7 @@ KINDS = {
     CompactionRequest: CommandKind.COMPACT,
     LeaseCommand: CommandKind.LEASE,
     PublishRequest: CommandKind.PUBLISH,
+    AuthCommand: CommandKind.AUTH,
     AlarmRequest: CommandKind.ALARM,
 }
 
@@ -81,6 +83,9 @@ class LocalCall:
 
     def metadata(self, key: str) -> str | None:
         return next((value for name, value in self._metadata if name == key and isinstance(value, str)), None)
+
+    def common_name(self) -> str | None:
+        return None
 
     def metadata_under(self, prefix: str) -> list[tuple[str, str | bytes]]:
         return [pair for pair in self._metadata if pair[0].startswith(prefix)]

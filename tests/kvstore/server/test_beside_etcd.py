@@ -249,8 +249,13 @@ def history(pair: Pair) -> int:
 def test_clients_with_a_user_learn_that_there_are_none(pair: Pair) -> None:
     assert pair.same("Auth/Authenticate", AuthenticateRequest(name="root", password="pw"))[1]
     assert not pair.same("Auth/AuthStatus", AuthStatusRequest()).enabled
+
+
+def test_differs_a_token_is_ignored_while_authentication_is_disabled(pair: Pair) -> None:
+    """As from etcd 3.5.10 on. Clients that never log in again keep working after `auth disable`."""
     for method, request in (("KV/Range", RangeRequest(key=b"k")), ("Auth/AuthStatus", AuthStatusRequest())):
-        assert pair.same(method, request, metadata=(("token", "old"),))[1]
+        ours, theirs = pair.call(method, request, metadata=(("token", "old"),))
+        assert ours == pair.ours.call(method, request) and theirs.message == "etcdserver: invalid auth token"
 
 
 @pytest.mark.parametrize("physical", [False, True])

@@ -25,7 +25,6 @@ from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
     AuthenticateRequest,
-    AuthStatusRequest,
     CompactionRequest,
     DefragmentRequest,
     DeleteRangeRequest,
@@ -379,6 +378,21 @@ def test_a_transfer_that_fails(three: LocalServer, client: Client) -> None:
 # A learner
 
 
+AUTH_METHODS = (
+    *("AuthStatus", "AuthEnable", "AuthDisable"),
+    *(
+        "UserAdd",
+        "UserGet",
+        "UserList",
+        "UserDelete",
+        "UserChangePassword",
+        "UserGrantRole",
+        "UserRevokeRole",
+    ),
+    *("RoleAdd", "RoleGet", "RoleList", "RoleDelete", "RoleGrantPermission", "RoleRevokePermission"),
+)
+
+
 def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) -> None:
     client.call("KV/Put", PutRequest(key=b"k", value=b"v"))
     three.replica.is_learner = True
@@ -410,7 +424,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         ("Maintenance/HashKV", HashKVRequest()),
         ("Maintenance/Defragment", DefragmentRequest()),
         ("Auth/Authenticate", AuthenticateRequest(name="ada")),
-        ("Auth/AuthStatus", AuthStatusRequest()),
+        *((f"Auth/{name}", b"") for name in AUTH_METHODS),
         ("/quorumlogpb.Ack/Set", ack_pb2.AckSetRequest()),
         ("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsRequest()),
         ("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteRequest(term=1, index=1)),
@@ -437,7 +451,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
-        *("Watch", "Authenticate", "AuthStatus"),
+        *("Watch", "Authenticate", *AUTH_METHODS),
     }
 
 

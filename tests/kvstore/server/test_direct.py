@@ -175,7 +175,7 @@ class Waiting:
 
 async def test_only_so_many_gets_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of clients that have gone wait, too. Others go the usual way, which has a limit of its own."""
-    monkeypatch.setattr(direct, "GETS_WAITING_MAX", 2)
+    monkeypatch.setattr(direct, "WAITING_MAX", 2)
     store = Store(str(tmp_path))
     replica, confirmed = LocalReplica(store), asyncio.Event()
     monkeypatch.setattr(replica, "read_barrier", lambda timeout_s: confirmed.wait())

@@ -1,0 +1,51 @@
+"""The users and roles at one point in the log."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.auth.permissions import ROOT_PERMISSIONS, Permissions
+from kvstore.pb.auth_state_pb2 import AuthState
+
+ROOT: Final = "root"
+"""The role that may do everything, and the user who must have it while authentication is enabled."""
+
+FIRST_REVISION: Final = 1
+"""The auth revision before the first change, as in etcd."""
+
+
+def parse_state(record: bytes | None) -> AuthState:
+    """Parse the store's record, which is None until the first change. Raises DecodeError."""
+    return AuthState(revision=FIRST_REVISION) if record is None else AuthState.FromString(record)
+
+
+def without_token_key(record: bytes) -> bytes:
+    """Return the record for a backup. With the key, whoever has the backup could sign tokens."""
+    state = parse_state(record)
+    state.ClearField("token_key")
+    return state.SerializeToString()
+
+
+class Auth:
+    """A read-only view of the record. The store replaces it with each change, so `is` detects changes."""
+
+    def __init__(self, record: bytes | None = None) -> None:
+        state = parse_state(record)
+        self.record = record
+        self.is_enabled = state.enabled
+        self.revision = state.revision
+        self.token_key = state.token_key
+        self.users = {user.name: user for user in state.users}
+        self.roles = {role.name: role for role in state.roles}
+        self._permissions: dict[str, Permissions] = {}
+
+    def permissions(self, user: str) -> Permissions:
+        """Return what `user`, who must exist, may do."""
+        if user not in self._permissions:
+            roles = self.users[user].roles
+            self._permissions[user] = (
+                ROOT_PERMISSIONS
+                if ROOT in roles
+                else Permissions.of([each for role in roles for each in self.roles[role].permissions])
+            )
+        return self._permissions[user]

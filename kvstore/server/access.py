@@ -1,0 +1,196 @@
+"""Authenticates and authorizes every call, by the rules in access_rules.py.
+
+The member that receives a call checks it against its own state, which may lag behind the log. Still, a change
+of users or roles that has been acknowledged applies to every later request, on every member:
+
+    a write     waits at the read barrier, and is checked then
+    a read      is checked before it runs, and again before each response if users or roles have changed. So
+                it is checked against a state at least as new as the data that it returns
+    a refusal   is reconsidered after a read barrier, since the permission may just have been granted
+
+Applying a write does not depend on its user, and the log has the same commands as without authentication.
+ADR 0035 has the reasons, and the one case in which a member does not know yet that it must check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+from kvstore.auth.permissions import ROOT_PERMISSIONS, KeySet, Permissions
+from kvstore.auth.tokens import Tokens
+from kvstore.commands import CommandKind
+from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, ApiError
+from kvstore.mvcc.keys import Span
+from kvstore.replica import Replica
+from kvstore.server.access_rules import RULES, USER_READ, Required, Rule
+from kvstore.server.calls import AnyMethod, BidiMethod, Call, DirectCall, Method, Reply, StreamMethod
+from kvstore.server.reserved import REPAIR_KEY, ReservedKeys
+from kvstore.store import Store
+from raft import RaftError
+
+TOKEN_KEY: Final = "token"  # noqa: S105 # the name of the metadata
+
+CATCH_UP_S: Final = 1.0
+"""How long a member tries to catch up before it judges by its own state. Without a majority, an operator must
+still be able to log in and ask for the status."""
+
+
+class Access:
+    def __init__(
+        self,
+        store: Store,
+        replica: Replica,
+        reserved: ReservedKeys,
+        tokens: Tokens,
+        read_barrier: Callable[[Call], Awaitable[None]],
+    ) -> None:
+        self._store = store
+        self._replica = replica
+        self._reserved = reserved
+        self.tokens = tokens
+        self._read_barrier = read_barrier
+        self._has_caught_up = False
+        """Whether a read barrier has completed since this process started."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether writes need no check. It is not enough that this member's state has authentication
+        disabled: after a start, that state may be from before it was enabled."""
+        store = self._store
+        if store.auth.is_enabled or store.is_lost:
+            return False
+        return self._has_caught_up or CommandKind.AUTH not in self._replica.command_kinds
+
+    def user(self, call: Call | DirectCall, *, is_admitted: bool = False) -> str:
+        """Return the name of the caller, from its token or else its client certificate. Raises ApiError.
+
+        `is_admitted`: the call has passed a check before, so its token may have expired since.
+        """
+        auth = self._store.auth
+        if token := call.metadata(TOKEN_KEY) or call.metadata("authorization"):
+            return self.tokens.user_of(token.removeprefix("Bearer "), auth, may_have_expired=is_admitted)
+        name = call.common_name()
+        if not name:
+            raise USER_EMPTY.error()
+        if name not in auth.users:
+            raise PERMISSION_DENIED.error()
+        return name
+
+    def permissions(self, call: Call | DirectCall, *, is_admitted: bool = False) -> Permissions:
+        """Return what the caller may do now: everything, if authentication is disabled. Raises ApiError."""
+        auth = self._store.auth
+        if not auth.is_enabled:
+            return ROOT_PERMISSIONS
+        return auth.permissions(self.user(call, is_admitted=is_admitted))
+
+    def hidden_from(self, call: Call) -> Span | None:
+        """Return the keys that the scans of an admitted call must skip. Raises ApiError."""
+        return None if self.permissions(call, is_admitted=True).is_root else self._reserved.span
+
+    def allows(self, permissions: Permissions, required: Required) -> bool:
+        """Return whether `permissions` meet `required`, except for the keys of leases."""
+        if permissions.is_root:
+            return True
+        reserved = self._reserved.span
+        return (
+            not required.root
+            and all(
+                permissions.readable.covers(keys) and not keys.overlaps(reserved) for keys in required.reads
+            )
+            and all(permissions.readable.covers(keys) and keys.without(reserved) for keys in required.scans)
+            and all(permissions.writable.covers(keys) and keys.without(reserved) for keys in required.writes)
+        )
+
+    async def authorize(self, call: Call, required: Required, *, is_admitted: bool = False) -> None:
+        """Return if the caller meets `required`. Raises ApiError."""
+        if required.is_write:
+            await self._read_barrier(call)
+            self._has_caught_up = True
+        else:
+            with suppress(ApiError):
+                return await self._check(call, required, is_admitted)
+            await self.catch_up()
+        return await self._check(call, required, is_admitted)
+
+    async def catch_up(self) -> None:
+        """Wait briefly for the latest users and roles, if there is a leader to get them from."""
+        if self._replica.leader:
+            with suppress(RaftError):
+                await self._replica.read_barrier(timeout_s=CATCH_UP_S)
+
+    async def _check(self, call: Call, required: Required, is_admitted: bool) -> None:
+        permissions = self.permissions(call, is_admitted=is_admitted)
+        if permissions.is_root:
+            return
+        if not (
+            self.allows(permissions, required)
+            and call.metadata(REPAIR_KEY) is None
+            and await self._covers_leases(permissions.readable, required.read_leases)
+            and await self._covers_leases(permissions.writable, required.written_leases)
+        ):
+            raise PERMISSION_DENIED.error()
+
+    async def _covers_leases(self, allowed: KeySet, lease_ids: Iterable[int]) -> bool:
+        for lease_id in set(lease_ids):
+            keys = await self._store.leased_keys(lease_id)
+            if keys and not allowed.covers(Span(keys[0], keys[-1] + b"\x00")):  # usually one range has all
+                if not all(allowed.covers(Span(key, None)) for key in keys):
+                    return False
+        return True
+
+    # -- methods whose handlers run only for callers that meet their rule -----------------------------------
+
+    def guard(self, method: AnyMethod) -> AnyMethod:
+        """Return `method` with its rule enforced. `Method.direct` must check by itself."""
+        found = RULES[method.path]
+        if found is None:
+            return method
+        rule: Rule = (lambda request: found) if isinstance(found, Required) else found
+        if isinstance(method, Method):
+            return self._guard_unary(method, rule)
+        if isinstance(method, StreamMethod):
+            return self._guard_stream(method, rule)
+        return self._guard_bidi(method, rule)
+
+    def _guard_unary(self, method: Method, rule: Rule) -> Method:
+        async def handler(request: Any, call: Call) -> Reply:
+            auth = self._store.auth
+            if not self.is_open:
+                await self.authorize(call, USER_READ)  # first, since the rule of a large txn takes time
+                await self.authorize(call, rule(request), is_admitted=True)
+            reply = await method.handler(request, call)
+            if self._store.auth is not auth and not (required := rule(request)).is_write:
+                await self._check(call, required, is_admitted=True)
+            return reply
+
+        return method._replace(handler=handler)
+
+    def _guard_stream(self, method: StreamMethod, rule: Rule) -> StreamMethod:
+        async def handler(request: Any, call: Call) -> AsyncGenerator[Reply, None]:
+            auth, required = self._store.auth, rule(request)
+            await self.authorize(call, required)
+            async with aclosing(method.handler(request, call)) as replies:
+                async for reply in replies:
+                    if self._store.auth is not auth:
+                        auth = self._store.auth
+                        await self._check(call, required, is_admitted=True)
+                    yield reply
+
+        return method._replace(handler=handler)
+
+    def _guard_bidi(self, method: BidiMethod, rule: Rule) -> BidiMethod:
+        async def checked(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Any, None]:
+            async for request in requests:
+                if not self.is_open:
+                    await self.authorize(call, rule(request), is_admitted=True)
+                yield request
+
+        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply, None]:
+            await self.authorize(call, USER_READ)
+            async with aclosing(method.handler(checked(requests, call), call)) as replies:
+                async for reply in replies:
+                    yield reply
+
+        return method._replace(handler=handler)

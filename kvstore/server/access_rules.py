@@ -1,0 +1,196 @@
+"""What each method requires of its caller while authentication is enabled. access.py enforces it.
+
+Every method that is served must have a rule here: without one, the server does not start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from kvstore.key_ranges import prefix_range
+from kvstore.mvcc.keys import Span, request_span
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
+from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
+
+
+class Required(NamedTuple):
+    """What a request requires besides a valid user. The root role meets every requirement."""
+
+    is_write: bool = False
+    """Whether the request changes anything. Then it cannot be checked again afterwards."""
+    root: bool = False
+    reads: Sequence[Span] = ()
+    """Keys that the user must be allowed to read. They may not include reserved keys."""
+    scans: Sequence[Span] = ()
+    """The same, for operations that skip the reserved keys."""
+    writes: Sequence[Span] = ()
+    read_leases: Sequence[int] = ()
+    """Leases all of whose keys the user must be allowed to read."""
+    written_leases: Sequence[int] = ()
+
+
+Rule: TypeAlias = Callable[[Any], Required]
+
+USER_READ: Final = Required()
+USER_WRITE: Final = Required(is_write=True)
+ROOT_READ: Final = Required(root=True)
+ROOT_WRITE: Final = Required(is_write=True, root=True)
+
+
+def range_rule(request: pb.RangeRequest) -> Required:
+    return Required(scans=[request_span(request.key, request.range_end)])
+
+
+def put_rule(request: pb.PutRequest) -> Required:
+    key = [Span(request.key, None)]
+    return Required(
+        is_write=True, reads=key if request.prev_kv else (), writes=key, written_leases=_leases(request.lease)
+    )
+
+
+def _delete(request: pb.DeleteRangeRequest) -> Required:
+    keys = [request_span(request.key, request.range_end)]
+    return Required(is_write=True, scans=keys if request.prev_kv else (), writes=keys)
+
+
+def _txn(request: pb.TxnRequest) -> Required:
+    """A txn requires what all its operations require, whichever branch would run."""
+    return _all(_txn_parts(request))
+
+
+def _txn_parts(request: pb.TxnRequest) -> Iterator[Required]:
+    yield Required(reads=[request_span(compare.key, compare.range_end) for compare in request.compare])
+    for op in (*request.success, *request.failure):
+        match op.WhichOneof("request"):
+            case "request_range":  # every member may execute it, and only this one knows the user
+                yield Required(reads=range_rule(op.request_range).scans)
+            case "request_put":
+                yield put_rule(op.request_put)
+            case "request_delete_range":
+                yield _delete(op.request_delete_range)
+            case "request_txn":
+                yield from _txn_parts(op.request_txn)
+
+
+def _all(parts: Iterable[Required]) -> Required:
+    is_write, root, *lists = zip(*parts, strict=True)
+    return Required(any(is_write), any(root), *([item for part in each for item in part] for each in lists))
+
+
+def _revoke(request: pb.LeaseRevokeRequest) -> Required:
+    return Required(is_write=True, written_leases=[request.ID])
+
+
+def _keep_alive(request: pb.LeaseKeepAliveRequest) -> Required:
+    """A renewal changes no key, so it does not wait for a read barrier as writes do."""
+    return Required(written_leases=[request.ID])
+
+
+def _time_to_live(request: pb.LeaseTimeToLiveRequest) -> Required:
+    return Required(read_leases=[request.ID] if request.keys else ())
+
+
+def _alarm(request: pb.AlarmRequest) -> Required:
+    return USER_READ if request.action == pb.AlarmRequest.GET else ROOT_WRITE
+
+
+def _candidates(name: bytes) -> list[Span]:
+    return [request_span(*prefix_range(name + b"/"))]
+
+
+def _become_candidate(request: LockRequest | CampaignRequest) -> Required:
+    keys = _candidates(request.name)
+    return Required(is_write=True, reads=keys, writes=keys, written_leases=_leases(request.lease))
+
+
+def _unlock(request: UnlockRequest) -> Required:
+    return Required(is_write=True, writes=[Span(request.key, None)])
+
+
+def _as_leader(request: ProclaimRequest | ResignRequest) -> Required:
+    key = [Span(request.leader.key, None)]
+    return Required(is_write=True, reads=key, writes=key, written_leases=_leases(request.leader.lease))
+
+
+def _observe(request: LeaderRequest) -> Required:
+    return Required(reads=_candidates(request.name))
+
+
+def _leases(lease_id: int) -> list[int]:
+    return [lease_id] if lease_id else []
+
+
+_SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
+    "etcdserverpb.KV": {
+        "Range": range_rule,
+        "Put": put_rule,
+        "DeleteRange": _delete,
+        "Txn": _txn,
+        "Compact": ROOT_WRITE,
+    },
+    "etcdserverpb.Watch": {"Watch": USER_READ},  # watch.py checks the keys, and refuses only that one watch
+    "etcdserverpb.Lease": {
+        "LeaseGrant": USER_WRITE,
+        "LeaseRevoke": _revoke,
+        "LeaseKeepAlive": _keep_alive,
+        "LeaseTimeToLive": _time_to_live,
+        "LeaseLeases": USER_READ,
+    },
+    "v3lockpb.Lock": {"Lock": _become_candidate, "Unlock": _unlock},
+    "v3electionpb.Election": {
+        "Campaign": _become_candidate,
+        "Proclaim": _as_leader,
+        "Resign": _as_leader,
+        "Leader": _observe,
+        "Observe": _observe,
+    },
+    "etcdserverpb.Cluster": {
+        "MemberList": USER_READ,
+        "MemberAdd": ROOT_WRITE,
+        "MemberRemove": ROOT_WRITE,
+        "MemberUpdate": ROOT_WRITE,
+        "MemberPromote": ROOT_WRITE,
+    },
+    "etcdserverpb.Maintenance": {
+        "Status": USER_READ,
+        "Alarm": _alarm,
+        "Hash": ROOT_READ,
+        "HashKV": ROOT_READ,
+        "Snapshot": ROOT_READ,
+        "Defragment": ROOT_READ,  # it is local, and must work without a majority
+        "MoveLeader": ROOT_WRITE,
+    },
+    "etcdserverpb.Auth": {
+        "Authenticate": None,
+        "AuthStatus": None,
+        "AuthEnable": ROOT_WRITE,
+        "AuthDisable": ROOT_WRITE,
+        "UserAdd": ROOT_WRITE,
+        "UserGet": USER_READ,  # auth.py shows other users only to root
+        "UserList": ROOT_READ,
+        "UserDelete": ROOT_WRITE,
+        "UserChangePassword": ROOT_WRITE,
+        "UserGrantRole": ROOT_WRITE,
+        "UserRevokeRole": ROOT_WRITE,
+        "RoleAdd": ROOT_WRITE,
+        "RoleGet": USER_READ,  # and likewise the roles of other users
+        "RoleList": ROOT_READ,
+        "RoleDelete": ROOT_WRITE,
+        "RoleGrantPermission": ROOT_WRITE,
+        "RoleRevokePermission": ROOT_WRITE,
+    },
+    "quorumlogpb.Cluster": {"MemberReplace": ROOT_WRITE},
+    "quorumlogpb.Maintenance": {"Snapshot": ROOT_READ},
+    "quorumlogpb.Ack": {
+        "Get": USER_READ,
+        "Set": ROOT_WRITE,
+        "SetLabels": ROOT_WRITE,
+        "ConfirmWrite": USER_READ,
+    },
+}
+RULES: Final = {
+    f"/{service}/{method}": rule for service, methods in _SERVICES.items() for method, rule in methods.items()
+}
+"""By gRPC path: what every request requires, or a function of the request, or None if anybody may call."""

@@ -1,0 +1,24 @@
+from __future__ import annotations
+
+import pytest
+
+from kvstore.auth import passwords
+from tests.kvstore.auth.users import ENABLE, Server
+
+
+@pytest.fixture(autouse=True)
+def cheap_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "COST", 4)
+
+
+@pytest.fixture
+def disabled(tmp_path):
+    server = Server(str(tmp_path / "state"))
+    yield server
+    server.stop()
+
+
+@pytest.fixture
+def server(disabled: Server) -> Server:
+    disabled.apply(ENABLE)
+    return disabled
