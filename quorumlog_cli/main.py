@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from quorumlog_cli.commands.arguments import CommandParser, Parser, add_global_options
 from quorumlog_cli.commands.exits import EXIT_STATUS_HELP, Exit, UsageError, complain, drop_output
+from quorumlog_cli.commands.login import LOGIN_OPTIONS
 from quorumlog_cli.streams import occupy_standard_streams
 
 _DESCRIPTION = """\
@@ -88,6 +89,7 @@ _GLOBAL_OPTIONS_WITH_VALUE: Final = frozenset(
         "--cacert",
         "--cert",
         "--key",
+        *LOGIN_OPTIONS,
         "--timeout",
         "--command-timeout",
         "-o",

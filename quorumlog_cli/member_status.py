@@ -5,16 +5,27 @@ from __future__ import annotations
 from typing import TypeAlias
 from urllib.parse import urlsplit
 
-from kvstore.client import Client, ClientError, Member, MemberStatus
+from kvstore.client import AuthenticationFailed, Client, ClientError, Member, MemberStatus, PermissionDenied
 
 Answers: TypeAlias = dict[str, MemberStatus | ClientError]
 """The answers or errors by endpoint."""
 
 
+async def ask_endpoints(client: Client) -> Answers:
+    """Ask the endpoints of `client`. Raises ClientError if none answers and one refuses the user, since the
+    members may well be healthy then."""
+    answers = await client.status_all()
+    if all(isinstance(answer, ClientError) for answer in answers.values()):
+        for answer in answers.values():
+            if isinstance(answer, AuthenticationFailed | PermissionDenied):
+                raise answer
+    return answers
+
+
 async def ask_members(client: Client) -> tuple[Answers, tuple[Member, ...]]:
     """Ask the endpoints of `client`, and then each member that has answered at none of them. Return the
     answers and the members; no members if nobody answered. Raises ClientError."""
-    answers = await client.status_all()
+    answers = await ask_endpoints(client)
     here = {endpoint: answer for endpoint, answer in answers.items() if not isinstance(answer, ClientError)}
     if not here:
         return answers, ()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import os
 import re
@@ -17,6 +18,7 @@ from quorumlog_cli.cluster.record import Cluster, load, locked, name_of
 from quorumlog_cli.cluster.settings import SIZE_MAX, Settings, settings_of
 from quorumlog_cli.commands.demo import DEMOS
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.login import add_login_options, credentials
 from quorumlog_cli.commands.output import Output, OutputError
 from quorumlog_cli.commands.runner import report_output_failure
 from quorumlog_cli.commands.typos import did_you_mean
@@ -24,6 +26,8 @@ from quorumlog_cli.commands.typos import did_you_mean
 _WIDTH: Final = 110
 _INDENT: Final = 23
 _HELP_WORDS: Final = ("help", "-h", "--help")
+_WRAPPERS: Final = ("ctl", "demo", "bench")
+"""These pass all their arguments on to `quorumlog`."""
 
 
 class Command(NamedTuple):
@@ -34,6 +38,8 @@ class Command(NamedTuple):
     """Is called with the cluster, the output and the arguments. Returns the exit status; None is 0."""
     changes: bool = True
     """Whether it changes the cluster, and so holds the lock that other such commands wait for."""
+    logs_in: bool = False
+    """Whether it lists or changes the members, which needs a user if authentication is on."""
 
     def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
         """Return the arguments for `run`. Raises UsageError, and ClusterError if there is no leader."""
@@ -172,6 +178,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "NODE",
         "stop a node if it is running, start it, and wait until it serves requests",
         operations.restart,
+        logs_in=True,
     ),
     "logs": Command(
         "NODE [-f] ...",
@@ -213,15 +220,20 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "add a node and start it. It becomes a voter once it has caught up; with --learner it stays a "
         "non-voting learner",
         operations.add,
+        logs_in=True,
     ),
     "remove": Command(
-        "NODE", "remove a node from the cluster and delete its data; its log file is kept", operations.remove
+        "NODE",
+        "remove a node from the cluster and delete its data; its log file is kept",
+        operations.remove,
+        logs_in=True,
     ),
     "replace": Command(
         "NODE",
         "replace a node by a new, empty member at the same addresses, as after the loss of its disk. The "
         "other nodes must form a majority",
         operations.replace,
+        logs_in=True,
     ),
     "wipe": Command(
         "[NODE]",
@@ -261,6 +273,9 @@ Start, stop and break a cluster of nodes on this machine.
 
 NODE, FROM and TO are numbers (2), names (n2) or `leader`.
 
+If authentication is on, add, remove and replace need `--user root`, and ctl needs any suitable --user. The
+password comes from a prompt, --password-file, or the environment.
+
 examples:
   {program} start
   {program} ctl put greeting hello
@@ -283,6 +298,7 @@ environment:
   QUORUMLOG_CLUSTER_PORT      the first client port (default: 2379). Set both to run several clusters
   QUORUMLOG_COORDINATOR_PORT  the first port for distributed transactions
   QUORUMLOG_CLUSTER_LABELS    labels of the nodes for `start`, one word per node: "zone=a zone=b,rack=2"
+  QUORUMLOG_USER              the user to log in as, with QUORUMLOG_PASSWORD or QUORUMLOG_PASSWORD_FILE
 """
 
 
@@ -311,18 +327,32 @@ def main(arguments: Sequence[str], program: str) -> int:
 
 def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     name, *given = arguments or ["help"]
-    if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in ("ctl", "demo", "bench")):
+    options, rest = _login_options([] if name in _WRAPPERS else given)
+    given = given if name in _WRAPPERS else rest
+    if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in _WRAPPERS):
         for line in _help(settings, given if name in _HELP_WORDS else [name]).splitlines():
             output.line(line)
         return 0
     command = _command(name)
     cluster = _cluster(settings, name)
     words = command.read(name, given, cluster)
+    login = credentials(options) if command.logs_in else cluster.login  # a prompt must not hold the lock
     with locked(settings.directory) if command.changes else contextlib.nullcontext():
         now = _cluster(settings, name)
         if now != cluster:  # another command changed it while this one waited for the lock
             words = command.read(name, given, now)
+        now.login = login
         return command.run(now, output, *words) or 0
+
+
+def _login_options(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Return the login options, and the other arguments. Raises UsageError."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    add_login_options(parser, default=None)
+    try:
+        return parser.parse_known_args(arguments)
+    except argparse.ArgumentError as error:
+        raise UsageError(str(error)) from None
 
 
 def _cluster(settings: Settings, name: str) -> Cluster:

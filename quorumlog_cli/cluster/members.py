@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 from kvstore.client import Client, ClientError, OutcomeUnknown, Unavailable
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.commands.exits import login_hint
 
 T = TypeVar("T")
 
@@ -22,7 +23,8 @@ def request(cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: 
 
     async def connected() -> T:
         endpoints = [node.client_url for node in cluster.nodes]
-        async with Client(endpoints, timeout_s=REQUEST_S) as client:
+        user, password = cluster.login.user, cluster.login.password
+        async with Client(endpoints, timeout_s=REQUEST_S, user=user, password=password) as client:
             return await action(client)
 
     try:
@@ -32,6 +34,8 @@ def request(cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: 
             f"{failed}, or the outcome is unknown: {error.message}; retry the command"
         ) from error
     except ClientError as error:
+        if hint := login_hint(error):
+            raise ClusterError(f"refused: {error.message}{hint}") from error
         raise ClusterError(f"{failed}: {error.message}") from error
 
 

@@ -84,7 +84,7 @@ def _plan(cluster: Cluster, size: int | None) -> None:
 def restore(cluster: Cluster, output: Output, backup: str, size: int | None = None) -> None:
     """Start a new cluster that begins with the content of a backup."""
     from coordinator.storage.keys import FORMAT
-    from quorumlog_cli.cluster.probe import has_key
+    from quorumlog_cli.cluster.probe import may_have_key
     from quorumlog_cli.cluster.restore import restore_nodes
 
     _plan(cluster, size)
@@ -92,7 +92,7 @@ def restore(cluster: Cluster, output: Output, backup: str, size: int | None = No
     cluster.save()
     _say(output, f"restored {backup}: revision {summary.header.revision}")
     start(cluster, output)
-    if has_key(cluster.nodes[0], FORMAT):
+    if may_have_key(cluster.nodes[0], FORMAT):
         tx = f"{_client(cluster)} tx"
         _say(
             output,

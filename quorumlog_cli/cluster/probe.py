@@ -1,13 +1,20 @@
-"""Checks whether nodes serve requests, and finds the leader."""
+"""Checks whether nodes serve requests, and finds the leader.
+
+This needs no credentials: whoever owns the processes can start them and see their state. A node that requires
+a login is asked through its health checks and metrics, which are open.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
 from typing import Final, NamedTuple
 
-from kvstore.client import Client, ClientError
+from kvstore.client import AuthenticationFailed, Client, ClientError
 from quorumlog_cli.cluster.node import ClusterError, Node
 
 ATTEMPT_S_MAX: Final = 2.0
@@ -49,15 +56,62 @@ async def _ask(node: Node, deadline: float, linearizable: bool) -> Serving | Not
                 status = await client.status(client.endpoints[0])
                 await client.get(b"health", serializable=not linearizable or status.is_learner)
                 status = await client.status(client.endpoints[0])
-            role = "leader" if status.is_leader else "follower" if status.leader else "no-leader"
-            role = "learner" if status.is_learner else role
+            role = _role(status.is_learner, status.is_leader, has_leader=bool(status.leader))
             return Serving(role, status.raft_term, status.raft_applied_index)
+        except AuthenticationFailed:
+            answer = await asyncio.to_thread(_ask_without_login, node, linearizable)
+            if isinstance(answer, Serving):
+                return answer
+            reason = answer.reason
         except ClientError as error:
             reason = error.message
         if time.monotonic() + RETRY_INTERVAL_S >= deadline:
             break
         await asyncio.sleep(RETRY_INTERVAL_S)
     return NotServing(reason)
+
+
+def _ask_without_login(node: Node, linearizable: bool) -> Serving | NotServing:
+    try:
+        metrics = _metrics(node)
+        if linearizable and not metrics["etcd_server_is_learner"]:
+            _get(node, "/readyz/linearizable_read")
+            metrics = _metrics(node)
+        else:
+            _get(node, "/readyz/serializable_read")
+    except (OSError, HTTPException) as error:
+        return NotServing(str(error))
+    role = _role(
+        *(bool(metrics[f"etcd_server_{name}"]) for name in ("is_learner", "is_leader", "has_leader"))
+    )
+    return Serving(
+        role, int(metrics["quorumlog_raft_term"]), int(metrics["etcd_server_proposals_applied_total"])
+    )
+
+
+def _metrics(node: Node) -> dict[str, float]:
+    """Return the value of each series."""
+    lines = [line.rpartition(" ") for line in _get(node, "/metrics").splitlines() if not line.startswith("#")]
+    return {series: float(value) for series, _, value in lines}
+
+
+def _get(node: Node, path: str) -> str:
+    """Return a page of the client port. Raises OSError and HTTPException."""
+    with closing(
+        HTTPConnection(node.client_url.removeprefix("http://"), timeout=PROBE_TIMEOUT_S)
+    ) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        text = response.read().decode(errors="replace")
+    if response.status != HTTPStatus.OK:
+        raise HTTPException(text.strip())
+    return text
+
+
+def _role(is_learner: bool, is_leader: bool, has_leader: bool) -> str:
+    if is_learner:
+        return "learner"
+    return "leader" if is_leader else "follower" if has_leader else "no-leader"
 
 
 def leader(nodes: Sequence[Node]) -> Node:
@@ -83,8 +137,8 @@ def leader(nodes: Sequence[Node]) -> Node:
         time.sleep(RETRY_INTERVAL_S)
 
 
-def has_key(node: Node, key: str) -> bool:
-    """Return whether a node has a key. If it does not answer, that counts as no."""
+def may_have_key(node: Node, key: str) -> bool:
+    """Return whether a node has a key, or does not tell without a login. No answer counts as no."""
 
     async def get() -> bool:
         async with Client(node.client_url, timeout_s=PROBE_TIMEOUT_S) as client:
@@ -92,5 +146,5 @@ def has_key(node: Node, key: str) -> bool:
 
     try:
         return asyncio.run(get())
-    except ClientError:
-        return False
+    except ClientError as error:
+        return isinstance(error, AuthenticationFailed)

@@ -17,6 +17,7 @@ from typing import Final
 
 from quorumlog_cli.cluster.node import POLL_S, ClusterError, Node
 from quorumlog_cli.cluster.settings import PORTS_PER_NODE, Settings
+from quorumlog_cli.commands.login import Credentials
 
 FIRST_PORT: Final = 2379
 FIRST_COORDINATOR_PORT: Final = 36789
@@ -40,6 +41,8 @@ class Cluster:
     """The current nodes that were added later, or replace another."""
     gone: list[int] = field(default_factory=list)
     """Removed nodes, whose logs remain."""
+    login: Credentials = field(default_factory=Credentials)
+    """For the requests of the current command. It is never saved."""
 
     @property
     def name(self) -> str:

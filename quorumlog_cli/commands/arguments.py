@@ -13,6 +13,7 @@ from kvstore.text import durations
 from kvstore.text.autocorrect import option_meant, quoted_meant
 from kvstore.text.words import plain
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.commands.login import add_login_options
 from quorumlog_cli.commands.typos import did_you_mean
 from quorumlog_cli.environment import ENV_PREFIX, plain_setting
 
@@ -202,6 +203,7 @@ def add_global_options(
             default=default(None),
             help=f"{text} (environment: {ENV_PREFIX}{name.upper()})" if asks_endpoints else argparse.SUPPRESS,
         )
+    add_login_options(group, default=default(None), is_shown=asks_endpoints)
     group.add_argument(
         "--timeout",
         metavar="TIME",

@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog_cli.commands.arguments import add_command, count
-from quorumlog_cli.commands.exits import Exit, complain
+from quorumlog_cli.commands.exits import Exit, complain, login_hint
 from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.runner import run
 
@@ -84,7 +84,7 @@ def run_defrag(args: argparse.Namespace) -> Exit:
                 await client.defragment(endpoint)
             except ClientError as error:
                 failed.append(error)
-                complain("quorumlog defrag", f"{endpoint}: {error.message}")
+                complain("quorumlog defrag", f"{endpoint}: {error.message}{login_hint(error)}")
             else:
                 if not output.is_json:
                     output.line(f"defragmented {endpoint}")

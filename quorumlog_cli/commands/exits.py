@@ -76,7 +76,7 @@ def report_failure(command: str, error: ClientError) -> Exit:
     """Explain a failed request in one line, and return the exit status."""
     from kvstore.client import AppliedWithFault, OutcomeUnknown, PolicyUnmet, Unavailable
 
-    complain(command, f"{error}{_hint(error)}")
+    complain(command, f"{error}{login_hint(error) or _hint(error)}")
     if isinstance(error, OutcomeUnknown):
         return Exit.UNKNOWN
     if isinstance(error, PolicyUnmet):
@@ -84,6 +84,17 @@ def report_failure(command: str, error: ClientError) -> Exit:
     if isinstance(error, AppliedWithFault):
         return Exit.AFTERWARDS
     return Exit.UNAVAILABLE if isinstance(error, Unavailable) else Exit.REFUSED
+
+
+def login_hint(error: ClientError) -> str:
+    """Return how to log in, to be appended to the error; "" if it has nothing to do with a login."""
+    from kvstore.client import AuthenticationFailed, PermissionDenied
+
+    if isinstance(error, AuthenticationFailed):
+        return "; log in with --user NAME[:PASSWORD], or set QUORUMLOG_USER and QUORUMLOG_PASSWORD"
+    if isinstance(error, PermissionDenied):
+        return "; log in with --user as somebody whose roles permit this, such as root"
+    return ""
 
 
 def _hint(error: ClientError) -> str:

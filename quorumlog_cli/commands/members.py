@@ -261,8 +261,9 @@ def run_move_leader(args: argparse.Namespace) -> Exit:
 async def _move(client: Client, members: Iterable[Member], target: int) -> int:
     """Ask the leader, wherever it is, to hand over; return its id. Raises ClientError."""
     from kvstore.client import ClientError, Unavailable
+    from quorumlog_cli.member_status import ask_endpoints
 
-    answers = await client.status_all()
+    answers = await ask_endpoints(client)
     heard = [answer for answer in answers.values() if not isinstance(answer, ClientError)]
     newest = max(heard, key=lambda answer: (bool(answer.leader), answer.raft_term), default=None)
     if newest is None or not newest.leader:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.text.words import split_list
 from quorumlog_cli.commands.arguments import endpoints_text, tls_files
+from quorumlog_cli.commands.login import wants_login
 
 if TYPE_CHECKING:
     from kvstore.client import RangeResult
@@ -30,6 +31,8 @@ def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeRe
     """Return the result of a `get` without a sort order, or None."""
     endpoints = [_PLAIN_ENDPOINT.fullmatch(endpoint) for endpoint in split_list(endpoints_text(args))]
     if not all(endpoints) or not endpoints[0] or any(tls_files(args)) or args.sort_by or args.order:
+        return None
+    if wants_login(args):
         return None
     import ngrpc
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from quorumlog_cli.commands.arguments import endpoints_text, tls_files
 from quorumlog_cli.commands.exits import Exit, UsageError, complain, drop_output, report_failure
+from quorumlog_cli.commands.login import credentials
 from quorumlog_cli.commands.output import Output, OutputError
 
 if TYPE_CHECKING:
@@ -25,9 +26,18 @@ def run(args: argparse.Namespace, action: Action, *, is_write: bool, default_out
     command = f"quorumlog {args.command}"
     output = Output(args.output or default_output, is_hex=getattr(args, "hex", False))
 
+    login = credentials(args)
     try:
         cacert, cert, key = tls_files(args)
-        client = Client(endpoints_text(args), timeout_s=args.timeout, cacert=cacert, cert=cert, key=key)
+        client = Client(
+            endpoints_text(args),
+            timeout_s=args.timeout,
+            cacert=cacert,
+            cert=cert,
+            key=key,
+            user=login.user,
+            password=login.password,
+        )
     except ValueError as error:
         raise UsageError(str(error)) from None
     except OSError as error:

@@ -46,9 +46,9 @@ def add_arguments(subparsers: Any) -> None:
 def run_status(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import ClientError
-        from quorumlog_cli.member_status import ask_members
+        from quorumlog_cli.member_status import ask_endpoints, ask_members
 
-        answers = (await ask_members(client))[0] if args.cluster else await client.status_all()
+        answers = (await ask_members(client))[0] if args.cluster else await ask_endpoints(client)
         if output.is_json:
             output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
         elif output.is_table:

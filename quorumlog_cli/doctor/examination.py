@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from coordinator.participants import Participant, Reports
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
-from kvstore.client import Client, ClientError, MemberStatus
+from kvstore.client import Client, ClientError, MemberStatus, PermissionDenied
 from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observation
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.doctor.workers import reported_unserved
@@ -44,7 +44,10 @@ async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) 
         return Facts(seen)
     unreadable = {key: problem for one in seen for key, problem in one.unreadable.items()}
     unreadable |= await find_unreadable(client)
-    return Facts(_once(seen), members, *await _transactions(client), unreadable)
+    try:
+        return Facts(_once(seen), members, *await _transactions(client), unreadable)
+    except PermissionDenied:
+        return Facts(_once(seen), members, unreadable=unreadable, may_read_records=False)
 
 
 def _once(seen: list[Observation]) -> list[Observation]:
@@ -121,7 +124,7 @@ def _numbers(text: str) -> Mapping[str, float]:
 
 async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
     """Return how many transactions need attention, whether all wait because they came from a backup, and the
-    services that fail."""
+    services that fail. Raises PermissionDenied."""
     prefix = keys.ATTENTION
     try:
         found = await client.range(
@@ -131,6 +134,8 @@ async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
         heartbeats = await client.range(
             keys.HEARTBEAT.encode(), prefix_end(keys.HEARTBEAT).encode(), serializable=True
         )
+    except PermissionDenied:
+        raise
     except ClientError:
         return 0, False, ()
     is_paused = (

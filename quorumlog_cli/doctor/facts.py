@@ -64,3 +64,5 @@ class Facts:
     failing: Sequence[Failing] = ()
     unreadable: Mapping[str, str] = field(default_factory=dict)
     """The keys of the coordinator's damaged records, with their problems."""
+    may_read_records: bool = True
+    """False if the user lacks the permission to read the coordinator's records."""

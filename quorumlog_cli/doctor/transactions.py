@@ -13,6 +13,13 @@ FAILING_S = 300.0
 
 
 def diagnose_transactions(facts: Facts) -> Iterator[Finding]:
+    if not facts.may_read_records:
+        yield Finding(
+            "",
+            "distributed transactions were not fully examined: this user may not read their records",
+            "To examine them: quorumlog doctor --user root",
+            is_urgent=False,
+        )
     if facts.is_paused:
         yield Finding(
             "",

@@ -87,6 +87,7 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
     yield gauge(
         prefix + "is_learner", "Whether this member is a learner (a non-voting member).", node.is_learner
     )
+    yield gauge("quorumlog_raft_term", "The current Raft term of this member.", status.term)
     yield _info(prefix + "id", "server_id", f"{status.node_id:x}")
     yield _info(prefix + "version", "server_version", version)
     yield counter(
