@@ -226,6 +226,12 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "AMOUNT",
         ),
         Option(
+            "auth-token-ttl",
+            "5m",
+            "how long the token that a user of the store gets for a password stays valid without being used",
+            "DURATION",
+        ),
+        Option(
             "watch-progress-notify-interval",
             "10m",
             "interval between progress notifications on an idle watch, if its client asks for them",
@@ -431,6 +437,7 @@ class ServeConfig:
     is_history_kept: bool
     """Whether the operator explicitly asked to keep all history, rather than leaving the setting out."""
     watch_progress_s: int
+    auth_token_ttl_s: int
     corrupt_check_s: int
     """Time between two comparisons of the members' states; 0 for no comparisons."""
     log_bytes_max: int
@@ -656,6 +663,7 @@ class Check:
             max_txn_ops=self._number("max-txn-ops", 1, 1 << 20),
             auto_compaction=auto_compaction,
             is_history_kept=bool(values["auto-compaction-retention"]) and auto_compaction is None,
+            auth_token_ttl_s=self._duration("auth-token-ttl"),
             watch_progress_s=self._duration("watch-progress-notify-interval"),
             corrupt_check_s=self._duration("corrupt-check-time", or_none=True),
             log_bytes_max=self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX),

@@ -466,6 +466,7 @@ class Member:
             strict_reconfig_check=config.strict_reconfig_check,
             allows_leader_ack=config.allows_leader_ack,
             has_peer_tls=config.peer_tls is not None,
+            auth_token_ttl_s=config.auth_token_ttl_s,
             progress_interval_s=config.watch_progress_s,
             quota_backend_bytes=config.quota_backend_bytes,
             release=release(),

@@ -64,6 +64,26 @@ async def url(config: ServeConfig, files: Path, monkeypatch: pytest.MonkeyPatch)
 OWN = ("--cert", "client.crt", "--key", "client.key")
 
 
+@pytest.mark.slow
+async def test_the_common_name_of_a_certificate_is_a_user(url: str) -> None:
+    async def ctl(*words: str) -> str:
+        _, out, err = await run(ETCDCTL, *words, f"--endpoints={url}", "--cacert", "ca.crt", *OWN)
+        return out + err
+
+    for words in ("user add root:secret", "user grant-role root root", "auth enable"):
+        await ctl(*words.split())
+    assert "permission denied" in await ctl("put", "k", "v")
+    for words in (
+        "user add client --no-password",
+        "role add writer",
+        "role grant-permission writer write k",
+        "user grant-role client writer",
+    ):
+        await ctl(*words.split(), "--user=root:secret")
+    assert await ctl("put", "k", "v") == "OK\n"
+    assert "permission denied" in await ctl("get", "k")
+
+
 async def test_clients_with_certificates_are_let_in(url: str, config: ServeConfig) -> None:
     etcdctl, quorumlog = ETCDCTL, str(Path(sys.executable).with_name("quorumlog"))
     for command in (etcdctl, quorumlog):

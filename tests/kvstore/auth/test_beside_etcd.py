@@ -108,7 +108,8 @@ def test_the_same_conversation(tmp_path) -> None:
     server.replica.command_kinds = tuple(CommandKind)
     try:
         with (
-            running_etcd(tmp_path / "etcd") as etcd, closing(Client(server.port)) as our_client,
+            running_etcd(tmp_path / "etcd") as etcd,
+            closing(Client(server.port)) as our_client,
             closing(Client(etcd.client_port)) as their_client,
         ):
             for ours, theirs in zip(conversation(our_client), conversation(their_client), strict=True):
