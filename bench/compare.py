@@ -110,6 +110,11 @@ def _parser() -> argparse.ArgumentParser:
         metavar="KEYS",
         help="write this many keys first, and report each member's memory",
     )
+    servers.add_argument(
+        "--auth",
+        action="store_true",
+        help="enable authentication, and send the load as a user (needs h2load)",
+    )
     servers.add_argument("--target", choices=("leader", "all"), default="leader", help="default leader")
     servers.add_argument(
         "--quorumlog-arg", action="append", default=[], metavar="FLAG", help="an extra flag for its servers"
@@ -210,6 +215,10 @@ def _points(arguments: argparse.Namespace) -> list[Options]:
             raise ValueError("PySyncObj reads its own memory, which is no linearizable read: puts only")
         if base.value_size.low != base.value_size.high or base.keys.zipf:
             raise ValueError("with --peer pysyncobj: values of one size, keys in turn")
+    elif arguments.auth and (
+        arguments.peak_shares or {choose_driver(arguments.driver, each) for each in points} != {"h2load"}
+    ):
+        raise ValueError("--auth works only with the loads that h2load can generate")
     elif any(choose_driver(arguments.driver, point) == "h2load" for point in points):
         if not h2load_driver.is_installed():
             raise ValueError(h2load_driver.HOW_TO_INSTALL)
@@ -219,7 +228,11 @@ def _points(arguments: argparse.Namespace) -> list[Options]:
 def _contenders(arguments: argparse.Namespace, directory: Path) -> list[Contender]:
     """Return our contender first, then its peers. Raises ValueError."""
     if arguments.peer == "etcd":
-        how: dict[str, Any] = {"target": arguments.target, "driver": arguments.driver}
+        how: dict[str, Any] = {
+            "target": arguments.target,
+            "driver": arguments.driver,
+            "has_auth": arguments.auth,
+        }
         return [
             ServerCluster("quorumlog", directory, extra_args=arguments.quorumlog_arg, **how),
             ServerCluster("etcd", directory, extra_args=arguments.etcd_arg, **how),

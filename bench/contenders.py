@@ -7,11 +7,13 @@ import os
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from bench import h2load_driver
+from bench.authentication import authenticated
 from bench.embedded import Embedding, fresh_cluster
 from bench.load import measure
 from bench.syncs import count_syncs
@@ -78,10 +80,13 @@ class ServerCluster:
         target: Literal["leader", "all"],
         driver: DriverChoice,
         extra_args: Sequence[str] = (),
+        has_auth: bool = False,
     ) -> None:
+        """`has_auth`: enable authentication during each measurement. This needs h2load."""
         self.name: str = kind
         self.durability = "acknowledged when a majority of 3 has synced it to disk"
         self._target, self._driver = target, driver
+        self._has_auth = has_auth
         self._cluster = LocalCluster(directory / kind, kind=kind, extra_args=extra_args)
 
     def open(self) -> None:
@@ -98,16 +103,18 @@ class ServerCluster:
         endpoints = self._cluster.endpoints if self._target == "all" else [members[leader].endpoint]
         options = replace(options, endpoints=tuple(endpoints))
         os.sync()  # or this contender would wait while the disk writes the data of the others
-        before_s = [cpu_s(member.pid) for member in members]
-        begun_s = time.monotonic()
-        figures = measure(choose_driver(self._driver, options), options)
-        elapsed_s = time.monotonic() - begun_s
-        self._check_members()
-        summary = figures.summary()
-        summary["server_cores"] = [
-            round((cpu_s(member.pid) - before) / elapsed_s, 2)
-            for member, before in zip(members, before_s, strict=True)
-        ]
+        with authenticated(members[leader].endpoint) if self._has_auth else nullcontext(()) as metadata:
+            before_s = [cpu_s(member.pid) for member in members]
+            begun_s = time.monotonic()
+            driver = choose_driver(self._driver, options)
+            figures = h2load_driver.measure(options, metadata) if metadata else measure(driver, options)
+            elapsed_s = time.monotonic() - begun_s
+            self._check_members()
+            summary = figures.summary()
+            summary["server_cores"] = [
+                round((cpu_s(member.pid) - before) / elapsed_s, 2)
+                for member, before in zip(members, before_s, strict=True)
+            ]
         summary["server_rss_mib"] = [rss_mib(member.pid) for member in members]
         if self._leader() != leader:
             summary["notes"].append("the leader changed during the run")

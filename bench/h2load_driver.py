@@ -30,6 +30,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeAlias
 
 import grpc.aio
 
@@ -40,6 +41,8 @@ from quorumlog_cli.bench.figures import Figures, Options
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.loops import Tally
 from quorumlog_cli.bench.workload import PUT, RANGE, VALUE_BYTES_MAX, key
+
+Metadata: TypeAlias = tuple[tuple[str, str], ...]
 
 HOW_TO_INSTALL = "h2load is not installed (Debian: apt-get install nghttp2-client); or use --driver grpc"
 OPS = frozenset({"put", "get"})
@@ -97,8 +100,11 @@ class _Replies:
     the id of a member, which takes eight to ten bytes."""
 
 
-def measure(options: Options) -> Figures:
-    """Run one measurement. Raises ValueError if h2load does not support it, and DriverError if it fails."""
+def measure(options: Options, metadata: Metadata = ()) -> Figures:
+    """Run one measurement, with `metadata` on every request.
+
+    Raises ValueError if h2load does not support it, and DriverError if it fails.
+    """
     if not is_installed():
         raise ValueError(HOW_TO_INSTALL)
     reason = why_not(options)
@@ -107,19 +113,19 @@ def measure(options: Options) -> Figures:
     streams = _streams(options)
     with tempfile.TemporaryDirectory(prefix="bench-load-") as name:
         directory = Path(name)
-        asyncio.run(_probe(options))  # reports a failing server before h2load runs
+        asyncio.run(_probe(options, metadata))  # reports a failing server before h2load runs
         for op in options.mix.ops:
             body = _bodies(options)[op]
             (directory / op).write_bytes(b"\0" + struct.pack(">I", len(body)) + body)
         # The warm-up is a separate run. From here on the revision must grow by the number of counted puts.
         if options.warmup_s:
-            _run(options, directory, streams, options.warmup_s, 0)
-        before = asyncio.run(_probe(options))
+            _run(options, directory, streams, options.warmup_s, 0, metadata)
+        before = asyncio.run(_probe(options, metadata))
         cpu_s, begun_s = _children_cpu_s(), time.monotonic()
         with progress(options, None):
-            outputs = _run(options, directory, streams, options.duration_s, options.count)
+            outputs = _run(options, directory, streams, options.duration_s, options.count, metadata)
         cores = (_children_cpu_s() - cpu_s) / (time.monotonic() - begun_s)
-        after = asyncio.run(_probe(options))
+        after = asyncio.run(_probe(options, metadata))
         tally, seconds, silence_s = _read_logs(directory, streams, options)
     _count_errors(tally, streams, outputs, before, after)
     figures = Figures("h2load", options, seconds, tally)
@@ -159,20 +165,22 @@ def _bodies(options: Options) -> dict[str, bytes]:
     return {"put": put.SerializeToString(), "get": get.SerializeToString()}
 
 
-async def _probe(options: Options) -> _Replies:
+async def _probe(options: Options, metadata: Metadata) -> _Replies:
     """Put the key once, and get it from each endpoint, to learn the sizes of the replies."""
     bodies = _bodies(options)
     async with grpc.aio.insecure_channel(options.endpoints[0]) as channel:
         try:
-            written = await unary(channel, PUT)(bodies["put"], timeout=options.timeout_s)
-            read = await unary(channel, RANGE)(bodies["get"], timeout=options.timeout_s)
+            written = await unary(channel, PUT)(bodies["put"], timeout=options.timeout_s, metadata=metadata)
+            read = await unary(channel, RANGE)(bodies["get"], timeout=options.timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             raise DriverError(f"{options.endpoints[0]}: {error.code().name}: {error.details()}") from None
     more_of = {}
     for endpoint in options.endpoints[1:]:
         async with grpc.aio.insecure_channel(endpoint) as channel:
             try:
-                there = await unary(channel, RANGE)(bodies["get"], timeout=options.timeout_s)
+                there = await unary(channel, RANGE)(
+                    bodies["get"], timeout=options.timeout_s, metadata=metadata
+                )
             except grpc.aio.AioRpcError as error:
                 raise DriverError(f"{endpoint}: {error.code().name}: {error.details()}") from None
             more_of[endpoint] = len(there) - len(read)
@@ -184,7 +192,12 @@ async def _probe(options: Options) -> _Replies:
 
 
 def _run(
-    options: Options, directory: Path, streams: Sequence[_Stream], duration_s: float, count: int
+    options: Options,
+    directory: Path,
+    streams: Sequence[_Stream],
+    duration_s: float,
+    count: int,
+    metadata: Metadata,
 ) -> list[str]:
     processes = []
     for stream in streams:
@@ -202,6 +215,7 @@ def _run(
                     *("-c", str(stream.connections), "-m", str(stream.in_flight // stream.connections)),
                     *("-d", str(directory / stream.op), f"--log-file={log}"),
                     *("-H", "content-type: application/grpc", "-H", "te: trailers"),
+                    *(f"--header={name}: {value}" for name, value in metadata),
                     f"http://{stream.endpoint}{PUT if stream.op == 'put' else RANGE}",
                 ],
                 stdout=subprocess.PIPE,
