@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 
 import grpc
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 import ngrpc
@@ -175,6 +175,13 @@ def test_only_root_reads_reserved_keys(server: Server) -> None:
     assert keys_of(server.call("root", "KV/Range", everything())) == [RECORD]
 
 
+def test_the_count_of_a_later_page_leaves_out_reserved_keys(server: Server) -> None:
+    server.apply(*map(put, (b"a", b"b", b"c", RECORD)))
+    assert server.call("root", "KV/Range", everything(limit=1)).count == 4
+    rest = pb.RangeRequest(key=b"a\0", range_end=b"\0", limit=1)
+    assert [server.call(name, "KV/Range", rest).count for name in ("all", "root")] == [2, 3]
+
+
 @pytest.fixture(scope="module")
 def twins(tmp_path_factory: pytest.TempPathFactory):
     """Two stores with the same history, but for the keys that begin with "a\\0"."""
@@ -188,7 +195,6 @@ def twins(tmp_path_factory: pytest.TempPathFactory):
         yield full, bare, PageCounts()
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(strategies.ranges(), min_size=5, max_size=5))
 def test_a_range_treats_hidden_keys_as_missing(twins, requests: list[pb.RangeRequest]) -> None:
     full, bare, pages = twins
