@@ -237,7 +237,7 @@ class Runtime:
                     f"{suspended} workflows are suspended, which is the limit. Try again when there are fewer"
                 )
         if not self._has_space():
-            return "a member has no space for new transactions: `quorumlog status` names it"
+            return "the store has no space for new transactions, or an alarm: `quorumlog status` says which"
         return ""
 
     async def _existing(self, gid: str) -> Stored:

@@ -14,8 +14,8 @@
     command_kinds.py  commands that not every release knows, while members are upgraded
     watch.py          etcdserverpb.Watch: changes, as they happen
     cluster.py        the members, and how they change
-    maintenance.py    status, hashes, moving the leader
-    alarms.py         lists, activates and disarms alarms, and refuses the writes that they forbid
+    maintenance.py    status, hashes, alarms, moving the leader
+    alarms.py         which alarms are active, and which writes they refuse
     version.py        the version of etcd that a member reports
     backups.py        streams a backup, to our clients and to etcd's
     differences.py    members whose state differs from that of the others
@@ -36,7 +36,6 @@ The services do not know the transport.
 from __future__ import annotations
 
 from kvstore.server.ack import AckService, checked_labels
-from kvstore.server.alarms import AlarmService
 from kvstore.server.auth import AuthService
 from kvstore.server.backups import BackupService
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, StreamMethod
@@ -78,7 +77,6 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *ElectionService(context, candidates).methods(),
         *WatchService(context).methods(),
         *MaintenanceService(context).methods(),
-        *AlarmService(context).methods(),
         *ClusterService(context).methods(),
         *AckService(context).methods(),
         *AuthService(context).methods(),

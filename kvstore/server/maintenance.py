@@ -1,21 +1,26 @@
-"""etcdserverpb.Maintenance: Status, Hash, HashKV, Defragment, MoveLeader."""
+"""etcdserverpb.Maintenance: Status, Alarm, Hash, HashKV, Defragment, MoveLeader."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from kvstore.commands import CommandKind
 from kvstore.errors import (
     ALARM_ACTIVATED,
     BAD_TRANSFEREE,
     DISK_LOST,
+    INVALID_ALARM,
     LOG_STALLED,
     MISSING,
     NO_LEADER,
     NOT_THE_LEADER,
     RECOVERING,
 )
+from kvstore.mvcc.alarms import TYPES, Alarm
 from kvstore.pb.rpc_pb2 import (
+    AlarmRequest,
+    AlarmResponse,
     AlarmType,
     DefragmentRequest,
     DefragmentResponse,
@@ -49,6 +54,7 @@ class MaintenanceService:
         path = "/etcdserverpb.Maintenance/"
         return [
             Method(path + "Status", StatusRequest, self.status),
+            Method(path + "Alarm", AlarmRequest, self.alarm),
             Method(path + "Hash", HashRequest, self.hash),
             Method(path + "HashKV", HashKVRequest, self.hash_kv),
             Method(path + "Defragment", DefragmentRequest, self.defragment),
@@ -96,6 +102,34 @@ class MaintenanceService:
         if acks.policy.is_on and acks.state is not AckState.SYNC:
             response.errors.append(f"ack policy {acks.state.value}")
         return context.with_header(response, context.store.revision)
+
+    async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
+        """List, activate or deactivate alarms. Deactivating a detected alarm is no error, so that scripts for
+        etcd work, but the response does not list it: it has not ended."""
+        context = self._context
+        context.admit(call)
+        if request.action not in AlarmRequest.AlarmAction.values() or request.alarm not in AlarmType.values():
+            raise INVALID_ALARM.error()
+        if request.action != AlarmRequest.GET or context.replica.leader:  # full disks may leave no leader
+            await context.read_barrier(call)
+        if self._changes_alarms(request):
+            change = AlarmRequest(action=request.action, memberID=request.memberID, alarm=request.alarm)
+            changed = await context.propose(CommandKind.ALARM, call, change, data=change.SerializeToString())
+            assert isinstance(changed, AlarmResponse)
+            return context.with_header(changed)
+        response = AlarmResponse()
+        if request.action == AlarmRequest.GET:
+            for alarm in alarms.active(context):
+                if request.alarm in (AlarmType.NONE, alarm.type):
+                    response.alarms.add(memberID=alarm.member_id, alarm=alarm.type)
+        return context.with_header(response, context.store.revision)
+
+    def _changes_alarms(self, request: AlarmRequest) -> bool:
+        """Whether `request` needs the log. The first that does rules out a downgrade (command_kinds.py),
+        which a routine `etcdctl alarm disarm` must not do."""
+        if request.action == AlarmRequest.DEACTIVATE:
+            return Alarm(request.memberID, request.alarm) in self._context.store.alarms
+        return request.action == AlarmRequest.ACTIVATE and request.alarm in TYPES
 
     async def hash(self, request: HashRequest, call: Call) -> HashResponse:
         self._context.admit(call)

@@ -24,6 +24,8 @@ NO_LEADER = "etcdserver: no leader"
 NO_CLUSTER_YET = "no cluster yet"
 RECOVERING = "recovering:"
 ACK_POLICY = "ack policy"
+ALARM_ACTIVATED = "writes are refused"
+ETCD_ALARM = ("memberID:", "alarm:")
 """How these lines in a member's status begin."""
 
 ADVICE: Mapping[str, tuple[str, Section]] = {
@@ -66,6 +68,7 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         Section.ACKS,
     ),
     ACK_POLICY: ("Find the members that lag: quorumlog ack show", Section.ACKS),
+    ALARM_ACTIVATED: ("Find out who did that, and why. To end it: etcdctl alarm disarm", Section.ALARMS),
     "its state differs": ("Restart it: it then rebuilds its state.", Section.DIFFERS),
     "the members' states differ": (
         "Find out which state is right: read a key that you know from each member.",
@@ -421,9 +424,11 @@ def _reported(facts: Facts) -> Iterator[Finding]:
         for line in status.errors:
             if line.startswith(NO_LEADER):  # `_majority` covers that
                 continue
+            if line.startswith(ETCD_ALARM) and status.release:  # our members also explain it in another line
+                continue
             where, _, rest = line.partition(": ")
             what = rest
-            if line.startswith(ACK_POLICY):  # the whole cluster has one policy
+            if line.startswith((ACK_POLICY, ALARM_ACTIVATED)):  # these concern the whole cluster
                 where, what = "", line
             elif where not in names:  # the line is about the member that reports it
                 where, what = _name(facts, seen), line

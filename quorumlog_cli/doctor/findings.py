@@ -23,6 +23,7 @@ class Section(Enum):
     RECOVERING = "recovery.md", "A member lost the end of its log"
     DIFFERS = "recovery.md", "A member's state differs"
     NO_SPACE = "disks.md", "No space for new writes"
+    ALARMS = "store.md", "Alarms"
     DISK_HANGS = "disks.md", "A disk hangs"
     ACKS = "ack-policy.md", "When writes wait or fail"
     NO_CONTACT = "members.md", "Members cannot reach each other"

@@ -10,6 +10,7 @@ from coordinator.storage.registry import addresses_of
 from coordinator.storage.store_acks import StoreAcks
 from coordinator.storage.store_kv import StoreKV
 from kvstore import ApiContext, Store
+from kvstore.server import alarms
 from quorumlog_cli.server.coordinator import Backend
 from raft import Node
 
@@ -21,7 +22,7 @@ def member_backend(node: Node, context: ApiContext, own_urls: Collection[str], o
         kv=StoreKV(store, node),
         cluster_id=node.cluster_id,
         leadership=_Leadership(node),
-        has_space=lambda: not context.shortages,
+        has_space=lambda: not alarms.in_force(context),
         find_service=partial(addresses_of, store),
         own_urls=lambda: (*own_urls, *_advertised_urls(node, store)),
         observe_cluster=observe,

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, Header, Member, MemberStatus
-from kvstore.errors import DISK_LOST, LOG_STALLED, MISSING, RECOVERING
+from kvstore.errors import ALARM_ACTIVATED, DISK_LOST, LOG_STALLED, MISSING, RECOVERING
 from kvstore.server.differences import Differences
 from kvstore.server.room import Shortage
 from kvstore.server.room import reason as shortage_reason
@@ -393,6 +393,12 @@ def test_a_finding_of_all_members_is_reported_once() -> None:
     line = "n3: its state differs from that of the majority of the members"
     (found,) = diagnose(Facts([seen(i, line) for i in (1, 2, 3)], MEMBERS))
     assert f"{found.where}: {found.what}" == line
+
+
+def test_an_activated_alarm_is_reported_once_with_advice() -> None:
+    lines = f"{ALARM_ACTIVATED}NOSPACE", "alarm:NOSPACE ", "memberID:1 alarm:NOSPACE "
+    (found,) = diagnose(Facts([seen(i, *lines, release="1.0") for i in (1, 2, 3)], MEMBERS))
+    assert found.what == lines[0] and "alarm disarm" in found.advice
 
 
 @pytest.mark.parametrize("page", ["", "<html> <body>", "[1]", '{"quorumlog": 1}', '{"etcdserver": "3.5.1"}'])

@@ -138,6 +138,17 @@ async def test_a_removal_continues_after_a_crash_and_after_a_stop(store: Store, 
     again.close()
 
 
+def test_the_revision_outlives_the_compaction_of_its_delete(store: Store, tmp_path: Path) -> None:
+    """etcd before 3.5.14 could restart at the revision of the newest record that was left."""
+    fill(store, PutRequest(key=b"a"), DeleteRangeRequest(key=b"a"), compact_request(3))
+    while not store.is_swept:
+        store.sweep_slice()
+    store.flush()
+    crashed = Store(copy_state(store._path, str(tmp_path / "crashed")))
+    assert (crashed.revision, crashed.compact_revision) == (3, 3)
+    crashed.close()
+
+
 async def test_many_versions_in_small_slices(store: Store) -> None:
     """Counted, not timed: each slice reads and deletes a limited amount, and the event loop runs between any
     two. Writes in between are neither delayed nor lost."""
