@@ -91,7 +91,7 @@ class Bank:
         self.server = None if kind == SQLITE else KINDS[kind]()
         place = str(self.server.directory if self.server else directory / f"bank{number}.db")
         self.connect = opener(kind, place)
-        create_tables(self.connect)  # now, because initiators may be faster than the service
+        create_tables(self.connect)  # not in the service, whose database may be killed while it starts
         port = free_port()
         self.url = f"http://127.0.0.1:{port}/"
         self._cluster = cluster

@@ -86,7 +86,6 @@ class Service:
         self._reserve = aiohttp_reservations(
             connect, "account", key="id", column="balance", reserved_s=RESERVED_S
         )
-        create_tables(connect)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         query, headers, body = dict(request.query), request.headers, await request.text()

@@ -97,6 +97,12 @@ async def test_no_money_is_lost_while_nodes_and_banks_fail(tmp_path: Path, datab
     )
 
 
+async def test_no_money_is_lost_with_the_coordinator_on_etcd(tmp_path: Path) -> None:
+    figures = await run_briefly(tmp_path, "tests.soak.bank", "--minutes", "0.33", "--store", "etcd")
+    assert figures["killed"]["members of etcd"] and figures["killed"]["nodes"]
+    assert figures["initiators were told: it succeeded"]
+
+
 async def test_transactions_continue_after_a_restart_of_all_nodes(tmp_path: Path) -> None:
     figures = await in_flight.soak(argparse.Namespace(transactions=500), tmp_path / "data")
     assert figures["most calls at once"] > 1
