@@ -3,6 +3,7 @@
 
     python bench/coordinator.py                             # sagas; 1, 32 and 256 in flight
     python bench/coordinator.py --base ../old --rounds 3    # also the nodes of another checkout
+    python bench/coordinator.py --etcd --rounds 3           # also the coordinator on three members of etcd
     python bench/coordinator.py --dbos ../dbos/bin/python   # also DBOS on PostgreSQL
     python bench/coordinator.py --model workflow --dbos ../dbos/bin/python    # durable functions of both
     python bench/coordinator.py --model workflow --steps 200 --in-flight 1 --nodes 1
@@ -50,6 +51,7 @@ from bench.transaction_systems import (
     STEPS,
     WORKFLOW,
     Coordinators,
+    CoordinatorsOnEtcd,
     Dbos,
     DurableFunctions,
     Participant,
@@ -173,6 +175,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--base", type=_checkout, metavar="CHECKOUT", help="also measure the nodes of this checkout"
     )
+    parser.add_argument("--etcd", action="store_true", help="also measure `quorumlog coordinator` on etcd")
     parser.add_argument(
         "--dbos",
         type=partial(_python_with, "dbos", "dbos"),
@@ -205,6 +208,8 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(argv)
     if options.steps != STEPS and options.model != [WORKFLOW]:
         parser.error(f"--steps needs --model {WORKFLOW} alone")
+    if options.etcd and (WORKFLOW in options.model or options.target != "all"):
+        parser.error(f"--etcd works with neither --model {WORKFLOW} nor --target leader")
     if bool(options.restate) != bool(options.restate_server):
         parser.error("--restate and --restate-server need each other")
     if options.restate and not is_isolated():
@@ -225,6 +230,9 @@ def _systems(
         if options.base:
             base = ("base", options.base, directory / f"{model}-base", participant, options.nodes)
             systems.append(Coordinators(*base, target=options.target))
+        if options.etcd:
+            on_etcd = ("on etcd", ROOT, directory / f"{model}-etcd", participant, options.nodes)
+            systems.append(CoordinatorsOnEtcd(*on_etcd, target=options.target))
     if options.dbos:
         systems.append(Dbos(options.dbos, participant, options.steps))
     if options.restate:
