@@ -1,6 +1,6 @@
 // The banners above every view. Each says what is wrong, what that means for clients, and what to do.
 
-import { describeFaults, majority, pageLink, reachable, requirement, voters } from "./cluster.js";
+import { describeFaults, isEtcd, majority, pageLink, reachable, requirement, voters } from "./cluster.js";
 import { code, fill, joined, make } from "./dom.js";
 import { clock } from "./time.js";
 
@@ -37,7 +37,9 @@ function* leaderAlerts(cluster) {
   if (cluster.leader) return;
   const up = reachable(voters(cluster)).length;
   const meaning = "It refuses writes, and what it shows may be out of date. ";
-  if (up >= majority(cluster)) {
+  if (isEtcd(cluster)) {
+    yield alert("bad", `${cluster.node} finds no leader in etcd.`, `It reaches ${up} of ${voters(cluster).length} voters. `, meaning);
+  } else if (up >= majority(cluster)) {
     yield alert("bad", `${cluster.node} knows no leader.`, "An election may be under way. ", meaning, ...otherPages(cluster));
   } else {
     const count = `it reaches ${up} of ${voters(cluster).length} voters, and needs ${majority(cluster)}`;
@@ -47,14 +49,15 @@ function* leaderAlerts(cluster) {
 
 function* memberAlerts(cluster) {
   const { leader, members } = cluster;
-  const missing = members.filter((member) => !member.is_reachable).map((member) => member.name);
+  const missing = members.filter((member) => member.is_reachable === false).map((member) => member.name);
   if (leader && missing.length) {
     const spare = reachable(voters(cluster)).length - majority(cluster);
     let meaning = `The cluster works, and can lose ${spare} more. `;
     if (spare === 0) meaning = "The cluster works, but stops if one more voter fails. ";
     if (spare < 0) meaning = "The rest are no majority. ";
     const headline = `${missing.join(", ")} ${missing.length === 1 ? "is" : "are"} unreachable.`;
-    yield alert("bad", headline, meaning, code("quorumlog doctor"), " says what to do.");
+    if (isEtcd(cluster)) yield alert("bad", `In etcd, ${headline}`, `${cluster.node} gets no answer there. The cluster has a leader.`);
+    else yield alert("bad", headline, meaning, code("quorumlog doctor"), " says what to do.");
   }
   for (const { name, lag_entries: lag, problems } of reachable(members)) {
     if (lag > LAG_ENTRIES_MAX) yield alert("warn", `${name} lags by ${lag.toLocaleString()} entries.`);

@@ -14,6 +14,7 @@ export const clusterView = {
   },
 };
 
+export const isEtcd = ({ store }) => store === "etcd";
 export const voters = ({ members }) => members.filter((member) => member.role !== "learner");
 export const majority = (cluster) => Math.floor(voters(cluster).length / 2) + 1;
 export const reachable = (members) => members.filter((member) => member.is_reachable);
@@ -27,32 +28,40 @@ export function pageLink({ name, coordinator_urls: urls }) {
 
 export function showCluster(cluster) {
   const { node, leader, term, members } = cluster;
-  fill("health", link({ view: "cluster" }, ...members.map(memberBadge), minor(`term ${term} · seen from ${node}`)));
+  const seen = `${isEtcd(cluster) ? "etcd · " : ""}term ${term} · seen from ${node}`;
+  fill("health", link({ view: "cluster" }, ...members.map(memberBadge), minor(seen)));
   const up = reachable(voters(cluster)).length;
+  const unknown = voters(cluster).filter((member) => member.is_reachable === null).length;
   fillFacts("raft", [
     ["Leader", leader ?? urgent(`none that ${node} knows`)],
     ["Term", `${term}`],
-    ["Voters", `${up} of ${voters(cluster).length} reachable, a majority is ${majority(cluster)}`],
+    ["Voters", `${up} of ${voters(cluster).length} reachable${unknown ? ` and ${unknown} unknown` : ""}, a majority is ${majority(cluster)}`],
     ["Commit index", cluster.commit_index.toLocaleString()],
-    ["Ack policy", policyFact(cluster.ack_policy)],
+    isEtcd(cluster) ? ["Store", "etcd, of which the coordinator is a client"] : ["Ack policy", policyFact(cluster.ack_policy)],
   ]);
-  const rows = members.map((member) => memberCells(member, node));
+  const rows = members.map((member) => memberCells(member, !isEtcd(cluster) && member.name === node));
   fillTable("members", ["Member", "Role", "State", "Lag", "Labels", "Problems"], rows);
   const faults = describeFaults(cluster).map((text) => make("li", {}, text));
-  fillList("faults", faults, `None at ${node}. Each member knows only the faults that were injected there.`);
+  const none = `None at ${node}. Each member knows only the faults that were injected there.`;
+  fillList("faults", faults, isEtcd(cluster) ? "None can be injected into etcd." : none);
 }
 
 function memberBadge({ name, role, is_reachable: isReachable }) {
-  if (!isReachable) return badge("bad solid", `✕ ${name} unreachable`);
-  return badge("good", role === "leader" ? `★ ${name} leader` : name);
+  if (isReachable === false) return badge("bad solid", `✕ ${name} unreachable`);
+  return badge(isReachable ? "good" : "", role === "leader" ? `★ ${name} leader` : name);
 }
 
-function memberCells(member, node) {
+function stateCell(isReachable) {
+  if (isReachable === null) return minor("unknown: not in --store");
+  return isReachable ? badge("good", "reachable") : badge("bad solid", "unreachable");
+}
+
+function memberCells(member, isThisNode) {
   const { name, role, is_reachable: isReachable, lag_entries: lag, labels, problems } = member;
   return [
-    name === node ? [name, minor(" this node")] : (pageLink(member) ?? name),
+    isThisNode ? [name, minor(" this node")] : (pageLink(member) ?? name),
     role,
-    isReachable ? badge("good", "reachable") : badge("bad solid", "unreachable"),
+    stateCell(isReachable),
     lag === null ? minor("unknown") : counted(lag, "entry", "entries"),
     Object.entries(labels).map((pair) => pair.join("=")).join(" "),
     joined(problems.map((text) => urgent(text)), "; "),

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordinator import page
+from coordinator.cluster import Cluster, Member
 from tests.coordinator.api.test_cluster import DEGRADED
 from tests.coordinator.page.browser import Browser
 from tests.coordinator.page.fake import (
@@ -232,3 +233,22 @@ async def test_the_values_of_a_workflow_stay_text(browser: Browser) -> None:
         await browser.wait_for_text(number, "#values")
         shown = await browser.run("document.getElementById('story').innerText")
         assert shown.count(HOSTILE) == 4 and "2 attempts not kept" in shown
+
+
+@pytest.mark.slow
+async def test_the_members_of_etcd_are_not_taken_for_nodes(browser: Browser) -> None:
+    members = [
+        Member(name="e1", role="leader", is_reachable=True),
+        Member(name="e2", role="voter", is_reachable=False),
+        Member(name="e3", role="voter", is_reachable=None),
+    ]
+    with FakeCoordinator() as fake:
+        fake.cluster = Cluster(node="e1", leader="e1", term=2, commit_index=9, members=members, store="etcd")
+        await browser.open(f"{fake.url}/#view=cluster")
+        await browser.wait_for_text("In etcd, e2 is unreachable", "#alerts")
+        await browser.wait_for_text("1 of 3 reachable and 1 unknown", "#raft")
+        shown = await browser.run("document.body.innerText")
+        assert not any(text in shown for text in ("this node", "Ack policy", "doctor", "no majority"))
+        fake.cluster = replace(fake.cluster, leader=None)
+        await browser.wait_for_text("e1 finds no leader in etcd", "#alerts")
+        assert browser.console == []
