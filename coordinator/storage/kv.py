@@ -46,6 +46,9 @@ class Write:
     """All keys in [start, end)."""
     is_periodic: bool = False
     """A hint for batching: a timer causes this write, so its caller will not write again right after it."""
+    needs_own_revision: bool = False
+    """Whether its revision must order it among all writes. Otherwise it may share one with concurrent writes,
+    if none changes a key that another compares or changes."""
 
     @property
     def operations(self) -> int:
@@ -59,12 +62,14 @@ def together(writes: Iterable[Write]) -> Write:
     puts: dict[str, bytes] = {}
     deletes: list[str] = []
     deleted_ranges: list[tuple[str, str]] = []
+    needs_own_revision = False
     for write in writes:
         conditions.update(write.conditions)
         puts.update(write.puts)
         deletes += write.deletes
         deleted_ranges += write.deleted_ranges
-    return Write(conditions, puts, deletes, deleted_ranges)
+        needs_own_revision |= write.needs_own_revision
+    return Write(conditions, puts, deletes, deleted_ranges, needs_own_revision=needs_own_revision)
 
 
 class KVUnavailable(Exception):

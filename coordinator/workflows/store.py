@@ -101,7 +101,8 @@ class Workflow:
         elif decision.is_rewound:  # the steps that run again have not failed yet
             dropped = [failures.key_range(self.gid)]
             puts = {key: value for key, value in puts.items() if not key.startswith(dropped[0][0])}
-        return Write(self._conditions, puts, deletes, dropped)
+        has_tickets = bool(locks) and locks != self.run.locks  # their revision is the fencing token
+        return Write(self._conditions, puts, deletes, dropped, needs_own_revision=has_tickets)
 
 
 class Applied(NamedTuple):

@@ -48,9 +48,9 @@ class EtcdView:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await self.refresh()
 
-    async def refresh(self) -> None:
+    async def refresh(self, timeout_s: float = ANSWER_S_MAX) -> None:
         answers, _ = await asyncio.gather(
-            self._client.status_all(timeout_s=ANSWER_S_MAX), self._list_members()
+            self._client.status_all(timeout_s=timeout_s), self._list_members(timeout_s)
         )
         self.statuses = {at: each for at, each in answers.items() if isinstance(each, MemberStatus)}
         self._errors = {at: each for at, each in answers.items() if isinstance(each, ClientError)}
@@ -65,11 +65,9 @@ class EtcdView:
             elif was_full and not self.is_full:
                 logger.info("etcd accepts writes again")
 
-    async def _list_members(self) -> None:
+    async def _list_members(self, timeout_s: float) -> None:
         with suppress(ClientError):
-            self._members = (
-                await self._client.member_list(linearizable=False, timeout_s=ANSWER_S_MAX)
-            ).members
+            self._members = (await self._client.member_list(linearizable=False, timeout_s=timeout_s)).members
 
     def member_urls(self) -> Iterator[str]:
         """Yield the TCP addresses that the members advertise."""

@@ -17,7 +17,7 @@ from typing import Final
 from coordinator.storage import keys
 from coordinator.storage.etcd import HEARTBEAT_TIMEOUT_S, EtcdKV
 from coordinator.storage.etcd.registry import addresses_of
-from kvstore.client import Client, ClientError, RequestRefused
+from kvstore.client import TIMEOUT_S, Client, ClientError, RequestRefused
 from kvstore.server.http1 import Http1Server
 from ngrpc.tls import server_credentials
 from quorumlog_cli.monitoring.monitor import listening
@@ -141,7 +141,7 @@ async def _connect(client: Client, view: EtcdView, kv: EtcdKV) -> None:
 
 async def _check_access(client: Client, view: EtcdView) -> None:
     """Raises ConfigError, ClientError."""
-    await view.refresh()
+    await view.refresh(TIMEOUT_S)
     for endpoint, status in view.statuses.items():
         if status.release:
             raise ConfigError([_OWN_NODES.format(endpoint=endpoint)])

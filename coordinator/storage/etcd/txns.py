@@ -46,7 +46,11 @@ def groups(writes: Iterable[Write]) -> list[list[int]]:
     alone: list[list[int]] = []
     shared: list[_Group] = []
     for position, write in enumerate(writes):
-        if write.deleted_ranges or _width(write) > WIDTH_MAX - GROUP_WRITES_MAX - 1:
+        if (
+            write.needs_own_revision
+            or write.deleted_ranges
+            or _width(write) > WIDTH_MAX - GROUP_WRITES_MAX - 1
+        ):
             alone.append([position])
             continue
         changed = {*write.puts, *write.deletes}

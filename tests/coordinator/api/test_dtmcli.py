@@ -7,6 +7,7 @@ clusters.
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import time
 from collections.abc import AsyncIterator
@@ -25,10 +26,13 @@ from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
 from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, AllowList, Participants
+from coordinator.storage.kv import KV
 from coordinator.storage.store_kv import StoreKV
 from kvstore import Store
+from kvstore.client import Client
 from tests.coordinator.api.conftest import SETTINGS
 from tests.coordinator.api.serving import ApiServer
+from tests.coordinator.storage.on_etcd import etcd_kv, private_etcd
 from tests.kvstore.replicas import LocalReplica
 
 TOKEN = "initiator-0123456789"
@@ -80,11 +84,26 @@ class AlwaysLeads:
 
 @asynccontextmanager
 async def coordinator_on(store: Store) -> AsyncIterator[Coordinator]:
-    """Run a coordinator that calls participants on loopback."""
+    """Run a coordinator that calls participants on loopback. With QUORUMLOG_TEST_KIND=etcd, its records are
+    in an etcd of its own instead of `store`."""
+    if os.environ.get("QUORUMLOG_TEST_KIND") == "etcd":
+        async with (
+            private_etcd() as etcd,
+            etcd_kv(Client(etcd.endpoints)) as kv,
+            _coordinator_on(kv) as coordinator,
+        ):
+            yield coordinator
+    else:
+        async with _coordinator_on(StoreKV(store, LocalReplica(store))) as coordinator:
+            yield coordinator
+
+
+@asynccontextmanager
+async def _coordinator_on(kv: KV) -> AsyncIterator[Coordinator]:
     participants = Participants(AllowList(["127.0.0.1"]))
     await participants.start()
     tools = Tools(
-        kv=StoreKV(store, LocalReplica(store)),
+        kv=kv,
         clock=Clock(time.monotonic),
         participants=participants,
         admission=Admission(),
