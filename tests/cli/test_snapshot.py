@@ -25,6 +25,7 @@ def test_etcd_refuses_and_the_reason_is_told(etcd: str, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_what_etcdctl_saves_is_verified_and_restored(tmp_path: Path) -> None:
     file, server = tmp_path / "backup.db", LocalServer(str(tmp_path / "state"))
     try:

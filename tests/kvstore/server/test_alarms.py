@@ -74,6 +74,7 @@ def comparable(reply):
     return reply.header.revision
 
 
+@pytest.mark.slow
 def test_alarms_do_what_those_of_etcd_do(server: LocalServer, tmp_path: Path) -> None:
     changes = [
         *(activate(AlarmType.NONE), disarm(NOSPACE)),

@@ -1,12 +1,18 @@
-"""The version of etcd that a member reports."""
+"""The version of etcd that a member reports, and behaviour that it promises and no other test shows."""
 
 from __future__ import annotations
 
-from kvstore import ApiContext, Store, publish_member
+import pytest
+
+from kvstore import ApiContext, ApiError, Store, publish_member
+from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, AuthRoleGrantPermissionRequest, LeaseTimeToLiveRequest
 from kvstore.server.version import etcd_version
+from raft import NoQuorum
 from tests.kvstore.helpers import fill
 from tests.kvstore.replicas import LocalMember, LocalReplica
+from tests.kvstore.server.test_alarms import ask
 
 
 async def test_no_member_reports_what_another_lacks(store: Store) -> None:
@@ -28,3 +34,20 @@ async def test_no_member_reports_what_another_lacks(store: Store) -> None:
     assert etcd_version(context) == "3.5.16"
     store.is_lost = True
     assert etcd_version(context) == "3.5.1"
+
+
+async def test_a_member_without_a_majority_reports_no_time_to_live(store: Store) -> None:
+    context = ApiContext(store, LocalReplica(store))
+    context.replica.failure = NoQuorum()
+    with pytest.raises(ApiError, match="timed out"):
+        await ask(context, "Lease/LeaseTimeToLive", LeaseTimeToLiveRequest(ID=1))
+
+
+@pytest.mark.parametrize(("key", "range_end"), [(b"", b""), (b"a", b"a"), (b"b", b"a")])
+async def test_a_permission_for_no_key_is_refused(store: Store, key: bytes, range_end: bytes) -> None:
+    context = ApiContext(store, LocalReplica(store))
+    await publish_member(context, "n1", ())
+    await ask(context, "Auth/RoleAdd", AuthRoleAddRequest(name="r"))
+    grant = AuthRoleGrantPermissionRequest(name="r", perm=Permission(key=key, range_end=range_end))
+    with pytest.raises(ApiError, match="invalid auth management"):
+        await ask(context, "Auth/RoleGrantPermission", grant)
