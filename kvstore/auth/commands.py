@@ -27,7 +27,7 @@ from kvstore.errors import (
 from kvstore.mvcc.keys import request_span
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
-from kvstore.pb.auth_state_pb2 import AuthCommand, AuthState, Credentials, Role, User
+from kvstore.pb.auth_state_pb2 import AuthCommand, AuthState, Credentials, Enable, Role, User
 
 RECORD_BYTES_MAX: Final = 1024 * 1024
 """Each change rewrites the whole record. This is enough for about 10,000 users. Not configurable: all members
@@ -56,10 +56,11 @@ def apply(record: bytes | None, command: AuthCommand) -> bytes:
     return changed
 
 
-def _enable(state: AuthState, request: pb.AuthEnableRequest) -> None:
+def _enable(state: AuthState, request: Enable) -> None:
     if ROOT not in _get(state.users, ROOT, ROOT_USER_MISSING).roles:
         raise ROOT_ROLE_MISSING.error()
     state.enabled = True
+    _token_key(state, request.token_key)
 
 
 def _disable(state: AuthState, request: pb.AuthDisableRequest) -> None:

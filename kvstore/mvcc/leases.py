@@ -45,6 +45,7 @@ from kvstore.mvcc.keys import (
     LATEST,
     META_LEASE_CLOCK,
     META_NUMBER,
+    Span,
     lease_meta,
     leased_meta,
     unpack_header,
@@ -179,6 +180,15 @@ def keys_of(view: View, lease_id: int) -> Sliced[list[bytes]]:
         if passed % KEYS_AT_ONCE == 0:
             yield
     return keys
+
+
+def bounds_of(view: View, lease_id: int) -> Span | None:
+    """Return a range that includes all keys attached to this lease; None if it certainly has none."""
+    names = leased_meta(lease_id)
+    last = view.last(names, names[:-1] + b"0")  # "0" follows "/"
+    return (
+        None if last is None else Span(next(_indexed_keys(view, lease_id)), last[0][len(names) :] + b"\x00")
+    )
 
 
 def _indexed_keys(view: View, lease_id: int) -> Iterator[bytes]:

@@ -56,7 +56,7 @@ class AuthCommand(_message.Message):
     ROLE_DELETE_FIELD_NUMBER: _ClassVar[int]
     ROLE_GRANT_PERMISSION_FIELD_NUMBER: _ClassVar[int]
     ROLE_REVOKE_PERMISSION_FIELD_NUMBER: _ClassVar[int]
-    enable: _rpc_pb2.AuthEnableRequest
+    enable: Enable
     disable: _rpc_pb2.AuthDisableRequest
     token_key: bytes
     user_add: Credentials
@@ -68,7 +68,13 @@ class AuthCommand(_message.Message):
     role_delete: _rpc_pb2.AuthRoleDeleteRequest
     role_grant_permission: _rpc_pb2.AuthRoleGrantPermissionRequest
     role_revoke_permission: _rpc_pb2.AuthRoleRevokePermissionRequest
-    def __init__(self, enable: _Optional[_Union[_rpc_pb2.AuthEnableRequest, _Mapping]] = ..., disable: _Optional[_Union[_rpc_pb2.AuthDisableRequest, _Mapping]] = ..., token_key: _Optional[bytes] = ..., user_add: _Optional[_Union[Credentials, _Mapping]] = ..., user_change_password: _Optional[_Union[Credentials, _Mapping]] = ..., user_delete: _Optional[_Union[_rpc_pb2.AuthUserDeleteRequest, _Mapping]] = ..., user_grant_role: _Optional[_Union[_rpc_pb2.AuthUserGrantRoleRequest, _Mapping]] = ..., user_revoke_role: _Optional[_Union[_rpc_pb2.AuthUserRevokeRoleRequest, _Mapping]] = ..., role_add: _Optional[_Union[_rpc_pb2.AuthRoleAddRequest, _Mapping]] = ..., role_delete: _Optional[_Union[_rpc_pb2.AuthRoleDeleteRequest, _Mapping]] = ..., role_grant_permission: _Optional[_Union[_rpc_pb2.AuthRoleGrantPermissionRequest, _Mapping]] = ..., role_revoke_permission: _Optional[_Union[_rpc_pb2.AuthRoleRevokePermissionRequest, _Mapping]] = ...) -> None: ...
+    def __init__(self, enable: _Optional[_Union[Enable, _Mapping]] = ..., disable: _Optional[_Union[_rpc_pb2.AuthDisableRequest, _Mapping]] = ..., token_key: _Optional[bytes] = ..., user_add: _Optional[_Union[Credentials, _Mapping]] = ..., user_change_password: _Optional[_Union[Credentials, _Mapping]] = ..., user_delete: _Optional[_Union[_rpc_pb2.AuthUserDeleteRequest, _Mapping]] = ..., user_grant_role: _Optional[_Union[_rpc_pb2.AuthUserGrantRoleRequest, _Mapping]] = ..., user_revoke_role: _Optional[_Union[_rpc_pb2.AuthUserRevokeRoleRequest, _Mapping]] = ..., role_add: _Optional[_Union[_rpc_pb2.AuthRoleAddRequest, _Mapping]] = ..., role_delete: _Optional[_Union[_rpc_pb2.AuthRoleDeleteRequest, _Mapping]] = ..., role_grant_permission: _Optional[_Union[_rpc_pb2.AuthRoleGrantPermissionRequest, _Mapping]] = ..., role_revoke_permission: _Optional[_Union[_rpc_pb2.AuthRoleRevokePermissionRequest, _Mapping]] = ...) -> None: ...
+
+class Enable(_message.Message):
+    __slots__ = ("token_key",)
+    TOKEN_KEY_FIELD_NUMBER: _ClassVar[int]
+    token_key: bytes
+    def __init__(self, token_key: _Optional[bytes] = ...) -> None: ...
 
 class Credentials(_message.Message):
     __slots__ = ("name", "password_hash")

@@ -8,26 +8,33 @@ of users or roles that has been acknowledged applies to every later request, on 
                 it is checked against a state at least as new as the data that it returns
     a refusal   is reconsidered after a read barrier, since the permission may just have been granted
 
+Renewals of leases are the exception: they are checked against this member's state alone.
+
 Applying a write does not depend on its user, and the log has the same commands as without authentication.
 ADR 0035 has the reasons, and the one case in which a member does not know yet that it must check.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Final
 
 from kvstore.auth.permissions import ROOT_PERMISSIONS, KeySet, Permissions
 from kvstore.auth.tokens import Tokens
-from kvstore.commands import CommandKind
 from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, ApiError
+from kvstore.mvcc import leases
 from kvstore.mvcc.keys import Span
+from kvstore.mvcc.view import View
+from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.replica import Replica
 from kvstore.server.access_rules import RULES, USER_READ, Required, Rule
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, DirectCall, Method, Reply, StreamMethod
 from kvstore.server.reserved import REPAIR_KEY, ReservedKeys
+from kvstore.slices import Sliced
 from kvstore.store import Store
+from kvstore.validation import check_txn
 from raft import RaftError
 
 TOKEN_KEY: Final = "token"  # noqa: S105 # the name of the metadata
@@ -44,24 +51,25 @@ class Access:
         replica: Replica,
         reserved: ReservedKeys,
         tokens: Tokens,
-        read_barrier: Callable[[Call], Awaitable[None]],
+        before_write: Callable[[Call], Awaitable[None]],
+        max_txn_ops: int,
     ) -> None:
+        """`before_write` admits a write, and waits at the read barrier."""
         self._store = store
         self._replica = replica
         self._reserved = reserved
         self.tokens = tokens
-        self._read_barrier = read_barrier
-        self._has_caught_up = False
-        """Whether a read barrier has completed since this process started."""
+        self._before_write = before_write
+        self._max_txn_ops = max_txn_ops
+        self.has_caught_up = False
+        """Whether the state includes everything that was committed before this process started. The first read
+        barrier of a request sets it."""
 
     @property
     def is_open(self) -> bool:
         """Whether writes need no check. It is not enough that this member's state has authentication
         disabled: after a start, that state may be from before it was enabled."""
-        store = self._store
-        if store.auth.is_enabled or store.is_lost:
-            return False
-        return self._has_caught_up or CommandKind.AUTH not in self._replica.command_kinds
+        return self.has_caught_up and not self._store.auth.is_enabled
 
     def user(self, call: Call | DirectCall, *, is_admitted: bool = False) -> str:
         """Return the name of the caller, from its token or else its client certificate. Raises ApiError.
@@ -106,8 +114,7 @@ class Access:
     async def authorize(self, call: Call, required: Required, *, is_admitted: bool = False) -> None:
         """Return if the caller meets `required`. Raises ApiError."""
         if required.is_write:
-            await self._read_barrier(call)
-            self._has_caught_up = True
+            await self._before_write(call)
         else:
             with suppress(ApiError):
                 return await self._check(call, required, is_admitted)
@@ -132,13 +139,8 @@ class Access:
         ):
             raise PERMISSION_DENIED.error()
 
-    async def _covers_leases(self, allowed: KeySet, lease_ids: Iterable[int]) -> bool:
-        for lease_id in set(lease_ids):
-            keys = await self._store.leased_keys(lease_id)
-            if keys and not allowed.covers(Span(keys[0], keys[-1] + b"\x00")):  # usually one range has all
-                if not all(allowed.covers(Span(key, None)) for key in keys):
-                    return False
-        return True
+    async def _covers_leases(self, allowed: KeySet, lease_ids: Sequence[int]) -> bool:
+        return not lease_ids or await self._store.read(partial(_has_keys_of, allowed, set(lease_ids)))
 
     # -- methods whose handlers run only for callers that meet their rule -----------------------------------
 
@@ -158,7 +160,9 @@ class Access:
         async def handler(request: Any, call: Call) -> Reply:
             auth = self._store.auth
             if not self.is_open:
-                await self.authorize(call, USER_READ)  # first, since the rule of a large txn takes time
+                await self.authorize(call, USER_READ)
+                if isinstance(request, TxnRequest):  # its rule takes time for each operation
+                    check_txn(request, self._max_txn_ops)
                 await self.authorize(call, rule(request), is_admitted=True)
             reply = await method.handler(request, call)
             if self._store.auth is not auth and not (required := rule(request)).is_write:
@@ -194,3 +198,17 @@ class Access:
                     yield reply
 
         return method._replace(handler=handler)
+
+
+def _has_keys_of(allowed: KeySet, lease_ids: set[int], view: View) -> Sliced[bool]:
+    """Return whether `allowed` has all keys of these leases."""
+    for lease_id in lease_ids:
+        bounds = leases.bounds_of(view, lease_id)
+        if bounds is None or allowed.covers(bounds):  # the usual case, which needs no scan
+            continue
+        for passed, key in enumerate((yield from leases.keys_of(view, lease_id)), 1):
+            if not allowed.covers(Span(key, None)):
+                return False
+            if passed % leases.KEYS_AT_ONCE == 0:
+                yield
+    return True

@@ -5,7 +5,7 @@ Every method that is served must have a rule here: without one, the server does 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvstore.key_ranges import prefix_range
@@ -57,26 +57,29 @@ def _delete(request: pb.DeleteRangeRequest) -> Required:
 
 def _txn(request: pb.TxnRequest) -> Required:
     """A txn requires what all its operations require, whichever branch would run."""
-    return _all(_txn_parts(request))
-
-
-def _txn_parts(request: pb.TxnRequest) -> Iterator[Required]:
-    yield Required(reads=[request_span(compare.key, compare.range_end) for compare in request.compare])
-    for op in (*request.success, *request.failure):
-        match op.WhichOneof("request"):
-            case "request_range":  # every member may execute it, and only this one knows the user
-                yield Required(reads=range_rule(op.request_range).scans)
-            case "request_put":
-                yield put_rule(op.request_put)
-            case "request_delete_range":
-                yield _delete(op.request_delete_range)
-            case "request_txn":
-                yield from _txn_parts(op.request_txn)
-
-
-def _all(parts: Iterable[Required]) -> Required:
-    is_write, root, *lists = zip(*parts, strict=True)
-    return Required(any(is_write), any(root), *([item for part in each for item in part] for each in lists))
+    reads: list[Span] = []
+    changes: list[Required] = []
+    txns = [request]
+    while txns:
+        txn = txns.pop()
+        reads += (request_span(compare.key, compare.range_end) for compare in txn.compare)
+        for op in (*txn.success, *txn.failure):
+            match op.WhichOneof("request"):
+                case "request_range":  # it skips no keys: every member may execute it, but one knows the user
+                    reads.append(request_span(op.request_range.key, op.request_range.range_end))
+                case "request_put":
+                    changes.append(put_rule(op.request_put))
+                case "request_delete_range":
+                    changes.append(_delete(op.request_delete_range))
+                case "request_txn":
+                    txns.append(op.request_txn)
+    return Required(
+        is_write=bool(changes),
+        reads=reads + [keys for change in changes for keys in change.reads],
+        scans=[keys for change in changes for keys in change.scans],
+        writes=[keys for change in changes for keys in change.writes],
+        written_leases=[lease_id for change in changes for lease_id in change.written_leases],
+    )
 
 
 def _revoke(request: pb.LeaseRevokeRequest) -> Required:

@@ -26,7 +26,7 @@ from kvstore.errors import (
 from kvstore.key_ranges import EVERY_KEY_FROM
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
-from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials, User
+from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials, Enable, User
 from kvstore.replica import propose_own
 from kvstore.server.access_rules import ROOT_WRITE
 from kvstore.server.calls import Call, Method
@@ -88,8 +88,7 @@ class AuthService:
         return context.with_header(pb.AuthenticateResponse(token=token), store.revision)
 
     async def _new_token_key(self, call: Call) -> bytes:
-        """Make the key that signs tokens, at the first login after authentication was enabled or a backup was
-        restored."""
+        """Make the key that signs tokens, at the first login after a backup was restored."""
         context = self._context
         await context.allow(CommandKind.AUTH, call)
         command = AuthCommand(token_key=secrets.token_bytes(KEY_BYTES))
@@ -121,7 +120,8 @@ class AuthService:
                 f"{UNHEALTHY.message}: every member must learn that authentication is enabled. Start or "
                 f"remove {', '.join(names)} first",
             )
-        return await self._change(AuthCommand(enable=request), pb.AuthEnableResponse(), call)
+        command = AuthCommand(enable=Enable(token_key=secrets.token_bytes(KEY_BYTES)))
+        return await self._change(command, pb.AuthEnableResponse(), call)
 
     async def disable(self, request: pb.AuthDisableRequest, call: Call) -> Message:
         context = self._context

@@ -130,7 +130,9 @@ class ApiContext:
         self.room = Room(store, lambda: len(replica.members))
         self.reserved = ReservedKeys(self.settings.reserved_prefix)
         tokens = Tokens(self.settings.auth_token_ttl_s)
-        self.access = Access(store, replica, self.reserved, tokens, self.read_barrier)
+        self.access = Access(
+            store, replica, self.reserved, tokens, self._before_checked_write, self.settings.max_txn_ops
+        )
 
     def fill_header(self, header: ResponseHeader, revision: int = 0) -> None:
         """Complete the header of a top-level answer. `revision` 0 leaves it as it is.
@@ -265,6 +267,11 @@ class ApiContext:
             await self.replica.read_barrier(timeout_s=self.timeout_s(call))
         except RaftError as error:
             raise self.api_error(error) from error
+        self.access.has_caught_up = True
+
+    async def _before_checked_write(self, call: Call) -> None:
+        self.admit(call)
+        await self.read_barrier(call)
 
     async def wait_applied(
         self,

@@ -296,6 +296,7 @@ class LocalServer:
         self.replica = LocalReplica(self.store)
         self.replica.command_kinds = (CommandKind.LEASE,)
         self.context = ApiContext(self.store, self.replica, settings)
+        self.context.access.has_caught_up = True  # this replica never lags
         self.grpc_server = ClientPort(build_methods(self.context), GrpcServerSettings(), no_page)
         self.port = self.run(self._start())
 

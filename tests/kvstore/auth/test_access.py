@@ -130,6 +130,18 @@ def test_a_txn_is_refused_for_any_operation_in_any_branch(server: Server, op) ->
         assert is_allowed(server.call("root", "KV/Txn", txn))
 
 
+def test_a_txn_with_too_many_operations_is_refused_before_they_are_looked_at(server: Server) -> None:
+    txn = pb.TxnRequest(success=[{"request_put": {"key": b"%d" % each}} for each in range(129)])
+    assert server.call("nobody", "KV/Txn", txn) == "too many operations in txn request"
+
+
+def test_a_write_that_requires_a_leader_does_not_wait_for_one(server: Server) -> None:
+    server.token("ada")
+    server.replica.leader, server.unapplied = 0, [put(b"later")]
+    assert server.call("ada", "KV/Put", put(b"a/1"), ("hasleader", "true")) == "no leader"
+    assert server.unapplied
+
+
 def test_a_lease_needs_permission_for_each_of_its_keys(server: Server) -> None:
     lease_id = server.call("ada", "Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=1000)).ID
     listing = pb.LeaseTimeToLiveRequest(ID=lease_id, keys=True)
@@ -241,6 +253,8 @@ def test_a_member_that_lags_judges_by_the_latest_permissions(server: Server, cal
     "call", [("KV/Put", put(b"k")), ("KV/Range", pb.RangeRequest(key=b"k"))], ids=["put", "get"]
 )
 def test_a_member_that_has_just_started_finds_out_that_it_must_check(disabled: Server, call, path) -> None:
+    disabled.context.access.has_caught_up = False
+    disabled.replica.command_kinds = ()  # its configuration may be as old as its state
     disabled.unapplied = [ENABLE]
     assert disabled.call(None, *call, *path) == ANONYMOUS and disabled.store.revision == 1
 
@@ -256,6 +270,7 @@ def test_a_member_that_lags_makes_no_user_and_sends_no_backup(disabled: Server) 
 
 
 def test_writes_wait_for_no_barrier_while_authentication_is_disabled(disabled: Server) -> None:
+    disabled.context.access.has_caught_up = False
     disabled.call(None, "KV/Put", put(b"k"))
     disabled.unapplied = [put(b"later")]
     for path in ((), (("x", "y"),)):
@@ -301,8 +316,9 @@ def test_a_stream_outlasts_its_token(server: Server) -> None:
 # -- operators -----------------------------------------------------------------------------------------
 
 
-def test_without_a_majority_an_operator_still_logs_in_and_gets_the_status(server: Server) -> None:
-    server.token("ada")
+def test_without_a_majority_an_operator_still_logs_in_and_gets_the_status(disabled: Server) -> None:
+    server = disabled
+    server.call(None, "Auth/AuthEnable", pb.AuthEnableRequest())
     server.replica.failure = NoQuorum("no majority")
     assert server.call("root", "Maintenance/Status", pb.StatusRequest()).version
     failure = server.client.call("KV/Put", put(b"k"), metadata=server.metadata("root"))

@@ -19,8 +19,10 @@ from kvstore.errors import ApiError
 from kvstore.mvcc.keys import FORMAT_WITH_AUTH, Span
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.store import Store
+from raft import Command
 from tests.kvstore.auth.users import DISABLE, ENABLE, HASH, PASSWORD, READ, USERS, grant, new_password, user
 from tests.kvstore.helpers import fill
+from tests.kvstore.replicas import command_of
 from tests.kvstore.snapshots.test_backup import restored, taken
 from tests.kvstore.transfer import install
 
@@ -167,6 +169,12 @@ def test_a_full_record_can_still_be_changed_and_emptied(monkeypatch: pytest.Monk
         after(*user("e" * 513))
     changed = after(ENABLE, AuthCommand(token_key=KEY), AuthCommand(role_delete={"role": "all"}), record=full)
     assert changed.token_key == KEY and not changed.users["all"].roles
+
+
+def test_applying_yields_after_each_change_of_users(tmp_path) -> None:
+    with closing(Store(str(tmp_path))) as store:
+        group = [Command(index, 1, command_of(each)) for index, each in enumerate(USERS, 1)]
+        assert len(list(store.apply_sliced(group, len(group)))) == len(group)
 
 
 def test_users_survive_a_restart_a_snapshot_and_a_backup(tmp_path) -> None:
