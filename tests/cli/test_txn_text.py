@@ -176,7 +176,11 @@ def test_any_bytes_can_be_written(key: bytes, value: bytes) -> None:
     assert parse_text(text, is_hex=False) == Txn((Compare("VALUE", key, "=", value),), (Put(key, value),))
 
 
-@given(st.lists(st.text(alphabet=st.characters(exclude_characters="'\n\r", codec="utf-8"), max_size=8)))
+@given(
+    st.lists(
+        st.text(alphabet=st.characters(exclude_characters="'\n\r", exclude_categories=["Cs"]), max_size=8)
+    )
+)
 def test_single_quotes_keep_everything(words: list[str]) -> None:
     assert split_words(" ".join(f"'{word}'" for word in words)) == words
 

@@ -86,11 +86,11 @@ async def test_a_node_may_die_at_any_moment() -> None:
     while True:
         async with World(3) as world:
             began, schedules = now_s(world), world.client.workflows.schedules
-            await schedules.put("r", TENTH)
-            await asyncio.sleep(600 - began % 600 - 2)
+            await schedules.put("r", replace(TENTH, cron="@every 30s"))
+            await asyncio.sleep(30 - began % 30 - 2)
             world.kill_at = len(world.events) + at
             await live(world, 8, ("p1", "p2"), pause_s=1)
-            assert begun(world) == names(world, began, 1)
+            assert begun(world) == names(world, began, 1, pause_s=30)
             if world.kill_at is not None:
                 break
             at += 1
