@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
-from coordinator.errors import Conflict, NotFound
+from coordinator.errors import Conflict, NotFound, TooNew
 from coordinator.operators import Operator
 from coordinator.storage import failures, journals, workflows
 from coordinator.storage.journals import Entry
@@ -49,8 +49,14 @@ class Actions:
         return [_describe_delivery(f"the event {name}", is_new=is_new)]
 
     async def send_message(self, name: str, data: str, message_id: str) -> list[str]:
-        flows = self._flows
-        is_new = await flows.send_message(self._service, self._gid, name, data, message_id, self._operator)
+        try:
+            is_new = await self._flows.send_message(
+                self._service, self._gid, name, data, message_id, self._operator
+            )
+        except (
+            TooNew
+        ) as error:  # a service retries until the upgrade is over, but an operator needs a refusal
+            raise Conflict(str(error)) from None
         return [_describe_delivery(f"the message {name}", is_new=is_new)]
 
     async def complete(self, step: CallKey, result: str) -> list[str]:

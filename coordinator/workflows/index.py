@@ -144,8 +144,13 @@ class Service:
             return False
         if caller in self.heartbeats and run.function in (self.functions_of(caller) or [run.function]):
             return machine.is_barred(run, caller)
-        workers = self.workers_for(run.function)
+        workers = [worker for worker in self.workers() if self._may_run(worker, run)]
         return run.is_stopped or (bool(workers) and all(worker in run.tried for worker in workers))
+
+    def _may_run(self, worker: str, run: Run) -> bool:
+        """Release 7a785aa announces no functions, stores none with a workflow, and reads no journal."""
+        functions = self.functions_of(worker)
+        return not run.has_journal if functions is None else not run.function or run.function in functions
 
     def is_stuck_for(self, run: Run, caller: str) -> bool:
         """Like `is_halted_for`, but also if it is flagged because no running worker defines its function.

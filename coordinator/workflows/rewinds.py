@@ -52,6 +52,8 @@ class Rewind:
         self._first: dict[str, Entry] = {}
         """The first entry of each step."""
         for entry in self._entries:
+            if entry["kind"] == "converted":
+                raise Conflict("it began under a release that kept no journal")
             if entry["kind"] in _ASKED:
                 self._first.setdefault(entry["id"], entry)
         self.step = find_step(self._first.values(), step)
@@ -65,8 +67,6 @@ class Rewind:
         """Raise Conflict if the rewind would not be safe."""
         for position, entry in enumerate(self._entries):
             kind = entry["kind"]
-            if kind == "converted":
-                raise Conflict("it began under a release that kept no journal")
             if kind == "rollback":
                 raise Conflict("it is being rolled back")
             if kind == "child" and self._is_void(position, entry):

@@ -184,6 +184,20 @@ def test_show_lists_the_rollback_of_a_workflow_although_it_has_no_url(
     assert re.findall(r"^0\d/\w+", ok(run("show", "t", at=fake)), re.M) == ["01/rollback"]
 
 
+def test_a_node_of_an_old_release_says_so_or_is_passed_over(run: Run, fake: FakeCoordinator) -> None:
+    send = ("send", "w", "--event", "ok", "--reason", "why")
+    fake.failures["/v1/transactions/w/send"] = 404, {"error": "404: Not Found", "applied": "no"}
+    assert_one_line(run(*send, at=fake), 1, "does not have this feature", "upgrade")
+    with FakeCoordinator() as upgraded:
+        upgraded.add(transaction("w", type="workflow"))
+        assert ok(run(*send, at=f"{fake.url},{upgraded.url}")) == "w: sent\n"
+
+
+def test_done_says_that_a_worker_has_yet_to_complete_the_step(run: Run, fake: FakeCoordinator) -> None:
+    fake.add(transaction("w", type="workflow", runs_in={"service": "shop", "process": "7-ab"}))
+    assert ok(run("done", "w", "02/action", "--reason", "why", at=fake)) == "w: being completed\n"
+
+
 PAUSED = {"is_paused": True}
 NOWHERE = {"service": "shop", "process": "", "locks": [], "blocked_by": [], "blocks": []}
 LEADERLESS = {"executor": None}

@@ -45,12 +45,13 @@ export function holdUp({ waits_for: participant }) {
 }
 
 /** Say what an operator can do about a transaction that needs attention; "" if its reason says that. */
-export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }) {
+export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }, story) {
   if (runsIn?.waits_for === "operator") return "“Retry now” retries the step, and “Roll back” compensates the others.";
   if (runsIn?.waits_for === "lock") return "Roll back one of the workflows that wait for each other.";
   if (runsIn?.state === "halted") return `Deploy a fix to ${runsIn.service}, which resumes it. Or run it again from a step, or roll it back.`;
   if (runsIn && !runsIn.process) return "";
-  if (runsIn) return `Repair the service ${runsIn.service}. Then retry, or complete the step by hand.`;
+  const canComplete = story?.waits.some(({ type }) => type === "retry"); // old workers report no failed attempts
+  if (runsIn) return `Repair the service ${runsIn.service}. Then retry${canComplete ? ", or complete the step by hand" : ""}.`;
   const failing = calls.filter((call) => call.failures).sort((a, b) => b.failures - a.failures);
   if (failing.some((call) => call.last_result === "forbidden")) {
     return `Start all nodes with a --participant-allow rule for ${baseOf(failing[0].url)}.`;

@@ -45,7 +45,7 @@ function showSummary(transaction, story) {
     ["Waits for", waits || holdUp.replace("waits for ", "")],
     [ahead.length ? "Wants lock" : "Holds lock", locks.join(", ")],
     ["Blocks", blocks.length && joined(blocks.map((tx) => link({ tx }, tx)))],
-    ["What to do", attention && explain.whatToDo(transaction)],
+    ["What to do", attention && explain.whatToDo(transaction, story)],
     [runsIn?.process ? "Now" : "Next", hasNext && explain.nextEvent(transaction)],
     ["Reason", reason],
     ["Type", !story && type],

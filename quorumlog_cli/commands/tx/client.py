@@ -50,6 +50,10 @@ class UnknownTransaction(AskError):
     """There is no transaction with this id."""
 
 
+class _UnknownRoute(UnknownTransaction):
+    """The node's release is too old for the request. During an upgrade, another node may know it."""
+
+
 class _NoAnswer(Exception):
     """An address did not answer. `was_sent`: it may have received the request."""
 
@@ -179,7 +183,7 @@ class CoordinatorClient:
                 return response
             with closing(response):
                 refusal = self._refusal(response, method)
-            if refusal.exit_status is not Exit.UNAVAILABLE:
+            if refusal.exit_status is not Exit.UNAVAILABLE and not isinstance(refusal, _UnknownRoute):
                 raise refusal
         if refusal is not None:
             raise refusal
@@ -220,6 +224,9 @@ class CoordinatorClient:
         if response.status == 401:
             hint = "--token-file or QUORUMLOG_COORDINATOR_TOKEN gives a token"
             return AskError(f"refused: {text} ({hint})", Exit.REFUSED)
+        if (response.status, text) == (404, "404: Not Found"):
+            why = f"the release of {self.address} does not have this feature: upgrade the nodes"
+            return _UnknownRoute(f"refused: {why}", Exit.REFUSED)
         if response.status == 404:
             return UnknownTransaction(f"refused: {text}", Exit.REFUSED)
         if answer.get("applied") == "unknown":

@@ -548,6 +548,8 @@ def run_repair(args: argparse.Namespace) -> Exit:
         now = client.act(args.gid, args.command.removeprefix("tx "), parameters, getattr(args, "value", None))
         if output.is_json:
             output.json(now)
+        elif now.get("runs_in"):  # its worker has yet to carry the request out
+            output.line(f"{args.gid}: being completed")
         else:
             output.line(f"{args.gid}: {story.next_event(now, client.now)}")
         return Exit.OK

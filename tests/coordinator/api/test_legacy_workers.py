@@ -6,8 +6,13 @@ import asyncio
 import json
 from contextlib import asynccontextmanager
 
+import pytest
+
+from coordinator.errors import Conflict
+from coordinator.operators import Operator
 from coordinator.storage import records
 from coordinator.testing.cluster import UNIX_MS
+from coordinator.workflows.actions import Actions
 from coordinator.workflows.inspection import inspect
 from coordinator.workflows.timeline import with_steps
 from tests.coordinator.conversion.stage import Stage, staged
@@ -114,6 +119,31 @@ async def test_a_report_keeps_the_claim_unless_it_halts() -> None:
         await old("report", claim=claim, trouble="a bug", stop="here")
         assert await old("claim") == {"status": "busy", "trouble": "a bug"}
         assert (await other("claim"))["start"] == 2
+
+
+@virtually
+async def test_a_workflow_is_halted_once_all_workers_have_given_up() -> None:
+    async with workers() as (old, other, new):
+        flows = old.stage.coordinator.workflows
+        await new("leave")
+        for worker, state in (old, "queued"), (other, "halted"):
+            claim = (await worker("begin", **START))["claim"]
+            await worker("report", claim=claim, trouble="a bug", stop="here")
+            assert flows.whereabouts("w").state == state
+
+
+@virtually
+async def test_an_operator_learns_that_the_old_release_is_why_an_action_is_refused() -> None:
+    async with workers() as (old, _, new):
+        coordinator = old.stage.coordinator
+        await old("step", claim=(await old("begin", **START))["claim"], **STEP)
+        actions = Actions(coordinator.workflows, await coordinator.get("w"), Operator("ada"))
+        with pytest.raises(Conflict, match="only once a worker of this release has run it"):
+            await actions.send_message("note", "1", "id")
+        await old("leave")
+        await new.command("claim")
+        with pytest.raises(Conflict, match="it began under a release that kept no journal"):
+            await actions.rerun("01")
 
 
 @virtually

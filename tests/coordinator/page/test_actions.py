@@ -125,10 +125,9 @@ async def test_actions_do_not_depend_on_the_page_of_steps(browser: Browser, fake
 
 
 async def test_the_advice_fits_the_state(browser: Browser, fake: FakeCoordinator) -> None:
-    for state in "halted", "queued":
-        fake.add(
-            transaction(state, attention=f"it is {state}", runs_in=RUNNING | {"process": "", "state": state})
-        )
+    for state in "halted", "queued", "running":
+        runs_in = RUNNING | {"process": "7-ab" * (state == "running"), "state": state}
+        fake.add(transaction(state, type="workflow", attention=f"it is {state}", runs_in=runs_in))
         await browser.open(f"{fake.url}/#tx={state}")
         await browser.wait_for_text(f"it is {state}", "#summary")
         summary = await browser.run("document.getElementById('summary').innerText")
