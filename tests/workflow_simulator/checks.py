@@ -181,7 +181,7 @@ def _events(history, gid, record):
             is_early = accepted_s and accepted_s < deadline_s - ROUNDING_S
             if is_early and (gid, name, number, False) in history.waits:
                 yield f"has timed out, although {name} was accepted before the deadline"
-            is_late = history.sent.get((gid, name), deadline_s + 1) > deadline_s + ROUNDING_S
+            is_late = history.sent.get((gid, name), inf) > deadline_s + history.clock_lag_s + ROUNDING_S
             if is_late and is_punctual and (gid, name, number, True) in history.waits:
                 yield f"has received {name}, although it was sent after the deadline"
 

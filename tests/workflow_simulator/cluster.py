@@ -38,6 +38,11 @@ class Cluster:
         node.apply()
         return node
 
+    def clock_lag_s(self):
+        """Return how far the slowest steady clock is behind the loop's clock."""
+        readings = (node.tools.clock.steady.now() for node in self.nodes.values())
+        return max((now() - (reading - cluster.UNIX_MS) / 1000 for reading in readings), default=0.0)
+
     def commit(self, write):
         revision = self.disk.write(write)
         if revision is not None:

@@ -118,6 +118,8 @@ class History:
         """For each workflow: the result that its caller got, or None if it was rolled back."""
         self.restarts = []
         """When nodes were started again."""
+        self.clock_lag_s = 0.0
+        """The most that a node's steady clock was behind the loop's: it follows readings that arrive late."""
         self.rewound = set()
         """The workflows that a restore has set back. They may have had effects that no journal knows."""
         self.reruns = {}

@@ -12,6 +12,7 @@ import random
 import traceback
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -210,14 +211,15 @@ class Simulation(logging.Handler):
     # --- the processes --------------------------------------------------------------------------------------
 
     async def _start_cluster(self, cluster):
-        cluster.disk.followers.append((keys.PREFIX, self._receive, ()))
+        cluster.disk.followers.append((keys.PREFIX, partial(self._receive, cluster), ()))
         for name in self.node_names:
             await self.start_node(cluster, name)
         self.cluster = cluster
 
-    def _receive(self, changes):
+    def _receive(self, cluster, changes):
         if self.history.is_closed:  # dead nodes run again while their tasks are cancelled
             return
+        self.history.clock_lag_s = max(self.history.clock_lag_s, cluster.clock_lag_s())
         for gid, before in self.history.receive(changes).items():
             checks.check_write(self, gid, before)
             run = self.history.records[gid].run

@@ -6,10 +6,13 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from tests.workflow_simulator import checks
 from tests.workflow_simulator.__main__ import main
+from tests.workflow_simulator.history import History, Record
 from tests.workflow_simulator.plants import NEED_ACTIONS, PLANTS
 from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try, WaitFor
 from tests.workflow_simulator.simulation import Simulation, simulate
@@ -122,6 +125,15 @@ def test_a_failing_seed_is_printed_with_its_program_and_its_trace(capsys):
     out = capsys.readouterr().out
     for expected in ("Program gid=w0", "VIOLATION functions", "--plant client-gets-claim", "FAILED"):
         assert expected in out
+
+
+@pytest.mark.parametrize(("lag_s", "is_late"), [(0.025, False), (0.005, True)])
+def test_an_event_is_late_only_by_the_clocks_of_all_nodes(lag_s, is_late):
+    history = History({"w": SimpleNamespace(events=["e"])})
+    record = Record("succeed", entries=[{"kind": "wait", "name": "e", "timer": "01"}], deadlines={"01": 1.0})
+    history.sent["w", "e"], history.clock_lag_s = 1.02, lag_s
+    history.waits.add(("w", "e", 0, True))
+    assert any(checks._events(history, "w", record)) == is_late
 
 
 def _gather(*branches):
