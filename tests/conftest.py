@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
@@ -89,6 +90,12 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
         reporter.write_line("")
         reporter.write_line(f"CI=true: {skipped} skipped, listed below; a skip is a failure here.", red=True)
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
+@pytest.fixture(autouse=True)
+def seeded_jitter(request: pytest.FixtureRequest) -> None:
+    """Backoffs take their jitter from `random`. Unseeded, a test on virtual time would not be repeatable."""
+    random.seed(request.node.nodeid)
 
 
 @pytest.fixture(scope="session")

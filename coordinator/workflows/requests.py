@@ -458,6 +458,12 @@ class Workflows:
             )
         return known is not None
 
+    def may_be_backing_off(self, gid: str) -> bool:
+        """Return whether a retry has a worker to tell. Only that knows whether a step is in its backoff,
+        and it learns of the retry from the journal."""
+        _, run = self.index.find(gid) or ("", None)
+        return run is not None and run.has_journal and bool(run.process)
+
     async def intervene(self, transaction: Transaction) -> Write:
         """Complete an operator's change of a transaction: a retry, a rollback or a stop, as its status says.
 

@@ -91,12 +91,17 @@ async def test_attention_ends_when_corrected_code_goes_on(world: World, diary: D
     assert await world.attention("1") == ""
 
 
+@pytest.mark.parametrize(("failures", "needs_attention"), [(5, False), (6, True)])
 @virtually
-async def test_a_retry_by_an_operator_skips_the_backoff(world: World, diary: Diary) -> None:
-    diary.errors["a"] = [OSError("down")] * 6
+async def test_a_retry_by_an_operator_skips_the_backoff(
+    world: World, diary: Diary, failures: int, needs_attention: bool
+) -> None:
+    diary.errors["a"] = [OSError("down")] * failures
     async with running(world, order_of(diary, "a")) as order:
         await order.start("1")
-        await until(lambda: len(diary.lines) == 6)
+        await until(lambda: len(diary.lines) == failures)
+        await asyncio.sleep(0.1)
+        assert bool(await world.attention("1")) == needs_attention
         await world.coordinator.retry("1", "ada")
         assert await asyncio.wait_for(order.run("1"), 2) == "done"
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import random
 
 import pytest
 
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
-from quorumlog import Run, backoff
+from quorumlog import Run
 from tests.library.workflows.world import World, running, until, virtually
 
 
@@ -24,8 +23,7 @@ async def order(run: Run) -> str:
     "key", ["service/shop/run/1", "g/1/state", "g/1/request", "g/1/journal/00000000"], ids=lambda key: key
 )
 @virtually
-async def test_it_goes_on_after_the_repair(world: World, key: str, has_owner: bool, monkeypatch) -> None:
-    monkeypatch.setattr(backoff, "random", random.Random(0))  # the jitter decides how many requests there are
+async def test_it_goes_on_after_the_repair(world: World, key: str, has_owner: bool) -> None:
     key = keys.PREFIX + key
 
     async def damage(flow) -> bytes:
