@@ -90,6 +90,12 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the figures")
     add_load_arguments(parser)
     parser.set_defaults(duration=3.0)
+    _add_etcd_arguments(parser)
+    _add_pysyncobj_arguments(parser)
+    return parser
+
+
+def _add_etcd_arguments(parser: argparse.ArgumentParser) -> None:
     servers = parser.add_argument_group("with --peer etcd")
     servers.add_argument(
         "--driver",
@@ -122,6 +128,9 @@ def _parser() -> argparse.ArgumentParser:
     servers.add_argument(
         "--etcd-arg", action="append", default=[], metavar="FLAG", help="an extra flag for its servers"
     )
+
+
+def _add_pysyncobj_arguments(parser: argparse.ArgumentParser) -> None:
     library = parser.add_argument_group("with --peer pysyncobj")
     library.add_argument(
         "--modes", default="memory,journal", metavar="MODE,...", help="default memory,journal"
@@ -132,7 +141,6 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAME,...",
         help="presets of its timers and batching; see bench/embedded.py (default all)",
     )
-    return parser
 
 
 @dataclass(slots=True)

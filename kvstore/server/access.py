@@ -62,8 +62,8 @@ class Access:
         self._before_write = before_write
         self._max_txn_ops = max_txn_ops
         self.has_caught_up = False
-        """Whether the state includes everything that was committed before this process started. The first read
-        barrier of a request sets it."""
+        """Whether the state includes everything that was committed before this process started. The first
+        read barrier of a request sets it."""
 
     @property
     def is_open(self) -> bool:

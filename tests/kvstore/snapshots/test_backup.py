@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore import ApiContext, GrpcServer, GrpcServerSettings, build_methods
+from kvstore import ApiContext, GrpcServer, GrpcServerSettings
 from kvstore.errors import ApiError
 from kvstore.mvcc.keys import EVENT, LATEST, META_BASE, META_RANGE_TOMBSTONE, is_own
 from kvstore.pb import rpc_pb2
@@ -27,7 +27,7 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.server.backups import BACKUPS_MAX, BLOB_BYTES_MAX
+from kvstore.server.backups import BACKUPS_MAX, BLOB_BYTES_MAX, BackupService
 from kvstore.slices import SLICE_BYTES, run_at_once
 from kvstore.snapshots.backup import (
     SnapshotDamaged,
@@ -344,14 +344,14 @@ def test_slow_readers_are_held_back_and_limited(server: LocalServer, caller: Cal
 
 async def test_a_reader_that_takes_nothing_is_given_up(store: Store) -> None:
     do(store, *(PutRequest(key=b"%06d" % number, value=b"v" * 20_000) for number in range(1000)))
-    methods = build_methods(ApiContext(store, LocalReplica(store)))
+    service = BackupService(ApiContext(store, LocalReplica(store)))
+    methods = {method.path: method for method in service.methods()}
     grpc_server = GrpcServer(methods, GrpcServerSettings(stalled_write_s=0.2))
     async with grpc.aio.insecure_channel(f"127.0.0.1:{await grpc_server.start('127.0.0.1:0')}") as channel:
         call = channel.unary_stream(PATH)(b"")
         await call.read()
         try:
             # The server's end shows in its list of running calls, not in ours: we read nothing.
-            service = methods[PATH].handler.__self__
             async with asyncio.timeout(20):
                 while service._running:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
