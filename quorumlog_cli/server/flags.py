@@ -40,6 +40,7 @@ REQUEST_BYTES_MAX: Final = 60 * 1024 * 1024
 """An entry of the log can have 64 MiB."""
 LOG_BYTES_MIN: Final = 64 * 1024
 """The least that any size of log or state can be. With less, every second write would cause a sync."""
+AUTH_TOKEN_TTL_S_MAX: Final = 365 * 86_400
 LOG_STALL_EXIT_S_MAX: Final = 3600
 SEGMENT_BYTES_MAX: Final = 1024 * 1024 * 1024
 BYTES_MAX: Final = 1 << 50
@@ -228,7 +229,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "auth-token-ttl",
             "5m",
-            "how long the token that a user of the store gets for a password stays valid without being used",
+            "how long the token that a user of the store gets for a password stays valid without being used;"
+            " a number without a unit means seconds, as in etcd",
             "DURATION",
         ),
         Option(
@@ -663,7 +665,7 @@ class Check:
             max_txn_ops=self._number("max-txn-ops", 1, 1 << 20),
             auto_compaction=auto_compaction,
             is_history_kept=bool(values["auto-compaction-retention"]) and auto_compaction is None,
-            auth_token_ttl_s=self._duration("auth-token-ttl"),
+            auth_token_ttl_s=self._time("auth-token-ttl", 1, AUTH_TOKEN_TTL_S_MAX, unit_s=1.0),
             watch_progress_s=self._duration("watch-progress-notify-interval"),
             corrupt_check_s=self._duration("corrupt-check-time", or_none=True),
             log_bytes_max=self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX),
