@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Creates or updates .venv. `./setup.sh` installs the program, and `./setup.sh dev` also the tools for tests.
-# `./setup.sh drivers` adds the database drivers that only the slow tests use.
+# `./setup.sh drivers` adds Patroni and the database drivers that only the slow tests use.
 #
 # cluster.sh and tests/run call this script, so you need not. It returns within milliseconds if
 # pyproject.toml, constraints.txt and the sources to compile have not changed. As root, it installs the Debian
