@@ -21,7 +21,7 @@ from kvstore.client import Client, Put, Txn
 from quorumlog_cli.bench.cpu import MemberDied, cpu_s
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.figures import Options
-from tests.cluster.cluster import ClusterError, Kind, LocalCluster
+from tests.cluster.cluster import ClusterError, Kind, LocalCluster, etcd_version
 
 START_TIMEOUT_S = 60.0
 
@@ -85,6 +85,8 @@ class ServerCluster:
         """`has_auth`: enable authentication during each measurement. This needs h2load."""
         self.name: str = kind
         self.durability = "acknowledged when a majority of 3 has synced it to disk"
+        if kind == "etcd":
+            self.durability += f" (etcd {etcd_version()})"
         self._target, self._driver = target, driver
         self._has_auth = has_auth
         self._cluster = LocalCluster(directory / kind, kind=kind, extra_args=extra_args)

@@ -80,7 +80,7 @@ def run(args: argparse.Namespace) -> int:
             complain(COMMAND, fault)
         return EXIT_CONFIG
     except MirrorLost as error:
-        complain(COMMAND, f"{error}. Start this process again")
+        complain(COMMAND, f"{error}. Before you start this process again, see `quorumlog manual etcd`")
         return EXIT_FATAL
     except (ListenError, OSError) as error:
         complain(COMMAND, str(error))

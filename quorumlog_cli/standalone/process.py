@@ -37,6 +37,11 @@ _OWN_NODES: Final = (
     "--store: {endpoint} is a member of quorumlog, not of etcd. Its members have the coordinator built in, "
     "and reserve its keys: give them --listen-coordinator-urls instead"
 )
+_CORRUPTING_VERSIONS: Final = ("3.5.0", "3.5.1", "3.5.2")
+_CORRUPTING: Final = (
+    "%s runs etcd %s, which can lose committed writes when it is killed under load. Upgrade it before you "
+    "rely on it: see `quorumlog manual etcd`"
+)
 _NEVER_COMPACTED: Final = (
     "etcd has not compacted its history yet. Unless it runs with --auto-compaction-retention, or another "
     "program compacts it, transactions will fill it: see `quorumlog manual etcd`"
@@ -124,6 +129,7 @@ async def _connect(client: Client, view: EtcdView, kv: EtcdKV) -> None:
     while True:
         try:
             await _check_access(client, view)
+            await _warn_of_risks(client, view)
             await kv.load()
         except ClientError as error:
             if isinstance(error, RequestRefused) and error.code != "OUT_OF_RANGE":  # compacted while loading
@@ -149,6 +155,13 @@ async def _check_access(client: Client, view: EtcdView) -> None:
         raise ConfigError(["--store: these addresses belong to several clusters"])
     # This needs the permission to write, but changes nothing, and so works in a full etcd too.
     await client.delete(keys.PREFIX)
+
+
+async def _warn_of_risks(client: Client, view: EtcdView) -> None:
+    """Raises ClientError."""
+    for endpoint, status in view.statuses.items():
+        if status.version in _CORRUPTING_VERSIONS:
+            logger.warning(_CORRUPTING, endpoint, status.version)
     try:
         await client.get(keys.MARKER, revision=1)
     except RequestRefused as error:

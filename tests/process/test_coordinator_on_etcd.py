@@ -18,7 +18,7 @@ from coordinator.storage import keys
 from kvstore.client import Client, OutcomeUnknown
 from quorumlog import Run, Schedule, Workflows
 from tests.certificates import make_authority, make_certificate
-from tests.cluster.cluster import HANG_S, LocalCluster, command_of, program, run, wait_until
+from tests.cluster.cluster import ETCD_VARIABLE, HANG_S, LocalCluster, command_of, program, run, wait_until
 from tests.cluster.coordinators import CoordinatorsOnEtcd
 from tests.coordinator.api.test_dtmcli import Shop
 from tests.etcd import ETCDCTL
@@ -260,6 +260,14 @@ async def test_tls_and_a_password(etcd: LocalCluster, tmp_path: Path) -> None:
         etcd.start(listen_client_urls=listen, cert_file=cert, key_file=key, trusted_ca_file=ca)
         assert (await submit(cluster, "second"))[0] == 200
         await cluster.finish(HANG_S)
+
+
+async def test_it_warns_of_an_etcd_that_can_lose_writes_or_fill_up(etcd: LocalCluster, monkeypatch) -> None:
+    monkeypatch.delenv(ETCD_VARIABLE, raising=False)
+    async with started(etcd) as cluster:
+        log = cluster.members[0].log_tail()
+    assert f"{etcd.endpoints[0]} runs etcd 3.5.1, which can lose committed writes" in log
+    assert "has not compacted its history" in log
 
 
 async def test_members_of_quorumlog_are_refused(tmp_path: Path) -> None:

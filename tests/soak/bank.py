@@ -16,10 +16,12 @@ be complete. No message, no reservation and no prepared transaction may be left.
     python -m tests.soak.bank --minutes 1 --seed 7
     python -m tests.soak.bank --databases postgres,mariadb
     python -m tests.soak.bank --databases mysql,mysql    after tests/install-servers
-    python -m tests.soak.bank --store etcd
+    python -m tests.soak.bank --store etcd               after tests/install-servers
 
 With `--store etcd`, the nodes are three processes of `quorumlog coordinator` on three members of etcd. Both
-are killed and paused, independently of each other, and etcd compacts its history every few seconds.
+are killed and paused, independently of each other, and etcd compacts its history every few seconds. The
+etcd is Debian's, or the program in QUORUMLOG_TEST_ETCD. That of the other tests, 3.5.1, would not do: it can
+lose a committed write when it is killed.
 
 The seed decides the actions, and the machine their timing. If a check fails, the exit status is 1 and all
 files are kept.
@@ -30,6 +32,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import random
 import signal
 import sys
@@ -55,7 +58,7 @@ from quorumlog import (
     outbox,
     reservations,
 )
-from tests.cluster.cluster import ClusterError, LocalCluster, wait_until
+from tests.cluster.cluster import ETCD_VARIABLE, ClusterError, LocalCluster, wait_until
 from tests.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
 from tests.cluster.faults import cut_off, kill, pause
 from tests.cluster.links import FAULT_INJECTION
@@ -64,6 +67,7 @@ from tests.coordinator.bank.audit import Entry, Order, Report
 from tests.coordinator.bank.ledger import Effect
 from tests.coordinator.bank.transfers import Step
 from tests.coordinator.databases.servers import KINDS
+from tests.coordinator.databases.servers.process import INSTALLED
 from tests.ports import free_port
 
 from .bank_service import ACCOUNTS, RESERVE, SQLITE, TRANSFER, create_tables, opener, sent
@@ -76,6 +80,7 @@ QUICK_REPLAY = ("--state-flush-bytes", str(MB))
 """Nodes are killed often in this run, so they must start quickly."""
 QUICK_COMPACTION = ("--auto-compaction-retention", "5s", "--snapshot-count", "5000")
 """For etcd. A coordinator that was paused may then find that the changes it has missed are gone."""
+ETCD = Path(os.environ.get(ETCD_VARIABLE) or f"{INSTALLED}/bin/etcd")
 QUICK: dict[str, Any] = {"timeout_to_fail_s": 10, "request_timeout_s": 3, "retry_interval_s": 1}
 RECOVERY_S_MAX = 120.0
 FINISH_S_MAX = 600.0
@@ -511,6 +516,10 @@ def main() -> int:
     for kind in arguments.databases:
         if kind != SQLITE and (kind not in KINDS or KINDS[kind].program is None):
             parser.error(f"{kind} is unknown or not installed")
+    if arguments.store == "etcd":
+        if not ETCD.exists():
+            parser.error(f"{ETCD} does not exist: run tests/install-servers, or set {ETCD_VARIABLE}")
+        os.environ[ETCD_VARIABLE] = str(ETCD)
     return run(arguments, "bank", lambda directory: soak(arguments, directory))
 
 

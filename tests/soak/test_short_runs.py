@@ -13,7 +13,7 @@ from tests.cluster import netns, wires
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.lagging_member import SMALL_LOG
 from tests.coordinator.databases.servers import KINDS
-from tests.soak import in_flight, kill_rounds, watch_and_lock
+from tests.soak import bank, in_flight, kill_rounds, watch_and_lock
 from tests.soak.beside_etcd import beside_etcd
 from tests.soak.common import run_briefly
 
@@ -97,6 +97,7 @@ async def test_no_money_is_lost_while_nodes_and_banks_fail(tmp_path: Path, datab
     )
 
 
+@pytest.mark.skipif(not bank.ETCD.exists(), reason="needs tests/install-servers")
 async def test_no_money_is_lost_with_the_coordinator_on_etcd(tmp_path: Path) -> None:
     figures = await run_briefly(tmp_path, "tests.soak.bank", "--minutes", "0.33", "--store", "etcd")
     assert figures["killed"]["members of etcd"] and figures["killed"]["nodes"]

@@ -85,7 +85,10 @@ class Mirror:
                 f"etcd's cluster id has changed from {self.cluster_id:x} to {header.cluster_id:x}"
             )
         if header.revision < revision_before:
-            raise MirrorLost(f"etcd's revision has gone back from {revision_before} to {header.revision}")
+            raise MirrorLost(
+                f"etcd's revision has gone back from {revision_before} to {header.revision} at its member"
+                f" {header.member_id:x}, which was restored from a snapshot or has lost writes"
+            )
 
     async def load(self) -> None:
         """Read all keys, and replace the copy by them. Raises ClientError, MirrorLost."""

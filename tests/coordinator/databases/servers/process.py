@@ -17,11 +17,11 @@ DIE_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL")
 IS_ROOT: Final = os.geteuid() == 0
 
 _CACHE: Final = "/var/cache" if IS_ROOT else os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-_INSTALLED: Final = os.environ.get("QUORUMLOG_TEST_SERVERS") or f"{_CACHE}/quorumlog-tests"
+INSTALLED: Final = os.environ.get("QUORUMLOG_TEST_SERVERS") or f"{_CACHE}/quorumlog-tests"
 """The directory of `tests/install-servers`."""
 _PATH: Final = (
     *Path("/usr/lib/postgresql").glob("*/bin"),
-    f"{_INSTALLED}/bin",
+    f"{INSTALLED}/bin",
     "/usr/lib/rabbitmq/bin",
     os.environ.get("PATH", ""),
     "/usr/sbin",
