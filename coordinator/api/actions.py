@@ -55,9 +55,10 @@ class WorkflowActions:
 
     async def complete(self, request: Request) -> Response:
         params = Params(request, ("step", "reason", "dry_run"))
-        step, _, op = _read_name(params, "step").rpartition("/")
+        named = _read_name(params, "step")
+        step, _, op = named.rpartition("/")
         if not step or op not in ("action", "compensate"):
-            raise BadRequest("name the step with its operation, such as 02/action or 01/compensate")
+            step, op = named, "action"
         result = _read_value(request)
         if op == "compensate" and result != "null":
             raise BadRequest("a compensation has no result")

@@ -51,6 +51,7 @@ class Stories:
             raise NotFound(f"there is no workflow {gid}")
         found = await inspect(self._coordinator.workflows, transaction)
         steps = [step for step in found.story.steps if step_id in ("", step.key.branch_id, str(step.key))]
+        steps = steps or [step for step in found.story.steps if redact(step.name) == step_id][-1:]
         if step_id and not steps:
             raise NotFound(f"workflow {gid} has no step {step_id}")
         offset = params.number("offset", max(len(steps) - limit, 0), largest=10**9)

@@ -20,7 +20,7 @@ from coordinator.workflows.machine import Decision
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.rewinds import Rewind, find_step, without_void
 from coordinator.workflows.store import NotRunning, Workflow
-from coordinator.workflows.story import Records, State, tell
+from coordinator.workflows.story import Records, State, open_steps, tell
 from quorumlog.redaction import redact
 
 NAMED_MAX: Final = 20
@@ -46,18 +46,34 @@ class Actions:
 
     async def send_event(self, name: str, data: str) -> list[str]:
         is_new = await self._flows.send(self._gid, name, data, self._operator)
-        return [_describe_delivery(f"the event {name}", is_new=is_new)]
+        return await self._describe_delivery("event", name, is_new=is_new)
 
     async def send_message(self, name: str, data: str, message_id: str) -> list[str]:
         try:
             is_new = await self._flows.send_message(
                 self._service, self._gid, name, data, message_id, self._operator
             )
-        except (
-            TooNew
-        ) as error:  # a service retries until the upgrade is over, but an operator needs a refusal
+        except TooNew as error:  # a service retries until the upgrade is over; an operator needs a refusal
             raise Conflict(str(error)) from None
-        return [_describe_delivery(f"the message {name}", is_new=is_new)]
+        return await self._describe_delivery("message", name, is_new=is_new)
+
+    async def _describe_delivery(self, kind: str, name: str, *, is_new: bool) -> list[str]:
+        """A dry run also warns if the workflow waits for something else, as after a typo."""
+        if not is_new:
+            return [f"Nothing changes: it has got the {kind} {name} already."]
+        effects = [f"It gets the {kind} {name}."]
+        awaited = await self._awaited() if self._operator.is_dry_run else []
+        if awaited and (kind, name) not in awaited:
+            others = ", ".join(f"the {each} {called}" for each, called in awaited[:NAMED_MAX])
+            effects.append(f"It is not waiting for that now, but for {others}.")
+        return effects
+
+    async def _awaited(self) -> list[tuple[str, str]]:
+        """Return the kinds and names of the events and messages that the workflow waits for."""
+        with TRANSLATING_ERRORS:
+            records = Records(entries=await journals.read_all(self._flows.tools.kv, self._gid))
+        steps = open_steps(tell(records, {}, 0, has_ended=False).steps)
+        return [(step.type, step.name) for step in steps if step.type in ("event", "message")]
 
     async def complete(self, step: CallKey, result: str) -> list[str]:
         """Have a failing step or compensation end with a result. The step may also be given by its name."""
@@ -143,10 +159,6 @@ class Actions:
                 raise type(error)(f"workflow {self._gid} {refusal}: {error}") from None
 
         await self._flows.store.apply(self._service, self._gid, explained, self._operator)
-
-
-def _describe_delivery(what: str, *, is_new: bool) -> str:
-    return f"It gets {what}." if is_new else f"Nothing changes: it has got {what} already."
 
 
 def _completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:

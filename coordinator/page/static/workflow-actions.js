@@ -20,6 +20,8 @@ export function sendForm(story) {
   kind.value = awaited?.type ?? "event";
   const name = required("name", { value: awaited?.name ?? "" });
   const value = jsonField("value");
+  // A value cannot be taken back, and one of the wrong type halts the workflow. So null must be typed.
+  Object.assign(value, { required: true, placeholder: 'such as true, "text" or null' });
   // With an id, the message is delivered once even if the browser repeats the request.
   const id = () => ({ message_id: crypto.getRandomValues(new Uint32Array(3)).join("-") });
   return {
@@ -39,12 +41,11 @@ export function completeForm(failing) {
   const step = failing ? select("step", failing.map(choice)) : required("step", { placeholder: "its id or name" });
   const result = jsonField("result");
   const meaning = "The step is not retried, and the workflow goes on with this result. Do the step's work by hand first.";
-  const withOp = (text) => (/\/(action|compensate)$/.test(text) ? text : `${text}/action`);
   return {
     title: "Complete a failing step",
     text: [make("p", {}, meaning), labelled("Step", step), labelled("Result, as JSON", result)],
     yes: "Complete",
-    request: () => ({ name: "done", query: { step: withOp(step.value) }, body: result.value }),
+    request: () => ({ name: "done", query: { step: step.value }, body: result.value }),
   };
 }
 
@@ -52,9 +53,11 @@ export function rerunForm(story) {
   const steps = story?.steps.filter(({ op }) => op === "action").map(({ id, name, type }) => [id, `${id} ${name || type}`]);
   const step = story ? select("step", steps.toReversed()) : required("step", { placeholder: "its id or name" });
   const meaning = "This step and all later ones are undone, and then run again. You will see what that means first.";
+  const isPartial = story && story.steps.length < story.steps_total;
+  const hint = isPartial ? " The list has only the steps on the current page." : "";
   return {
     title: "Run again from a step",
-    text: [make("p", {}, meaning), labelled("Step", step)],
+    text: [make("p", {}, meaning + hint), labelled("Step", step)],
     yes: "Continue",
     request: () => ({ name: "rerun", query: { step: step.value } }),
   };

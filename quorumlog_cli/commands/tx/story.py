@@ -212,6 +212,9 @@ def who_acts(transaction: Json, cluster: Json | None) -> str:
             return "an operator, after checking what the service has done"
         if transaction["attention"] or not (runs_in["process"] or runs_in.get("waits_for")):
             return f"whoever runs the service {short(runs_in['service'])}"
+        for wait in (transaction.get("story") or {}).get("waits", ()):
+            if wait["type"] in ("event", "message"):
+                return f"whoever sends the {wait['type']} {short(wait['name'] or '')}".rstrip()
         return "nobody: the service continues by itself"
     if CONFLICT in transaction["attention"]:
         return "an operator: no retry can resolve the conflict"

@@ -73,7 +73,7 @@ async def test_a_check_of_many_says_why_it_has_failed(browser: Browser, fake: Fa
     fake.add(*(transaction(gid, type="workflow") for gid in "abcdefgh"))
     for gid in fake.transactions:
         fake.failures[f"/v1/transactions/{gid}/send"] = 403, error("this token may only read")
-    await act_on_all(browser, fake, "Send an event or a message", name="ok")
+    await act_on_all(browser, fake, "Send an event or a message", name="ok", value="null")
     await browser.wait_for_text("this token may only read. Nothing was changed.", "#notice")
 
 

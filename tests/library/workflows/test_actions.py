@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sqlite3
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -97,13 +97,52 @@ async def test_events_and_messages_are_delivered_once_and_recorded_with_who_and_
 
 
 @pytest.mark.parametrize(
+    ("sent", "is_awaited"),
+    [("message=approval", True), ("message=aproval", False), ("event=approval", False)],
+)
+@virtually
+async def test_a_dry_run_warns_if_something_else_is_awaited(
+    world: World, sent: str, is_awaited: bool
+) -> None:
+    async def order(run: Run) -> None:
+        await run.receive("approval", timeout_s=60)
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await waits(world)
+        _, *warnings = (await act(world, f"send?{sent}&dry_run=true"))["effects"]
+    assert warnings == (
+        [] if is_awaited else ["It is not waiting for that now, but for the message approval."]
+    )
+
+
+@virtually
+async def test_a_deploy_gets_a_workflow_past_a_message_of_the_wrong_type(world: World) -> None:
+    def order_that_skips(*errors: type[Exception]):
+        async def order(run: Run) -> bool:
+            while True:
+                with suppress(*errors):
+                    return await run.receive("approval", returns=bool)
+
+        return order
+
+    async with running(world, order_that_skips()) as flow:
+        await flow.start("1")
+        await act(world, "send?message=approval", "null")
+        await act(world, "send?message=approval", "true")
+        with pytest.raises((ValueError, NeedsAttention), match="not a valid bool"):
+            await flow.result("1")
+    assert await outcome(world, order_that_skips(ValueError)) is True
+
+
+@pytest.mark.parametrize(
     ("action", "body", "expected"),
     [
         ("send?event=a&message=b", "", "400 name either"),
         ("send?event=a&message_id=1", "", "400 an event has no"),
         ("send?event=a", "yes", "400 the body is not JSON"),
         ("send?event=a&dryrun=true", "", "400 there is no parameter"),
-        ("done?step=01", "", "400 name the step with its operation"),
+        ("done?step=01", "", "404 workflow 1 cannot complete 01/action: none of its steps is failing"),
         ("done?step=01/compensate", "1", "400 a compensation has no result"),
         ("done?step=01/action", "", "404 workflow 1 cannot complete 01/action: none of its steps is failing"),
         ("rerun?step=", "", "400 step must have"),

@@ -403,3 +403,24 @@ async def test_bad_uses(world: World) -> None:
 
     with pytest.raises(NeedsAttention, match="a step must not execute steps"):
         await outcome(world, order)
+
+
+@virtually
+async def test_a_worker_of_a_deploy_that_forgot_the_patch_finishes_what_it_began(
+    world: World, diary: Diary
+) -> None:
+    def release(is_new):
+        async def order(run: Run) -> bool:
+            answer = await checked_step(run, diary, is_new, run.id)
+            await run.sleep(60)
+            return answer
+
+        return order
+
+    for gid, is_new in ("before", never), ("between", always):
+        async with running(world, release(is_new)) as flow:
+            await flow.start(gid)
+            await asyncio.sleep(1)
+    async with running(world, release(patched)) as flow, running(world, release(always)):
+        await asyncio.sleep(90)
+        assert [await flow.result(gid) for gid in ("before", "between")] == [False, True]

@@ -76,6 +76,7 @@ async def test_a_waiting_workflow_has_its_values_and_its_deadline(world: World) 
             ("03", "waiting", "approval", None),
         ]
         assert waits(told) == [("event", "approval")]
+        assert rows(await story(world, "?step=echo")) == [("01", "done")]
         left = datetime.fromisoformat(told["waits"][0]["until"]) - datetime.fromisoformat(
             told["steps"][0]["ended"]
         )
@@ -85,6 +86,7 @@ async def test_a_waiting_workflow_has_its_values_and_its_deadline(world: World) 
             '"charged"',
             "the event approval, which times out in ",
             "message note: 7",
+            "whoever sends the event approval",
         ):
             assert part in text
         assert told["worker"]

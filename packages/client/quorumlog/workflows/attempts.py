@@ -151,9 +151,7 @@ class Attempts:
                     self.execution.withdraw_attempt(operation, attempts)
                 break
             except Halted as error:
-                if isinstance(
-                    error, ResultLost
-                ):  # so that the story has the step, and an operator can complete it
+                if isinstance(error, ResultLost):  # an operator can complete only a step that the story has
                     self._report(error, began, None)
                 raise
             except Exception as error:

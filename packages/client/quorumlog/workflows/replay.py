@@ -27,7 +27,7 @@ from .legacy import Frontier, Legacy
 from .scopes import Operation, Place, Scope
 from .signals import Halted
 
-_RESUME = "A worker with the old code can resume it"
+_RESUME = "A worker with the code that recorded the step can resume it"
 
 
 class Effects(Protocol):
