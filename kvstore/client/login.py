@@ -6,6 +6,10 @@ the same login. All members accept the token, so it is kept when the client fail
 A server rejects a token that has expired, or that is older than a change to users or roles. It does so before
 it carries the request out. So the client logs in again and repeats the request once, even if it is a write.
 While authentication is off, requests carry no token; the first rejection shows that it was turned on.
+
+A token of etcd names a log index, and etcd holds a request until it has applied that index. After a restore
+from a snapshot, that may be never. So a timeout also starts a login, in the background. The old token stays
+in use until that succeeds, which it cannot while etcd has no majority.
 """
 
 from __future__ import annotations
@@ -34,6 +38,8 @@ _AUTH_OFF_TEXT: Final = "etcdserver: authentication is not enabled"
 _LOGIN_TIMEOUT_S_MIN: Final = 5.0
 """Checking a password is slow by design. A login outlasts an impatient request, for the benefit of the
 next."""
+_REFRESH_INTERVAL_S: Final = 5.0
+"""Timeouts start at most one login in this time, since the server may be overloaded."""
 
 
 class Login:
@@ -63,19 +69,26 @@ class AuthenticatedConnection(Connection):
     def __init__(self, endpoint: str, connect_timeout_s: float, credentials: Any, login: Login) -> None:
         super().__init__(endpoint, connect_timeout_s, credentials)
         self._login = login
-        self._logging_in: asyncio.Task[Metadata | ClientError] | None = None
+        self._logins: dict[Metadata, asyncio.Task[Metadata | ClientError]] = {}
+        """The latest login that requires a leader, and the latest that does not, by their metadata."""
+        self._next_refresh = Deadline(0)
 
     async def _ask(
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
     ) -> tuple[Response, Any]:
-        token = await self._token(deadline, method.is_write)
+        token = await self._token(deadline, metadata, method.is_write)
         try:
             return await super()._ask(method, request, deadline, (*metadata, *token))
         except RequestRefused as error:
             if error.message not in TOKEN_REJECTED_TEXTS:
                 raise
+        except ClientError as error:
+            if token and error.code == "DEADLINE_EXCEEDED" and self._next_refresh.left_s <= 0:
+                self._next_refresh = Deadline(_REFRESH_INTERVAL_S)
+                self._start_login(deadline, metadata)
+            raise
         self._login.discard(token)
-        token = await self._token(deadline, method.is_write)
+        token = await self._token(deadline, metadata, method.is_write)
         return await super()._ask(method, request, deadline, (*metadata, *token))
 
     def stream(
@@ -83,7 +96,10 @@ class AuthenticatedConnection(Connection):
     ) -> AsyncGenerator[Response, None]:
         stream = super().stream
         return self._responses(
-            lambda token: stream(method, request, silence_s, (*metadata, *token)), silence_s, asyncio.Event()
+            lambda token: stream(method, request, silence_s, (*metadata, *token)),
+            silence_s,
+            metadata,
+            asyncio.Event(),
         )
 
     def subscribe(
@@ -102,12 +118,13 @@ class AuthenticatedConnection(Connection):
             later = None if more is None else _after(accepted, more)
             return subscribe(method, request, first_s, (*metadata, *token), later)
 
-        return self._responses(begin, first_s, accepted)
+        return self._responses(begin, first_s, metadata, accepted)
 
     async def _responses(
         self,
         begin: Callable[[Metadata], AsyncGenerator[Response, None]],
         login_s: float,
+        metadata: Metadata,
         accepted: asyncio.Event,
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses of the stream that `begin` opens with a token. Set `accepted` at the first.
@@ -116,7 +133,7 @@ class AuthenticatedConnection(Connection):
         later, raise Unavailable: only the caller knows where to resume.
         """
         for is_retry in (False, True):
-            token = await self._token(Deadline(login_s))
+            token = await self._token(Deadline(login_s), metadata)
             try:
                 async with aclosing(begin(token)) as responses:
                     async for response in responses:
@@ -134,14 +151,12 @@ class AuthenticatedConnection(Connection):
             if accepted.is_set():
                 raise Unavailable(reason, code="UNAUTHENTICATED", endpoint=self.endpoint)
 
-    async def _token(self, deadline: Deadline, is_write: bool = False) -> Metadata:
+    async def _token(self, deadline: Deadline, metadata: Metadata, is_write: bool = False) -> Metadata:
         """Return the token, after a login if one is due. Raises RequestRefused or Unavailable, since the
         request itself has not been sent."""
         if self._login.token is not None:
             return self._login.token
-        if self._logging_in is None or self._logging_in.done():
-            self._logging_in = asyncio.create_task(self._log_in(max(deadline.left_s, _LOGIN_TIMEOUT_S_MIN)))
-        login = self._logging_in
+        login = self._start_login(deadline, metadata)
         await asyncio.wait([login], timeout=deadline.left_s)
         found = login.result() if login.done() else self._no_answer(deadline)
         if not isinstance(found, ClientError):
@@ -150,12 +165,20 @@ class AuthenticatedConnection(Connection):
             self.has_failed = True  # the member may be paused: try the others first
         raise type(found)(found.message, code=found.code, endpoint=self.endpoint, is_write=is_write)
 
-    async def _log_in(self, timeout_s: float) -> Metadata | ClientError:
+    def _start_login(self, deadline: Deadline, metadata: Metadata) -> asyncio.Task[Metadata | ClientError]:
+        """Start or join the login for a request. It requires a leader only if the request does."""
+        required = tuple(item for item in metadata if item in REQUIRE_LEADER)
+        if required not in self._logins or self._logins[required].done():
+            timeout_s = max(deadline.left_s, _LOGIN_TIMEOUT_S_MIN)
+            self._logins[required] = asyncio.create_task(self._log_in(timeout_s, required))
+        return self._logins[required]
+
+    async def _log_in(self, timeout_s: float, metadata: Metadata) -> Metadata | ClientError:
         """Return the token or the error, for all requests that wait."""
         request = rpc_pb2.AuthenticateRequest(name=self._login.user, password=self._login.password)
         token: Metadata = ()
         try:
-            response, _ = await super()._ask(wire.AUTHENTICATE, request, Deadline(timeout_s), REQUIRE_LEADER)
+            response, _ = await super()._ask(wire.AUTHENTICATE, request, Deadline(timeout_s), metadata)
             token = (("token", response.token),)
         except ClientError as error:
             if error.message != _AUTH_OFF_TEXT:
@@ -167,8 +190,8 @@ class AuthenticatedConnection(Connection):
         return Unavailable(f"no answer to the login within {deadline.limit_s:g} s", code="DEADLINE_EXCEEDED")
 
     async def close(self) -> None:
-        if self._logging_in is not None:
-            self._logging_in.cancel()
+        for login in self._logins.values():
+            login.cancel()
         await super().close()
 
 

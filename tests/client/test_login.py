@@ -13,6 +13,7 @@ import ngrpc
 from kvstore.client import AuthenticationFailed, Client, OutcomeUnknown, Unavailable
 from kvstore.client.errors import TOKEN_REJECTED_TEXTS
 from kvstore.pb import backup_pb2, rpc_pb2
+from tests.cluster.cluster import wait_until
 from tests.ngrpc.conftest import Paths
 
 PASSWORD = "s3cret"
@@ -27,8 +28,10 @@ class Server:
         self.token = ""
         self.rejection = TOKEN_REJECTED_TEXTS[1]
         self.rejects_all = False
+        self.holds_rejections = False
         self.login_error: tuple[Any, str] | None = None
         self.put_error: tuple[Any, str] | None = None
+        self.has_leader = True
         self.puts = 0
         self.watched_from: list[int] = []
 
@@ -37,10 +40,14 @@ class Server:
 
     async def check(self, context: Any) -> None:
         if not self.accepts(context):
+            if self.holds_rejections:
+                await asyncio.Event().wait()
             await context.abort(ngrpc.StatusCode.INVALID_ARGUMENT, self.rejection)
 
     async def authenticate(self, request: Any, context: Any) -> Any:
         self.logins += 1
+        if not self.has_leader and "hasleader" in dict(context.invocation_metadata()):
+            await context.abort(ngrpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
         if self.login_error:
             await context.abort(*self.login_error)
         self.token = f"token.{self.logins}"
@@ -52,6 +59,10 @@ class Server:
         if self.put_error:
             await context.abort(*self.put_error)
         return rpc_pb2.PutResponse()
+
+    async def status(self, request: Any, context: Any) -> Any:
+        await self.check(context)
+        return rpc_pb2.StatusResponse(version="3.5.16")
 
     async def snapshot(self, request: Any, context: Any) -> None:
         await self.check(context)
@@ -79,6 +90,7 @@ async def server() -> AsyncIterator[Server]:
     methods = {
         "/etcdserverpb.Auth/Authenticate": (unary, found.authenticate, rpc_pb2.AuthenticateRequest),
         "/etcdserverpb.KV/Put": (unary, found.put, rpc_pb2.PutRequest),
+        "/etcdserverpb.Maintenance/Status": (unary, found.status, rpc_pb2.StatusRequest),
         "/etcdserverpb.Watch/Watch": (
             ngrpc.stream_stream_rpc_method_handler,
             found.watch,
@@ -152,6 +164,23 @@ async def test_concurrent_calls_try_a_wrong_password_once(server: Server, client
     assert {type(error) for error in errors} == {AuthenticationFailed}
     assert server.logins == 1
     assert PASSWORD not in f"{errors[0]} {errors[0]!r} {client!r} {client._calls._login!r}"
+
+
+async def test_a_login_requires_a_leader_only_if_its_request_does(server: Server, client: Client) -> None:
+    server.has_leader = False
+    with pytest.raises(Unavailable, match="nothing was applied"):
+        await client.put("k", timeout_s=0.4)
+    assert (await client.status_all())[server.endpoint].version == "3.5.16"
+
+
+async def test_a_token_that_gets_no_answer_is_replaced(server: Server, client: Client) -> None:
+    await client.put("k")
+    server.token, server.holds_rejections = "restored", True
+
+    async def is_answered() -> bool:
+        return not isinstance((await client.status_all(timeout_s=0.2))[server.endpoint], Unavailable)
+
+    await wait_until(is_answered, "the client has logged in again")
 
 
 async def test_a_backup_logs_in_again(server: Server, client: Client) -> None:
