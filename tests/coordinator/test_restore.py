@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.errors import Unavailable
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query
@@ -20,6 +21,14 @@ async def restore(world: World) -> None:
     world.cluster = "copy"
     world.nodes[0] = world.leader = await Node(world, "n1").start()
     await world.client.resume("ada")
+
+
+@virtually
+async def test_a_node_that_cannot_read_the_store_does_not_claim_to_have_resumed() -> None:
+    async with World() as world:
+        world.nodes[0].is_cut_off = True
+        with pytest.raises(Unavailable):
+            await world.nodes[0].coordinator.resume("ada")
 
 
 @pytest.mark.parametrize("steps", [4, 70])
