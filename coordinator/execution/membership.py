@@ -27,6 +27,8 @@ IDLE_AFTER_S: Final = 3.0
 the failure of an executor would never be detected."""
 TAKEOVER_MS: Final = 5_000
 """An executor of release c5f6273 is replaced if it has not advanced the clock for this long."""
+LOG_INTERVAL_S: Final = 10.0
+"""Failed writes are retried several times a second, and logged only this often."""
 JOIN_POLL_S: Final = 0.1
 """How often a waiting node checks whether it may join, while there is work."""
 
@@ -93,6 +95,7 @@ class Membership:
         self._heartbeats: dict[int, _Heartbeat] = {}
         self._rescheduled_in, self._stopped_ms = (0, False), 0
         """What `_reschedule_delays` last acted on."""
+        self._next_log_s = 0.0
         timers.is_mine = self._is_mine
 
     @property
@@ -124,6 +127,11 @@ class Membership:
         else:
             self._heartbeats[number] = _Heartbeat(change.revision, _now_s())
 
+    def _log_failure(self, action: str, error: KVUnavailable) -> None:
+        if _now_s() >= self._next_log_s:
+            self._next_log_s = _now_s() + LOG_INTERVAL_S
+            logger.info("cannot %s, will retry: %s", action, error)
+
     # --- joining and leaving --------------------------------------------------------------------------------
 
     async def join(self) -> HeldEpoch:
@@ -138,7 +146,7 @@ class Membership:
                 if not await self._change(executors, number, [left] if left else []):
                     continue  # the winner may have the same number, and by mistake the same name
             except KVUnavailable as error:
-                logger.info("cannot register as an executor of transactions, will retry: %s", error)
+                self._log_failure("register as an executor of transactions", error)
                 await asyncio.sleep(JOIN_POLL_S)
             if number in self.registry.executors and self.registry.executors[number] == self._tools.node:
                 self.epoch = HeldEpoch(number, self.registry)
@@ -215,7 +223,7 @@ class Membership:
                         reported, skew_ms = report, reading.skew_ms
                         await self._fence_silent(epoch)
                 except KVUnavailable as error:
-                    logger.info("cannot write the executor's heartbeat, will retry: %s", error)
+                    self._log_failure("write the executor's heartbeat", error)
             else:  # no heartbeats are expected from idle executors
                 for heartbeat in self._heartbeats.values():
                     heartbeat.seen_s, heartbeat.missed = _now_s(), 0

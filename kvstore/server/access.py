@@ -86,6 +86,10 @@ class Access:
             raise PERMISSION_DENIED.error()
         return name
 
+    def describe_caller(self, call: Call) -> str:
+        """Name the caller of an admitted call, for the log. Raises ApiError."""
+        return repr(self.user(call, is_admitted=True)) if self._store.auth.is_enabled else "a client"
+
     def permissions(self, call: Call | DirectCall, *, is_admitted: bool = False) -> Permissions:
         """Return what the caller may do now: everything, if authentication is disabled. Raises ApiError."""
         auth = self._store.auth

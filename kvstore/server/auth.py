@@ -163,9 +163,7 @@ class AuthService:
         await context.allow(CommandKind.AUTH, call)
         # Also if this member believes that authentication is disabled: these commands could make a root user.
         await context.access.authorize(call, ROOT_WRITE, is_admitted=True)
-        caller = (
-            repr(context.access.user(call, is_admitted=True)) if context.store.auth.is_enabled else "a client"
-        )
+        caller = context.access.describe_caller(call)
         revision = await context.propose(CommandKind.AUTH, call, command, data=command.SerializeToString())
         logger.info("auth: %s by %s", _described(command), caller)
         context.fill_header(response.header, revision)

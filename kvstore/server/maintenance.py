@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping
 from typing import Final
 
@@ -41,6 +42,8 @@ from kvstore.server.differences import differences
 from kvstore.server.room import reason
 from kvstore.server.version import etcd_version
 from raft import AckState, NotLeader, RaftError
+
+logger = logging.getLogger(__name__)
 
 SLOW_S: Final = 0.5
 """A disk or a member that is slower than this is mentioned in the status. etcd's alerts begin there too."""
@@ -114,8 +117,11 @@ class MaintenanceService:
             await context.read_barrier(call)
         if self._changes_alarms(request):
             change = AlarmRequest(action=request.action, memberID=request.memberID, alarm=request.alarm)
+            caller = context.access.describe_caller(call)
             changed = await context.propose(CommandKind.ALARM, call, change, data=change.SerializeToString())
             assert isinstance(changed, AlarmResponse)
+            action = "activated" if request.action == AlarmRequest.ACTIVATE else "disarmed"
+            logger.warning("the alarm %s was %s by %s", AlarmType.Name(request.alarm), action, caller)
             return context.with_header(changed)
         response = AlarmResponse()
         if request.action == AlarmRequest.GET:

@@ -63,6 +63,9 @@ MAGIC: Final = b"\x89QLSNAP\n"
 """The first byte is not ASCII and the last is a line feed, so a text-mode transfer is detected."""
 VERSION: Final = 1
 
+_BOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")
+_BOLT_MAGIC_END: Final = 20
+"""A snapshot of etcd is a bbolt database, whose magic number follows the header of its first page."""
 _HEADER: Final = Struct(">8sIIQQQQqqQ")
 _CRC: Final = Struct(">I")
 _CHUNK: Final = Struct(">II")
@@ -103,7 +106,7 @@ class SnapshotDamaged(Exception):
 
 
 class SnapshotVersionUnknown(Exception):
-    """A newer release wrote the backup. It is not necessarily damaged."""
+    """A newer release wrote the backup, or etcd did. It is not necessarily damaged."""
 
 
 class SnapshotSummary(NamedTuple):
@@ -237,6 +240,8 @@ class SnapshotReader:
         self._digest = hashlib.sha256()
         self._summary: SnapshotSummary | None = None
         if size_bytes < len(MAGIC) or self._take(len(MAGIC), "the magic number") != MAGIC:
+            if file.read(_BOLT_MAGIC_END - len(MAGIC)).endswith(_BOLT_MAGIC):
+                raise SnapshotVersionUnknown("it is a snapshot of etcd, which only etcd's tools can read")
             raise SnapshotDamaged(0, "it does not start with the magic number of a quorumlog snapshot")
         rest = self._take(_HEADER.size - len(MAGIC), "the header")
         fields = MAGIC + rest

@@ -26,6 +26,9 @@ _OTHER_WORDS: Final = {
     "endpoint": ("status",),
     "health": ("status",),
     "alarm": ("doctor",),
+    "auth": ("manual auth",),
+    "user": ("manual auth",),
+    "role": ("manual auth",),
     "backup": ("snapshot save",),
     "restore": ("snapshot restore",),
 }

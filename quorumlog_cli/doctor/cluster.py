@@ -69,6 +69,10 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
     ),
     ACK_POLICY: ("Find the members that lag: quorumlog ack show", Section.ACKS),
     ALARM_ACTIVATED: ("Find out who did that, and why. To end it: etcdctl alarm disarm", Section.ALARMS),
+    "memberID:": (
+        "This is an alarm of etcd. If it is full, make room, and disarm the alarm.",
+        Section.ETCD_FAILURES,
+    ),
     "its state differs": ("Restart it: it then rebuilds its state.", Section.DIFFERS),
     "the members' states differ": (
         "Find out which state is right: read a key that you know from each member.",

@@ -24,6 +24,7 @@ class Section(Enum):
     DIFFERS = "recovery.md", "A member's state differs"
     NO_SPACE = "disks.md", "No space for new writes"
     ALARMS = "store.md", "Alarms"
+    ETCD_FAILURES = "etcd.md", "When something fails"
     DISK_HANGS = "disks.md", "A disk hangs"
     ACKS = "ack-policy.md", "When writes wait or fail"
     NO_CONTACT = "members.md", "Members cannot reach each other"

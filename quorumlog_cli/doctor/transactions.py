@@ -44,7 +44,8 @@ def diagnose_transactions(facts: Facts) -> Iterator[Finding]:
     if attention := max(facts.attention, *counted, 0):
         yield Finding(
             "",
-            f"{attention:,} distributed transactions need attention",
+            f"{attention:,} distributed {'transaction needs' if attention == 1 else 'transactions need'}"
+            " attention",
             "List them, with the reasons: quorumlog tx list --attention",
             Section.TRANSACTIONS,
         )

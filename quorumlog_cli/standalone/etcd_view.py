@@ -15,13 +15,15 @@ from coordinator.cluster import Cluster, Member
 from coordinator.errors import NotFound
 from kvstore import client
 from kvstore.client import Client, ClientError, MemberStatus, RequestRefused
-from raft import address_of
+from kvstore.errors import AUTH_FAILED
+from raft import ConfigError, address_of
 
 logger = logging.getLogger("quorumlog.coordinator")
 
 REFRESH_INTERVAL_S: Final = 1.0
 ANSWER_S_MAX: Final = 1.0
 """A member that takes longer counts as unreachable."""
+LOGIN_HELP: Final = "Check --store-user, and --store-password-file or QUORUMLOG_STORE_PASSWORD"
 NO_SPACE_ALARM: Final = "NOSPACE"
 NO_SPACE_HELP: Final = (
     "etcd is full, so no transaction can begin or continue. Compact it, defragment it, and disarm its alarm: "
@@ -44,9 +46,15 @@ class EtcdView:
         self.is_full = False
 
     async def run(self) -> None:
+        """Keep the view up to date. Raises ConfigError once etcd refuses the password: a new process reads it
+        again, whereas this one would only keep etcd busy with logins."""
         while True:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await self.refresh()
+            if not self.statuses and any(
+                each.message == AUTH_FAILED.message for each in self._errors.values()
+            ):
+                raise ConfigError([f"--store: etcd no longer accepts the password. {LOGIN_HELP}"])
 
     async def refresh(self, timeout_s: float = ANSWER_S_MAX) -> None:
         answers, _ = await asyncio.gather(

@@ -17,14 +17,14 @@ from typing import Final
 from coordinator.storage import keys
 from coordinator.storage.etcd import HEARTBEAT_TIMEOUT_S, EtcdKV
 from coordinator.storage.etcd.registry import addresses_of
-from kvstore.client import TIMEOUT_S, Client, ClientError, RequestRefused
+from kvstore.client import TIMEOUT_S, AuthenticationFailed, Client, ClientError, RequestRefused
 from kvstore.server.http1 import Http1Server
 from ngrpc.tls import server_credentials
 from quorumlog_cli.monitoring.monitor import listening
 from quorumlog_cli.server.coordinator import Backend, coordinating
 from quorumlog_cli.server.service_manager import notify
 from quorumlog_cli.server.signing_secrets import signing_keys
-from quorumlog_cli.standalone.etcd_view import EtcdView
+from quorumlog_cli.standalone.etcd_view import LOGIN_HELP, EtcdView
 from quorumlog_cli.standalone.flags import StandaloneConfig
 from quorumlog_cli.standalone.monitor import Monitor
 from raft import ConfigError
@@ -131,6 +131,8 @@ async def _connect(client: Client, view: EtcdView, kv: EtcdKV) -> None:
             await _check_access(client, view)
             await _warn_of_risks(client, view)
             await kv.load()
+        except AuthenticationFailed as error:
+            raise ConfigError([f"--store: etcd has {error}. {LOGIN_HELP}"]) from error
         except ClientError as error:
             if isinstance(error, RequestRefused) and error.code != "OUT_OF_RANGE":  # compacted while loading
                 needs = f"The coordinator needs to read and write the keys that begin with {keys.PREFIX}"

@@ -260,6 +260,9 @@ async def test_tls_and_a_password(etcd: LocalCluster, tmp_path: Path) -> None:
         etcd.start(listen_client_urls=listen, cert_file=cert, key_file=key, trusted_ca_file=ca)
         assert (await submit(cluster, "second"))[0] == 200
         await cluster.finish(HANG_S)
+        await etcdctl(plain, "--user", "root:root", "user", "delete", "quorumlog")
+        assert await cluster.wait_exit(0) == 2
+        assert "--store-user" in cluster.members[0].log_tail()
 
 
 async def test_it_warns_of_an_etcd_that_can_lose_writes_or_fill_up(etcd: LocalCluster, monkeypatch) -> None:

@@ -122,6 +122,14 @@ async def test_a_member_whose_state_may_be_wrong_cannot_be_disarmed(context: Api
     assert (caught.value.applied, caught.value.retryable) == ("no", False)
 
 
+async def test_changes_of_alarms_are_logged(context: ApiContext, caplog) -> None:
+    for request in activate(NOSPACE), disarm(NOSPACE), disarm(NOSPACE):
+        await ask(context, ALARM, request)
+    assert [line for line in caplog.messages if "alarm" in line] == [
+        f"the alarm NOSPACE was {action} by a client" for action in ("activated", "disarmed")
+    ]
+
+
 def test_the_fast_path_refuses_too(server: LocalServer) -> None:
     server.context.differing = frozenset({server.replica.node_id})
     server.replica.command_kinds = (CommandKind.PUTS,)
