@@ -115,6 +115,13 @@ class Access:
             and all(permissions.writable.covers(keys) and keys.without(reserved) for keys in required.writes)
         )
 
+    def allows_key(self, permissions: Permissions, key: bytes, *, is_write: bool) -> bool:
+        """`allows` for a plain get or put, at a fraction of its cost."""
+        allowed = permissions.writable if is_write else permissions.readable
+        return permissions.is_root or (
+            allowed.covers(Span(key, None)) and not key.startswith(self._reserved.prefixes)
+        )
+
     async def authorize(self, call: Call, required: Required, *, is_admitted: bool = False) -> None:
         """Return if the caller meets `required`. Raises ApiError."""
         if required.is_write:

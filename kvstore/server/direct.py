@@ -23,7 +23,6 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
 )
-from kvstore.server.access_rules import Required, put_rule, range_rule
 from kvstore.server.ack_metadata import trailers_of
 from kvstore.server.calls import DirectCall
 from kvstore.server.context import ApiContext
@@ -79,7 +78,7 @@ class DirectKv:
         context = self._context
         if not (context.store.auth.is_enabled and context.replica.leader and is_plain_put(request)):
             return False
-        if self._refusal(call, put_rule(request)) or (batch := self._join(timeout_s)) is None:
+        if self._refusal(call, request.key, is_write=True) or (batch := self._join(timeout_s)) is None:
             return False
         batch.puts.append((request, data, call))
         return True
@@ -96,24 +95,26 @@ class DirectKv:
             return False
         if not is_plain_get(request):
             return False
-        if context.store.auth.is_enabled and self._refusal(call, range_rule(request)):
+        if context.store.auth.is_enabled and self._refusal(call, request.key):
             return False
         if request.serializable:
-            self._answer(request.key, call)
+            self._answer(request.key, call, self._header())
             return True
         if (batch := self._join(timeout_s)) is None:
             return False
-        batch.gets.append((request, call))
+        batch.gets.append((request.key, call))
         return True
 
-    def _refusal(self, call: DirectCall, required: Required, *, is_admitted: bool = False) -> ApiError | None:
-        """Return the error for a caller that does not meet `required`."""
+    def _refusal(
+        self, call: DirectCall, key: bytes, *, is_write: bool = False, is_admitted: bool = False
+    ) -> ApiError | None:
+        """Return the error for a caller that may not read the key, or write it."""
         access = self._context.access
         try:
             permissions = access.permissions(call, is_admitted=is_admitted)
         except ApiError as error:
             return error
-        return None if access.allows(permissions, required) else PERMISSION_DENIED.error()
+        return None if access.allows_key(permissions, key, is_write=is_write) else PERMISSION_DENIED.error()
 
     def _join(self, timeout_s: float) -> _Batch | None:
         """Return the batch for one more request; None if the request must take the general path."""
@@ -140,13 +141,16 @@ class DirectKv:
         failure = await self._wait_for_log(batch.timeout_s)
         self._waiting -= batch.size
         has_changed = self._context.store.auth is not batch.auth
-        for get, call in batch.gets:
-            if error := failure or (has_changed and self._refusal(call, range_rule(get), is_admitted=True)):
+        header = self._header()
+        for key, call in batch.gets:
+            if error := failure or (has_changed and self._refusal(call, key, is_admitted=True)):
                 call.fail(error)
             elif not call.is_over:
-                self._answer(get.key, call)
+                self._answer(key, call, header)
         for put, data, call in batch.puts:
-            if error := failure or (has_changed and self._refusal(call, put_rule(put), is_admitted=True)):
+            if error := failure or (
+                has_changed and self._refusal(call, put.key, is_write=True, is_admitted=True)
+            ):
                 call.fail(error)
             elif not call.is_over:
                 self._propose(put, data, deadline_s - now_s(), call)
@@ -170,9 +174,14 @@ class DirectKv:
             return as_api_error("a get", error)
         return None
 
-    def _answer(self, key: bytes, call: DirectCall) -> None:
+    def _header(self) -> bytes:
+        """Return what the responses to all gets of this moment begin with. Protobuf merges what follows."""
+        context = self._context
+        return context.with_header(RangeResponse(), context.store.revision).SerializeToString()
+
+    def _answer(self, key: bytes, call: DirectCall, header: bytes) -> None:
         try:
-            reply = get_now(self._context, key).SerializeToString()
+            reply = header + get_now(self._context, key).SerializeToString()
         except Exception as error:
             call.fail(error if isinstance(error, ApiError) else as_api_error("a get", error))
         else:
@@ -187,7 +196,7 @@ class _Batch:
         self.auth = auth
         """The users and roles against which the first of them was checked."""
         self.size = 0
-        self.gets: list[tuple[RangeRequest, DirectCall]] = []
+        self.gets: list[tuple[bytes, DirectCall]] = []
         self.puts: list[tuple[PutRequest, bytes, DirectCall]] = []
 
 
@@ -217,11 +226,10 @@ class _Put:
 
 
 def get_now(context: ApiContext, key: bytes) -> RangeResponse:
-    """Return the answer for one key as of now: that is one get of LevelDB, without a view."""
+    """Return the answer for one key as of now, except for its header: one get of LevelDB, without a view."""
     response = RangeResponse()
     stored = context.store.get_nowait(key)
     if stored is not None:
         response.count = 1
         add_items(response, [(key, stored)])
-    context.fill_header(response.header, context.store.revision)
     return response

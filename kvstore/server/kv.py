@@ -64,7 +64,7 @@ class KvService:
         if not request.serializable:
             await context.read_barrier(call)
         if is_plain_get(request):
-            return get_now(context, request.key)
+            return context.with_header(get_now(context, request.key), context.store.revision)
         result = await context.store.range(request, context.share_for(call), context.access.hidden_from(call))
         response = RangeResponse(count=result.count, more=result.more)
         context.fill_header(response.header, result.revision)

@@ -12,17 +12,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore import ApiContext, ApiSettings
 from kvstore.auth import commands, passwords, tokens
-from kvstore.auth.permissions import KeySet
+from kvstore.auth.permissions import ROOT_PERMISSIONS, KeySet, Permissions
 from kvstore.auth.state import Auth
 from kvstore.errors import ApiError
 from kvstore.mvcc.keys import FORMAT_WITH_AUTH, Span
 from kvstore.pb.auth_state_pb2 import AuthCommand
+from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
+from kvstore.server.access_rules import put_rule, range_rule
 from kvstore.store import Store
 from raft import Command
 from tests.kvstore.auth.users import DISABLE, ENABLE, HASH, PASSWORD, READ, USERS, grant, new_password, user
 from tests.kvstore.helpers import fill
-from tests.kvstore.replicas import command_of
+from tests.kvstore.replicas import LocalReplica, command_of
 from tests.kvstore.snapshots.test_backup import restored, taken
 from tests.kvstore.transfer import install
 
@@ -195,3 +198,14 @@ def test_users_survive_a_restart_a_snapshot_and_a_backup(tmp_path) -> None:
     assert KEY not in backup and int.from_bytes(backup[12:16]) == FORMAT_WITH_AUTH
     with closing(Store(str(tmp_path / "new"), base=restored(backup, tmp_path / "new"))) as new:
         assert new.auth.record == after(*USERS, ENABLE).record
+
+
+def test_the_fast_path_allows_what_the_rules_allow(store: Store) -> None:
+    access = ApiContext(store, LocalReplica(store), ApiSettings(reserved_prefix=b"b")).access
+    granted = [
+        Permissions(**{kind: KeySet.of([span])}) for kind in ("readable", "writable") for span in SPANS
+    ]
+    for permissions, key in product([ROOT_PERMISSIONS, *granted], KEYS):
+        for required in range_rule(RangeRequest(key=key)), put_rule(PutRequest(key=key)):
+            expected = access.allows(permissions, required)
+            assert access.allows_key(permissions, key, is_write=required.is_write) == expected
