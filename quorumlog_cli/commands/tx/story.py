@@ -352,6 +352,8 @@ def retry_warning(transaction: Json) -> Iterator[str]:
     if waiting:
         yield f"{short(transaction['gid'])} skips its backoff, and retries:"
         yield from columns([(f"  {_name(call)}", short(call["url"])) for call in waiting])
+    elif transaction.get("runs_in"):
+        yield f"{short(transaction['gid'])} retries any failing step now, or is replayed if it has halted."
     else:
         yield f"{short(transaction['gid'])} has no call that waits for its next attempt."
 

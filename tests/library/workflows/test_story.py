@@ -12,7 +12,7 @@ import pytest
 
 from coordinator.storage import failures
 from quorumlog import NeedsAttention, Refused, Retry, Run, Workflows
-from quorumlog_cli.commands.tx.story import describe
+from quorumlog_cli.commands.tx.story import describe, retry_warning
 from quorumlog_cli.commands.tx.workflow_story import as_in_a_call
 from tests.coordinator.api.guarded import Api
 from tests.library.workflows.world import PATIENCE_S, Process, World, outcome, running, virtually
@@ -415,3 +415,15 @@ async def test_a_halted_workflow_is_not_said_to_go_forward(world: World) -> None
 )
 def test_arguments_are_shown_as_in_a_call(arguments: str, expected: str) -> None:
     assert as_in_a_call(arguments) == expected
+
+
+@virtually
+async def test_the_dry_run_of_a_retry_covers_steps(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.step(broken)
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await asyncio.sleep(5)
+        (line,) = retry_warning(await get(world, "/v1/transactions/1"))
+    assert line.startswith("1 retries any failing step now")
