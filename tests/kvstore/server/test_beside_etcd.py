@@ -88,6 +88,20 @@ METHODS = {
 }
 
 
+def operations(txn: TxnRequest) -> Iterator[RequestOp]:
+    for op in (*txn.success, *txn.failure):
+        yield op
+        yield from operations(op.request_txn)
+
+
+def may_crash_etcd(request: Any) -> bool:
+    """etcd 3.5.1 panics if a txn deletes a key by a range, and then puts it with its old value or lease."""
+    ops = [*operations(request)] if isinstance(request, TxnRequest) else []
+    return any(op.request_delete_range.range_end for op in ops) and any(
+        op.request_put.ignore_value or op.request_put.ignore_lease for op in ops
+    )
+
+
 @TWINS
 @given(
     requests=st.lists(
@@ -98,7 +112,8 @@ METHODS = {
 )
 def test_random_requests(pair: Pair, requests: list[Any]) -> None:
     for request in requests:
-        pair.same(METHODS[type(request)], request)
+        if not may_crash_etcd(request):
+            pair.same(METHODS[type(request)], request)
 
 
 def put(key: bytes, **fields: Any) -> RequestOp:
