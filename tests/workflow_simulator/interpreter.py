@@ -98,7 +98,8 @@ class Interpreter:
             options["retry"] = Retry(attempts=step.attempts, first_s=0.05, max_s=0.3)
         if step.is_named:
             options["name"] = step.name
-        if step.name in self._changed:
+        # Once a rerun has made the recorded step void, other code would rightly take its place.
+        if step.name in self._changed and not self._history.reruns.get(run.id):
             result = await run.step(services.changed, call)
         elif step.how == "post":
             undo = "http://shop/undo" * step.has_undo
