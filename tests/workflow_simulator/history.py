@@ -206,6 +206,11 @@ class History:
                 elif entry["kind"] == "rewound":
                     self._rewind(gid, record, json.loads(entry["data"]))
 
+    def is_void(self, gid, step):
+        """Return whether a rerun has left a step without a result. Other code may then take its place."""
+        results = (each["data"] for each in self.records[gid].journal if each["kind"] == "done")
+        return bool(self.reruns.get(gid)) and not any(data.startswith(f'"{step}-') for data in results)
+
     def _rewind(self, gid, record, ranges):
         """Blank the void entries, so that the checks and the replays judge the journal without them."""
         self.reruns[gid].append(record.claims)

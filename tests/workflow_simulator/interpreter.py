@@ -98,8 +98,7 @@ class Interpreter:
             options["retry"] = Retry(attempts=step.attempts, first_s=0.05, max_s=0.3)
         if step.is_named:
             options["name"] = step.name
-        # Once a rerun has made the recorded step void, other code would rightly take its place.
-        if step.name in self._changed and not self._history.reruns.get(run.id):
+        if step.name in self._changed and not self._history.is_void(run.id, step.name):
             result = await run.step(services.changed, call)
         elif step.how == "post":
             undo = "http://shop/undo" * step.has_undo

@@ -97,9 +97,9 @@ def operations(txn: TxnRequest) -> Iterator[RequestOp]:
 def may_crash_etcd(request: Any) -> bool:
     """etcd 3.5.1 panics if a txn deletes a key by a range, and then puts it with its old value or lease."""
     ops = [*operations(request)] if isinstance(request, TxnRequest) else []
-    return any(op.request_delete_range.range_end for op in ops) and any(
-        op.request_put.ignore_value or op.request_put.ignore_lease for op in ops
-    )
+    kept = [op.request_put.key for op in ops if op.request_put.ignore_value or op.request_put.ignore_lease]
+    deleted = [(op.request_delete_range.key, op.request_delete_range.range_end) for op in ops]
+    return any(start <= key and (key < end or end == b"\0") for key in kept for start, end in deleted)
 
 
 @TWINS

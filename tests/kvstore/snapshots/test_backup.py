@@ -344,8 +344,9 @@ def test_slow_readers_are_held_back_and_limited(server: LocalServer, caller: Cal
 
 async def test_a_reader_that_takes_nothing_is_given_up(store: Store) -> None:
     do(store, *(PutRequest(key=b"%06d" % number, value=b"v" * 20_000) for number in range(1000)))
-    service = BackupService(ApiContext(store, LocalReplica(store)))
-    methods = {method.path: method for method in service.methods()}
+    context = ApiContext(store, LocalReplica(store))
+    service = BackupService(context)
+    methods = {method.path: context.access.guard(method) for method in service.methods()}
     grpc_server = GrpcServer(methods, GrpcServerSettings(stalled_write_s=0.2))
     async with grpc.aio.insecure_channel(f"127.0.0.1:{await grpc_server.start('127.0.0.1:0')}") as channel:
         call = channel.unary_stream(PATH)(b"")
