@@ -459,8 +459,8 @@ class Workflows:
         return known is not None
 
     def may_be_backing_off(self, gid: str) -> bool:
-        """Return whether a retry has a worker to tell. Only that knows whether a step is in its backoff,
-        and it learns of the retry from the journal."""
+        """Return whether a worker runs this workflow on a journal. Only the worker knows whether a step is
+        in its backoff, so an operator's retry must always be passed on to it."""
         _, run = self.index.find(gid) or ("", None)
         return run is not None and run.has_journal and bool(run.process)
 

@@ -116,7 +116,7 @@ class Access:
         )
 
     def allows_key(self, permissions: Permissions, key: bytes, *, is_write: bool) -> bool:
-        """`allows` for a plain get or put, at a fraction of its cost."""
+        """Return whether `permissions` allow a plain get or put: `allows`, without building a rule."""
         allowed = permissions.writable if is_write else permissions.readable
         return permissions.is_root or (
             allowed.covers(Span(key, None)) and not key.startswith(self._reserved.prefixes)

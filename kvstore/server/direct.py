@@ -175,7 +175,7 @@ class DirectKv:
         return None
 
     def _header(self) -> bytes:
-        """Return what the responses to all gets of this moment begin with. Protobuf merges what follows."""
+        """Serialize the header once for a batch of gets. Protobuf merges concatenated messages."""
         context = self._context
         return context.with_header(RangeResponse(), context.store.revision).SerializeToString()
 
