@@ -27,8 +27,10 @@ def test_the_headlines(page: str, heading: str) -> None:
     section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
     results = re.findall(r"^\|.* \| (.*) \|$", section, re.M)[1:]
     measured = [
+        cells("all 27"),
         ratios("put", 256),
         ratios("get", 256),
+        [cells("resident")[2], cells("without mapped files")[2]],
         [cells("quorumlog")[0], cells("etcd")[0]],
         ratios("durable function", 32),
         ratios("saga", 32),
