@@ -44,7 +44,8 @@ from raft.core.errors import (
 )
 from raft.core.messages import MemberAcks
 from raft.core.ready import Role
-from raft.core.types import NO_NODE, LogIndex, NodeId, Term
+from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
+from raft.runtime.acks.health import AckHealth
 from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate
 from raft.runtime.acks.policy import AckView, Judgement, judge
 from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
@@ -101,6 +102,7 @@ __all__ = [
     "TIMEOUT_MS_MAX",
     "WAIT_BUCKETS_MS",
     "AckCounters",
+    "AckHealth",
     "AckPolicy",
     "AckRequest",
     "AckRequirement",
@@ -145,6 +147,7 @@ __all__ = [
     "MemberInfo",
     "MemberLag",
     "MemberRemoved",
+    "Membership",
     "MemoryNetwork",
     "MemoryTransport",
     "NoQuorum",

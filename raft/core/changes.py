@@ -84,6 +84,12 @@ def with_state(current: Membership, state: AckState) -> Membership:
     return replace(current, ack=replace(current.ack, state=state))
 
 
+def is_bookkeeping(before: Membership, after: Membership) -> bool:
+    """Whether two configurations differ only in the ack policy's state and the allowed kinds of commands.
+    The cluster makes such changes by itself, and they affect no quorum."""
+    return replace(with_state(after, before.ack.state), command_kinds=before.command_kinds) == before
+
+
 def is_at_risk(current: Membership, new: Membership, heard: Set[NodeId]) -> bool:
     """Whether the members that are `heard` would be no majority of the voters that `new` leads to.
 

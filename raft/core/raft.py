@@ -49,7 +49,7 @@ from __future__ import annotations
 import random as random_module
 from collections.abc import Sequence
 
-from raft.core.changes import left
+from raft.core.changes import is_bookkeeping, left
 from raft.core.config import Config
 from raft.core.configurations import Configurations
 from raft.core.election_timer import ElectionTimer
@@ -1070,7 +1070,13 @@ class Raft:
         return Proposed(self.term, 0, self._ticket)
 
     def _change(self, change: MembershipChange) -> LogIndex:
-        return self.append_membership(self._leading().changed(change, self.configurations.newest.index))
+        leadership, previous = self._leading(), self.configurations.newest
+        if change.ack is not None and leadership.commit_limit is not None:
+            # Bookkeeping may be held back by the very policy that this change relaxes.
+            committed, *pending = self.configurations.possible
+            if all(is_bookkeeping(committed.membership, each.membership) for each in pending):
+                previous = committed
+        return self.append_membership(leadership.changed(change, previous.index))
 
     def append_membership(self, membership: Membership) -> LogIndex:
         try:

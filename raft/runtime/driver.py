@@ -33,6 +33,7 @@ from raft.core.errors import DropReason, RaftError
 from raft.core.messages import ChangeRequest, Message, Propose, StateRequest
 from raft.core.ready import Ready, Role, StorageAppend
 from raft.core.types import NO_NODE, LogIndex, MembershipChange, NodeId
+from raft.runtime.acks.health import AckMonitor
 from raft.runtime.acks.leader_acks import LeaderAcks, UnreplicatedLimits
 from raft.runtime.acks.stats import AckStats, collect_stats
 from raft.runtime.acks.tracker import ACK_MESSAGES
@@ -94,6 +95,7 @@ class Driver:
         self.stats = stats = NodeStats()
         self.write_times = WriteTimes(loop.time)
         self.acks = self._make_ack_waits()
+        self._ack_monitor = AckMonitor()
         self.leader_acks = self._make_leader_acks() if config.allows_leader_ack else None
         self.proposals = self._make_proposals()
         self._rounds = SharedRounds(self.wake)
@@ -343,9 +345,9 @@ class Driver:
         self.group.stop(fault)
 
     def ack_stats(self) -> AckStats:
-        return collect_stats(
-            self._core, self.tracker, self.acks, self._log.segments(), self._config.tick_interval_s * 1000.0
-        )
+        health = self._ack_monitor.health(self.tracker.view, self._loop.time())
+        tick_ms = self._config.tick_interval_s * 1000.0
+        return collect_stats(self._core, self.tracker, self.acks, health, self._log.segments(), tick_ms)
 
     def _on_written(self, appends: Sequence[StorageAppend]) -> None:
         if self._stopped:
@@ -431,6 +433,10 @@ class Driver:
             return
         self.quiet_time.committed(self._core.commit_index)
         # After the turn, so that a result which arrived before the deadline counts.
+        if self.acks.is_on:
+            self._ack_monitor.observe(self.tracker.view, now_s)
+        else:
+            self._ack_monitor.reset()
         self.acks.tick(now_s)
         if self.leader_acks is not None:
             self.leader_acks.expire(now_s)

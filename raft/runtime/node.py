@@ -518,14 +518,15 @@ class Node:
         is_strict: bool = True,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
-        """Remove a member and add another in its place, voter or learner as it was, in one change, so that
-        the group never grows or shrinks."""
+        """Remove a member and add another in its place, in one change, so that the group never grows or
+        shrinks. The new member inherits the role (voter or learner) and the labels."""
         ids = frozenset({node_id})
-        is_learner = self._require_member(old_id).is_learner
+        old = self._require_member(old_id)
         await self._change(
             MembershipChange(
-                voters=frozenset() if is_learner else ids,
-                learners=ids if is_learner else frozenset(),
+                voters=frozenset() if old.is_learner else ids,
+                learners=ids if old.is_learner else frozenset(),
+                labels=((node_id, old.labels),) if old.labels else (),
                 removes=frozenset({old_id}),
                 details=((node_id, encode_details(peer_urls)),),
                 is_strict=is_strict,
@@ -628,6 +629,12 @@ class Node:
         return self._driver.acks.is_on
 
     @property
+    def ack_wait_s(self) -> float:
+        """How long the ack policy lets a write wait; 0 if it is off. A proposal with a shorter timeout fails
+        before the policy can degrade. Cheap enough to read for every request."""
+        return self._driver.acks.wait_s
+
+    @property
     def acks(self) -> AckView:
         """Each member's replication progress, as this node knows it. A follower has it from the leader's last
         report, and the leader reports only while somebody asks."""
@@ -642,7 +649,7 @@ class Node:
 
     @property
     def ack_stats(self) -> AckStats:
-        """Return a copy of the ack policy's counters, and each member's lag."""
+        """Return a copy of the ack policy's counters, its health, and each member's lag."""
         return self._driver.ack_stats()
 
     # Shutdown

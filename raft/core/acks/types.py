@@ -89,7 +89,7 @@ class AckPolicy:
     requirement: AckRequirement = AckRequirement()
     wait_point: WaitPoint = WaitPoint.AFTER_APPLY
     wait_timeout_ms: int = 3000
-    """How long a write may wait. This is below the timeout of clients (5 s) and of proposals (7 s)."""
+    """How long a write may wait. The default is below the default timeout of clients (5 s)."""
     on_timeout: OnTimeout = OnTimeout.FAIL
     wait_no_replica: bool = True
     """If False, and too few members are reachable to meet the policy, `on_timeout` applies at once."""
@@ -119,7 +119,8 @@ class AckSettings:
     def gates_commits(self) -> bool:
         """Whether a commit waits for the policy."""
         policy = self.policy
-        return policy.is_on and policy.wait_point is WaitPoint.BEFORE_APPLY and self.state is AckState.SYNC
+        is_enforced = policy.is_on and self.state is not AckState.DEGRADED
+        return is_enforced and policy.wait_point is WaitPoint.BEFORE_APPLY
 
     @property
     def refuses_commands(self) -> bool:

@@ -26,7 +26,7 @@ class AckView(NamedTuple):
     """What one member knows about the others: from the leader's last Acks, or, at the leader, directly."""
 
     term: Term
-    """The leader's term. This view says nothing about entries of another term."""
+    """The leader's term. This view says nothing about entries that are not in that leader's log."""
     leader: NodeId
     membership: Membership
     """Decides who counts, with which labels, and the policy. For the commit gate (tracker.py) this is the

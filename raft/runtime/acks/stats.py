@@ -13,6 +13,7 @@ from raft.core.acks.types import AckState
 from raft.core.changes import counting
 from raft.core.raft import Raft
 from raft.core.types import LogIndex, NodeId
+from raft.runtime.acks.health import AckHealth
 from raft.runtime.acks.policy import AckView
 from raft.runtime.acks.tracker import AckTracker
 from raft.storage.compaction import SegmentSpan
@@ -94,6 +95,7 @@ class AckStats:
     state_changes_total: int
     """All changes of the state, likewise."""
     members: dict[NodeId, MemberLag]
+    health: AckHealth = field(default_factory=AckHealth)
 
     @property
     def tx_avg_wait_time_us(self) -> int:
@@ -105,7 +107,12 @@ class AckStats:
 
 
 def collect_stats(
-    core: Raft, tracker: AckTracker, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float
+    core: Raft,
+    tracker: AckTracker,
+    waits: AckWaits,
+    health: AckHealth,
+    log_spans: Sequence[SegmentSpan],
+    tick_ms: float,
 ) -> AckStats:
     """Return a copy of the counters, and each member's lag. `log_spans`: the segments of the log."""
     view, settings, counts = tracker.view, waits.settings, tracker.counts
@@ -120,6 +127,7 @@ def collect_stats(
         no_times=counts.degrades,
         state_changes_total=counts.state_changes,
         members=_lags(core, view, waits, log_spans, tick_ms),
+        health=health,
     )
 
 

@@ -1,13 +1,16 @@
 """Enforces the ack policy outside the core: it may hold a commit back, and reports each member's progress
 (ADR 0015).
 
-With `before_apply`, in the state SYNC, the policy is a gate before a commit:
+With `before_apply`, unless the state is DEGRADED, the policy is a gate before a commit:
 
-    commit index = min(what a majority has, max(what the policy allows, the last control entry))
+    commit index = min(what a majority has, max(what the policy allows, the last entry that releases others))
 
-A control entry is any entry but a command. The core knows nothing of this rule: it is given the result, by
-`Raft.limit_commits`. The limit must be set at the latest when a Ready contains the policy's entry, or a new
-leader's first entry. Before that no disk has the entry, so it cannot be committed.
+A new leader's first entry releases the commands before it, and so does a change of the members or the policy.
+Bookkeeping (`changes.is_bookkeeping`) needs only a majority too, but waits for the commands before it.
+
+The core knows nothing of this rule: it is given the result, by `Raft.limit_commits`. The limit must be set at
+the latest when a Ready contains the policy's entry, or a new leader's first entry. Before that no disk has
+the entry, so it cannot be committed.
 
 Everything else is reporting. The leader sends each member's progress in Acks messages, and each member
 evaluates its own waiting writes against that (waits.py). What a follower knows comes from the leader of this
@@ -20,6 +23,7 @@ members.
     SYNC --commands wait for the policy alone, for the timeout--> DEGRADED
     DEGRADED --met--> RECOVERING --met without a break for the hold time--> SYNC
                                  --not met for as long, or again after twice as long--> DEGRADED
+                                 --the gate holds a command back for the timeout--> DEGRADED
 
 "Met" refers to what was committed half a timeout ago, an election timeout at most, and not to what was
 committed just now. Otherwise a replica that is 100 ms away would never seem to keep up with a steady load.
@@ -27,7 +31,7 @@ committed just now. Otherwise a replica that is 100 ms away would never seem to 
 A command begins to wait when a majority has it: before that, the policy holds nothing up. So a leader without
 a majority does not append a change to DEGRADED (fault matrix A3). If it loses the majority while commands
 wait, it appends that change, but cannot commit it. A flapping member causes one pair of entries per hold time
-at most (A4).
+at most (A4), or with `before_apply` per timeout if that is shorter.
 
 A crash loses nothing: policy, state and labels are in the log, and members are asked again for what they
 have. The next leader keeps the state and restarts the timers.
@@ -39,8 +43,8 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from raft.core.acks.types import AckSettings, AckStage, AckState, OnTimeout, WaitPoint
-from raft.core.changes import with_state
+from raft.core.acks.types import AckSettings, AckStage, AckState, OnTimeout
+from raft.core.changes import is_bookkeeping, with_state
 from raft.core.configurations import Configuration
 from raft.core.errors import InvariantViolation
 from raft.core.leader import Leadership
@@ -399,17 +403,24 @@ class AckWatch:
         """Return the highest index that may be committed, given that a majority has `majority_index`.
 
         The configuration at `majority_index` decides, not the newest one: a configuration that lifts the gate
-        does so for earlier entries only when a majority has it. Control entries are never held up, and
-        release all entries before them (ADR 0015).
+        does so for earlier entries only when a majority has it.
         """
         if majority_index <= commit_index:
             return commit_index
         membership = self._configurations.at(majority_index).membership
         if not membership.ack.gates_commits:
             return majority_index
-        released = [index for index in self._leadership.control_indexes if index <= majority_index]
+        control = [i for i in self._leadership.control_indexes if commit_index < i <= majority_index]
         met_index = policy_index(membership.ack.policy.requirement, self.view(membership))
-        return max(commit_index, min(majority_index, met_index), *released)
+        allowed_index = max(commit_index, min(majority_index, met_index), *filter(self._releases, control))
+        while allowed_index + 1 in control:
+            allowed_index += 1
+        return allowed_index
+
+    def _releases(self, index: LogIndex) -> bool:
+        """Whether the control entry at `index` lets a majority commit the commands before it (ADR 0015)."""
+        before, after = (self._configurations.at(i).membership for i in (index - 1, index))
+        return index == self._leadership.noop_index or not is_bookkeeping(before, after)
 
     # Progress reports
 
@@ -480,6 +491,8 @@ class AckWatch:
         self._begin_index = max(self._begin_index, min(met_index, commit_index))
         waits_too_long = self._wait_for_policy(ack, view, met_index)
         is_met = self._is_met(met_index, commit_index)
+        if waits_too_long and self._leadership.noop_index <= commit_index:
+            return AckState.DEGRADED  # also if the gate holds the previous change of the state back
         if self.state_index > commit_index or self._leadership.noop_index > commit_index:
             # One change at a time. A new leader does not know yet what is committed.
             self._begin_streak(bool(is_met))
@@ -488,7 +501,7 @@ class AckWatch:
             return None
         match ack.state:
             case AckState.SYNC:
-                return AckState.DEGRADED if waits_too_long else None
+                return None
             case AckState.DEGRADED:
                 return AckState.RECOVERING if is_met else None
             case AckState.RECOVERING:
@@ -500,6 +513,8 @@ class AckWatch:
                     return None
                 if is_met != self._streak_is_met:
                     self._begin_streak(is_met)
+                if self._marks and not is_met:
+                    return None  # degrading now would expose commands before their timeout
                 if self.ticks - self._streak_begin_ticks >= hold_ticks:
                     return AckState.SYNC if is_met else AckState.DEGRADED
                 is_flapping = not is_met and self.ticks - self._recovering_begin_ticks >= 2 * hold_ticks
@@ -536,17 +551,20 @@ class AckWatch:
         self._streak_begin_ticks, self._streak_is_met = self.ticks, is_met
 
     def _wait_for_policy(self, ack: AckSettings, view: AckView, met_index: LogIndex) -> bool:
-        """Record which commands wait only for the policy. Return whether one has waited too long to stay in
-        SYNC."""
+        """Record which commands wait only for the policy. Return whether one has waited so long that the
+        policy degrades."""
         policy, marks = ack.policy, self._marks
-        gives_up = policy.on_timeout is OnTimeout.DEGRADE or policy.wait_point is WaitPoint.BEFORE_APPLY
-        if ack.state is not AckState.SYNC or not gives_up:
+        degrades = policy.on_timeout is OnTimeout.DEGRADE
+        if not (ack.gates_commits or (degrades and ack.state is AckState.SYNC)):
             # With after_apply and fail, each write has a timeout of its own, which does not change the state.
             marks.clear()
             return False
         while marks and marks[0][1] <= met_index:
             marks.popleft()
-        index = min(self._leadership.quorum_commit_index(), self._leadership.command_index)
+        leadership = self._leadership
+        # Writes of the previous leader may still wait to be told that the policy has degraded.
+        inherited_index = leadership.noop_index - 1 if degrades else 0
+        index = min(leadership.quorum_commit_index(), max(leadership.command_index, inherited_index))
         newest_marked = marks[-1][1] if marks else max(met_index, self._begin_index)
         if index > newest_marked:
             marks.append((self.ticks, index))

@@ -3,10 +3,11 @@
     MET       enough members have the write
     LIFTED    they do not, but a committed entry has degraded the policy to a majority; the response says so
     UNMET     they do not, and the time is up, or it cannot happen any more
-    UNKNOWN   the leader that appended the write no longer leads, so nobody knows for certain who has it
+    UNKNOWN   the same after a change of the leader, which may not know yet who has the write
 
-A caller's own request is never lifted. A report from a leader of another term never makes anything MET: its
-log may lack the entry, or have it from elsewhere.
+A caller's own request is never lifted. Only the reports of the newest term's leader count. An applied entry
+is in the log of every later leader, so a write keeps waiting when the leader changes. The log of an earlier
+leader may have another entry at its index.
 """
 
 from __future__ import annotations
@@ -73,16 +74,12 @@ class Ruling:
         if self.full.is_nothing:
             return Verdict.MET
         degrades = self.policy.is_on and self.policy.on_timeout is OnTimeout.DEGRADE
-        if term < self.term:
-            # If the cluster has committed that a majority is enough, no leader has to confirm it.
-            is_free = degrades and self.own_index is None and self._is_lifted(is_over=is_overdue)
-            return Verdict.LIFTED if is_free else Verdict.UNKNOWN
         if index <= self.met_index:
             return Verdict.MET
         is_over = is_overdue or (self.possible_index is not None and index > self.possible_index)
         is_own_met = self.own_index is None or index <= self.own_index
         if is_own_met and self._is_lifted(is_over=is_over):
-            return Verdict.LIFTED if degrades else Verdict.UNMET
+            return Verdict.LIFTED if degrades else self.failure(term)
         if not is_over:
             return None
         has_own_demand = not is_own_met or (self.request is not None and self.request.timeout_ms is not None)
@@ -91,7 +88,11 @@ class Ruling:
             # commits. The leader considers only the cluster's requirement, and does nothing if just the
             # combination with the caller's request is unmet.
             return None
-        return Verdict.UNMET
+        return self.failure(term)
+
+    def failure(self, term: Term) -> Verdict:
+        """Return the verdict for an entry of `term` that can wait no longer."""
+        return Verdict.UNKNOWN if term < self.term else Verdict.UNMET
 
     def acked(self, index: LogIndex) -> int:
         """Return how many other members have the entry at `index`, as far as is known here."""

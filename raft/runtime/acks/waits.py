@@ -137,6 +137,8 @@ class AckWaits:
         """As committed."""
         self.is_on = False
         """Whether a policy is on: then every write waits."""
+        self.wait_s = 0.0
+        """The policy's timeout, in seconds; 0 if it is off."""
         self.is_needed = False
         """Whether there has been a policy, or anybody here who asked which members have a write. Until then
         no write comes here."""
@@ -282,6 +284,7 @@ class AckWaits:
         self.is_on = settings.policy.is_on
         self.is_needed |= self.is_on
         timeout_ms = settings.policy.wait_timeout_ms
+        self.wait_s = timeout_ms / 1000 if self.is_on else 0.0
         if timeout_ms != before.policy.wait_timeout_ms:
             for waiter in self._waiters.values():
                 self._add_deadline(waiter.overdue_s(timeout_ms), waiter)
@@ -366,7 +369,7 @@ class AckWaits:
         if not waiter.is_overdue:
             self._timed_out(waiter)
         ruling = self._rule(waiter.kind)
-        verdict = ruling.of(waiter.index, waiter.term, is_overdue=True) or Verdict.UNMET
+        verdict = ruling.of(waiter.index, waiter.term, is_overdue=True) or ruling.failure(waiter.term)
         self._end_all(ruling, [(waiter, verdict)])
 
     def fail_all(self) -> None:

@@ -7,6 +7,8 @@ were committed from the write on. What was merely appended does not count.
 
 from __future__ import annotations
 
+from itertools import product
+
 from raft.core.acks.types import AckPolicy, AckRequirement, AckState, OnTimeout
 from raft.core.changes import counting
 from raft.core.messages import MemberAcks
@@ -48,8 +50,12 @@ class AckChecker:
         cluster = self._world.cluster
         return frozenset(member for member in cluster.nodes if cluster.has_durably(member, entry))
 
+    def _judges(self, entry: Entry) -> set[NodeId]:
+        """Return the leaders by whose reports the entry may have been judged."""
+        return {leader for term, leader in self._world.cluster.leaders.items() if term >= entry.term}
+
     def _others(self, entry: Entry) -> frozenset[NodeId]:
-        return self._holders(entry) - {self._world.cluster.leaders[entry.term]}
+        return max((self._holders(entry) - {leader} for leader in sorted(self._judges(entry))), key=len)
 
     def _policies(self, entry: Entry) -> list[tuple[AckPolicy, AckState]]:
         """Return the policies that may have been in force when the entry was judged."""
@@ -64,10 +70,9 @@ class AckChecker:
 
     def _has(self, entry: Entry, required: AckRequirement, ack_request: AckRequest | None = None) -> bool:
         """Whether enough members have the entry durably. (A crash takes back what they have applied.)"""
-        leader = self._world.cluster.leaders[entry.term]
         has = {m: MemberAcks(m, entry.index, entry.index, True) for m in self._holders(entry)}
-        others = self._others(entry)
-        for membership in self._memberships(entry):
+        for leader, membership in product(self._judges(entry), self._memberships(entry)):
+            others = has.keys() - {leader}
             view = AckView(entry.term, leader, membership, has)
             is_met = required.is_nothing or policy_index(required, view) >= entry.index
             asked = 0 if ack_request is None else ack_request.replicas

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raft.core.acks.types import AckState, WaitPoint
+from raft.core.changes import is_bookkeeping
 from raft.core.errors import InvariantViolation
 from raft.core.messages import AppendEntriesReply, RequestVoteReply
 from raft.core.ready import MembershipView
@@ -181,13 +182,22 @@ def commit_by_configuration(
 
 
 def policy_is_met(cluster: Cluster, record: NodeRecord, index: LogIndex) -> None:
-    """With `before_apply`, in the state SYNC, a leader commits a command only if the members that the policy
-    asks for have it durably, or if a control entry follows it. (5.3 and 5.4 ask for less; ADR
-    0015.)"""
-    membership, entry = record.configurations.at(index), record.log[index]
+    """With `before_apply`, unless the state is DEGRADED, a leader commits a command only if the members that
+    the policy asks for have it durably, or if a new leader's first entry or a change of the members or the
+    policy follows it. (5.3 and 5.4 ask for less; ADR 0015.)"""
+    at = record.configurations.at
+    membership = at(index)
     policy = membership.ack.policy
-    is_gated = policy.wait_point is WaitPoint.BEFORE_APPLY and membership.ack.state is AckState.SYNC
-    if not is_gated or entry.kind != EntryKind.COMMAND:
+    if policy.wait_point is not WaitPoint.BEFORE_APPLY or membership.ack.state is AckState.DEGRADED:
+        return
+    while (
+        index > record.commit_index
+        and record.log[index].kind == EntryKind.MEMBERSHIP
+        and is_bookkeeping(at(index - 1), at(index))
+    ):
+        index -= 1
+    entry = record.log[index]
+    if index <= record.commit_index or entry.kind != EntryKind.COMMAND:
         return
     required = policy.requirement
     counts = membership.voters
@@ -256,14 +266,17 @@ def votes_only_from_voters(cluster: Cluster, record: NodeRecord, term: Term) -> 
 def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
     """A leader changes the membership only when the previous change and an entry of its own term are
     committed. Changes of voters go through a joint configuration, and a removed id never returns. Only a
-    state of the ack policy need not wait for the previous change (dissertation 4.1, 4.3, and its errata on
-    the single-server change; traps 41 and 47)."""
+    state of the ack policy need not wait for the previous change, and a new policy need not wait for
+    bookkeeping (dissertation 4.1, 4.3, and its errata on the single-server change; traps 41 and 47)."""
     trace = record.configurations
     index = trace.index_at(entry.index - 1)
     before, after = trace.at(index), trace.at(entry.index)
     wrong = ""
     is_state = after.ack.state is not before.ack.state and replace(after, ack=before.ack) == before
-    if index > record.commit_index and not (is_state and after.ack.policy == before.ack.policy):
+    need_not_wait = replace(after, ack=before.ack) == before and (
+        after.ack.policy == before.ack.policy or is_bookkeeping(trace.at(record.commit_index), before)
+    )
+    if index > record.commit_index and not need_not_wait:
         wrong = "is not committed"
     elif record.log[record.commit_index].term != entry.term:
         wrong = "was followed by no committed entry of this term"

@@ -713,9 +713,9 @@ def test_entries_that_met_the_policy_never_degrade_it_later(policy: AckPolicy, i
     write(cluster)  # it is accepted
 
 
-def test_a_member_that_comes_and_goes_does_not_hold_the_gate_open() -> None:
+def test_a_member_that_comes_and_goes_does_not_keep_the_policy_recovering() -> None:
     """It was away for two thirds of the time, and each absence made the state wait again."""
-    cluster = group(GATE)
+    cluster = group(DEGRADES)
     cluster.cut(3)
     write(cluster)
     until(cluster, AckState.DEGRADED, 2 * TIMEOUT_TICKS)
@@ -748,3 +748,49 @@ def test_a_new_leader_does_not_take_unknown_for_unmet() -> None:
     degrades = cluster[2].tracker.counts.degrades
     until(cluster, AckState.SYNC, 60)
     assert cluster[2].tracker.counts.degrades == degrades
+
+
+def recovering(policy: AckPolicy) -> Group:
+    cluster = group(policy)
+    cluster.cut(3)
+    write(cluster)
+    until(cluster, AckState.DEGRADED, 2 * TIMEOUT_TICKS)
+    cluster.heal()
+    until(cluster, AckState.RECOVERING, HOLD_TICKS)
+    return cluster
+
+
+@pytest.mark.parametrize("on_timeout", OnTimeout)
+@pytest.mark.parametrize("hold_ticks", [2, 12])
+def test_a_write_is_hidden_for_its_whole_timeout_at_any_moment_of_a_recovery(on_timeout, hold_ticks) -> None:
+    """Also if the state returns to SYNC behind it, or would flap back to DEGRADED."""
+    for ticks in range(hold_ticks + 2):
+        cluster = recovering(replace(GATE, on_timeout=on_timeout, recover_hold_ms=hold_ticks * TICK_MS))
+        cluster.tick(ticks)
+        cluster.cut(3)
+        index = write(cluster)
+        cluster.tick(TIMEOUT_TICKS - 1)
+        assert cluster[1].core.commit_index < index, ticks
+        until(cluster, AckState.DEGRADED, 3)
+
+
+def test_allowing_a_kind_of_command_exposes_no_write_and_blocks_no_operator() -> None:
+    cluster = group(GATE)
+    cluster.cut(3)
+    cluster.change(1, MembershipChange(command_kinds=(6,)))
+    assert cluster[1].core.membership.committed.command_kinds == (6,), "it needs only a majority"
+    index = write(cluster)
+    cluster.change(1, MembershipChange(command_kinds=(7,)))
+    assert cluster[1].core.commit_index < index
+    cluster.change(1, MembershipChange(ack=AckPolicy()))
+    assert cluster[1].core.commit_index == index + 2
+
+
+def test_a_new_leader_degrades_for_the_writes_of_the_old_one() -> None:
+    cluster = group(DEGRADES)
+    cluster.cut(3)
+    write(cluster)
+    cluster[1].core.transfer_leadership(2)
+    cluster.run()
+    assert cluster.leaders == [2]
+    assert until(cluster, AckState.DEGRADED, 2 * TIMEOUT_TICKS) >= TIMEOUT_TICKS

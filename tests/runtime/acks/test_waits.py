@@ -446,18 +446,26 @@ async def test_a_stage_alone_strengthens_the_policy_and_is_nothing_without_one()
 # Leaders come and go --------------------------------------------------------------------------------
 
 
-async def test_a_change_of_leader_leaves_the_acks_unknown() -> None:
+async def test_the_next_leader_can_confirm_a_write() -> None:
+    t = Table(policy())
+    t.hear({LEADER: 9, OWN: 9})
+    future = t.apply(5)
+    t.waits.term_began(4)
+    t.hear({LEADER: 9, OWN: 9, OTHER: 4}, term=4)
+    assert not future.done()
+    t.hear({LEADER: 9, OWN: 9, OTHER: 9}, term=4)
+    assert met(future).is_met
+
+
+async def test_a_timeout_after_a_change_of_leader_leaves_the_acks_unknown() -> None:
     """A5."""
     t = Table(policy())
     t.hear({LEADER: 9, OWN: 9})
     future = t.apply(5)
     t.waits.term_began(4)
-    t.judge()
+    t.pass_ms(3200)
     error = unmet(future)
     assert not error.is_known and "unknown" in str(error) and error.result == "result 5"
-    t.hear({LEADER: 9, OWN: 9, OTHER: 9}, term=4)
-    assert not unmet(t.apply(6, term=3)).is_known, "nor of an entry that the new one committed"
-    assert met(t.apply(7, term=4)).is_met
 
 
 async def test_a_write_that_needs_only_a_majority_needs_no_leaders_word() -> None:
@@ -467,7 +475,7 @@ async def test_a_write_that_needs_only_a_majority_needs_no_leaders_word() -> Non
     t.hear({LEADER: 9, OWN: 9})
     t.waits.term_began(4)
     assert met(t.apply(5)).is_met is False
-    assert unmet(t.apply(5, request=AckRequest(replicas=1))).is_known is False
+    assert not t.apply(5, request=AckRequest(replicas=1)).done()
 
 
 async def test_reports_of_another_term_are_ignored() -> None:
@@ -609,10 +617,12 @@ def test_the_verdict_equals_a_plain_reading_of_the_rules(
         with _explained(ruling, index, term):
             if ruling.full.is_nothing:
                 assert verdict is Verdict.MET
-            elif term < 3:
-                assert verdict is (Verdict.LIFTED if is_free else Verdict.UNKNOWN)
             else:
                 assert (verdict is Verdict.MET) == is_there
+                assert is_there or not is_free or verdict is Verdict.LIFTED
+            assert verdict is not (Verdict.UNMET if term < 3 else Verdict.UNKNOWN)
+            if verdict is Verdict.UNKNOWN:
+                verdict = Verdict.UNMET
             if verdict is Verdict.LIFTED:
                 assert on_timeout is OnTimeout.DEGRADE and requirement.replicas + len(requirement.rules)
                 assert state is not AckState.SYNC
