@@ -1,13 +1,14 @@
 """What the store's API needs of the log: a protocol that `raft.Node` implements.
 
-The services use nothing else, so they also run on a test double, or on another log.
+The services use nothing else, so they also run on a test double, or on another log. Two further members of
+`raft.Node` are optional, and only the functions at the end of this module use them.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from google.protobuf.message import Message
 
@@ -22,6 +23,10 @@ from raft import (
     PolicyUnmet,
     WriteFate,
 )
+
+ACK_WAIT_S_MAX: Final = 150.0
+"""A longer timeout of the ack policy does not extend that of requests any further. The log keeps the deadline
+of every write until it has passed, so this bounds its memory."""
 
 
 class ReplicaStatus(Protocol):
@@ -218,11 +223,19 @@ class Replica(Protocol):
         ...
 
 
+def ack_wait_s(replica: Replica) -> float:
+    """Return how much of a write's timeout the ack policy needs; 0 if it is off. Cheap."""
+    wait_s: float = getattr(replica, "ack_wait_s", 0.0)
+    return wait_s and min(wait_s, ACK_WAIT_S_MAX)
+
+
 async def propose_own(replica: Replica, kind: CommandKind, request: Message, *, timeout_s: float) -> object:
-    """Propose an internal command, as `Replica.propose` does. It succeeds once it is applied, even if the ack
-    policy was not met."""
+    """Propose an internal command, as `Replica.propose` does. It succeeds once it is applied, whatever the
+    ack policy. That delays it only with `before_apply`, where no command may overtake a hidden write."""
+    command = encode_command(kind, request.SerializeToString(deterministic=True))
+    if hasattr(replica, "propose_nowait"):
+        return await replica.propose_nowait(command, timeout_s=timeout_s, waits_for_acks=False)
     try:
-        command = encode_command(kind, request.SerializeToString(deterministic=True))
         return await replica.propose(command, timeout_s=timeout_s)
     except PolicyUnmet as error:
         return error.result

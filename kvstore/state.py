@@ -213,7 +213,7 @@ class State(ABC):
     ) -> tuple[list[tuple[bytes, bytes]], int]:
         """Return the next events after revision `after` (`r` records, see kvstore.mvcc.keys) whose keys
         satisfy `is_wanted`, and the revision up to which the list is complete. Raises ApiError (COMPACTED if
-        some of the events are no longer retained) or RevisionTooLarge."""
+        some of the events are no longer retained), RevisionSkipped or RevisionTooLarge."""
 
         if after + 1 < self.events_begin:
             raise COMPACTED.error()

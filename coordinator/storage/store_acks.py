@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from coordinator.acks import Ack, Verdict
-from coordinator.storage.store_kv import TIMEOUT_S
+from coordinator.storage.store_kv import write_timeout_s
 from raft import Node, PolicyUnmet, RaftError, WaitPoint
 
 
@@ -27,7 +27,7 @@ class StoreAcks:
     async def _wait(self) -> Ack | None:
         self._next = None
         try:
-            result = await self._node.ack_barrier(timeout_s=TIMEOUT_S)
+            result = await self._node.ack_barrier(timeout_s=write_timeout_s(self._node))
         except PolicyUnmet as error:
             return self._unmet(error)
         except RaftError as error:

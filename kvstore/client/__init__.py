@@ -27,12 +27,14 @@ A new kind of request gets a module of its own, which sends it by `Failover`, an
 """
 
 from kvstore.client.acks import (
+    AckHealth,
     AckMember,
     AckRule,
     AckSettings,
     AckStatus,
     AckWish,
     LeaderAck,
+    Recovery,
 )
 from kvstore.client.client import CONNECT_TIMEOUT_S, PAGE_KEYS, TIMEOUT_S, Client
 from kvstore.client.connection import NoConnection
@@ -88,6 +90,7 @@ __all__ = [
     "EVERY_KEY_FROM",
     "PAGE_KEYS",
     "TIMEOUT_S",
+    "AckHealth",
     "AckMember",
     "AckReport",
     "AckRule",
@@ -126,6 +129,7 @@ __all__ = [
     "PutResult",
     "Range",
     "RangeResult",
+    "Recovery",
     "Registration",
     "RequestRefused",
     "ServiceInstance",

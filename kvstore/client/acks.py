@@ -102,6 +102,27 @@ class AckMember:
 
 
 @dataclass(frozen=True, slots=True)
+class AckHealth:
+    """Whether a write that began now would meet the ack policy."""
+
+    is_met: bool | None = None
+    """None if no policy is on, or if that is unknown, as without a leader."""
+    blocked_by: tuple[str, ...] = ()
+    """The names of the members that keep it from being met."""
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """What a cluster knows of the one from whose member or backup it was made."""
+
+    policy: str
+    """That cluster's ack policy, as flags of `quorumlog ack set`; empty if it is unknown."""
+    report: str
+    """What became of the policy, and whether acknowledged writes can be missing."""
+
+
+@dataclass(frozen=True, slots=True)
 class AckStatus:
     """The state of the ack policy, as one member knows it."""
 
@@ -113,9 +134,13 @@ class AckStatus:
     members: tuple[AckMember, ...]
     commit_index: int
     is_met: bool
-    """Whether the policy is met for everything that is committed."""
+    """Whether the policy is met for everything that is committed. Under load it seldom is: see `health`."""
     acked: int
     counters: Mapping[str, int]
+    health: AckHealth | None = None
+    """None from a member of release 0.4.0 or earlier."""
+    recovery: Recovery | None = None
+    """Set from a recovery until an operator sets a policy, or turns it off."""
 
     @property
     def tells_applied(self) -> bool:
@@ -187,6 +212,7 @@ def state_from(state: ack_pb2.AckState) -> str:
 
 
 def status_from(message: ack_pb2.AckGetResponse) -> AckStatus:
+    recovery = message.recovery
     return AckStatus(
         header=header_from(message.header),
         settings=settings_from(message.settings),
@@ -197,7 +223,14 @@ def status_from(message: ack_pb2.AckGetResponse) -> AckStatus:
         is_met=message.is_met,
         acked=message.acked,
         counters={counter.name: counter.value for counter in message.counters},
+        health=_health_from(message.health) if message.HasField("health") else None,
+        recovery=Recovery(recovery.policy, recovery.report) if message.HasField("recovery") else None,
     )
+
+
+def _health_from(message: ack_pb2.AckHealth) -> AckHealth:
+    is_met = message.is_met if message.HasField("is_met") else None
+    return AckHealth(is_met, tuple(message.blocked_by), message.reason)
 
 
 def _member_from(message: ack_pb2.AckMember) -> AckMember:

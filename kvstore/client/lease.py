@@ -86,6 +86,9 @@ class Lease:
         leader may do that (`kvstore.lock_leases`)."""
         self.is_abandoned = False
         """If True, the client never revokes the lease, since somebody may still rely on it."""
+        self.required_key = b""
+        """A key that was put with this lease. A cluster that was recovered from a lagging member or a backup
+        may have the lease without the key. The lease then counts as lost."""
 
     @property
     def is_held(self) -> bool:
@@ -106,6 +109,7 @@ class Lease:
         request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
         response, _ = await self._calls.write(wire.LEASE_GRANT, request)
         self.id, self.ttl_s = response.ID, response.TTL
+        self._cluster_id = response.header.cluster_id
         self._expiry = asyncio.timeout_at(sent_s + self.ttl_s)
         await self._expiry.__aenter__()
         self._renewing = asyncio.create_task(self._renew())
@@ -136,6 +140,9 @@ class Lease:
                 response = await self._calls.read(
                     wire.LEASE_KEEP_ALIVE, request, self.ttl_s, silence_s=self.ttl_s / SILENCES_PER_TTL
                 )
+                if response.header.cluster_id != self._cluster_id and not await self._has_required_key():
+                    break
+                self._cluster_id = response.header.cluster_id
             except ClientError as error:
                 logger.info("the lease %x is not renewed yet: %s", self.id, error)
                 delay_s = RETRY_BACKOFF_S
@@ -147,6 +154,12 @@ class Lease:
             delay_s = self._left_s() / RENEWALS_PER_TTL
         if not self._expiry.expired():
             self._expiry.reschedule(self._now_s())
+
+    async def _has_required_key(self) -> bool:
+        if not self.required_key:
+            return True
+        request = rpc_pb2.RangeRequest(key=self.required_key, count_only=True)
+        return (await self._calls.read(wire.RANGE, request, self.ttl_s)).count > 0
 
     async def _revoke(self) -> None:
         """Revoke the lease, which nobody needs any more."""

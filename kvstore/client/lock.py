@@ -136,6 +136,7 @@ class Lock:
             put = Put(self.key, self._value, lease=lease.id)
             written = await self._client.txn(Txn().when(Compare("VERSION", self.key, "=", 0)).then(put))
             self.token = written.header.revision
+            lease.required_key = self.key
             await self._wait_for_others()
             self._held = stack.pop_all()
 

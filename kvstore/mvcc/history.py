@@ -8,6 +8,9 @@ no difference:
     the records themselves    `index_records` and `event_records` yield the tombstones as if already written
 
     The latter costs a scan of the keys whose tombstones are unwritten, once for each of the two families.
+
+Every revision after the first has an event, except those that a restore has skipped. Such a *gap* stands for
+whatever the old cluster wrote after its state was saved, so nothing may be read in it or watched across it.
 """
 
 from __future__ import annotations
@@ -207,6 +210,24 @@ def event_records(view: View, revision: int, after: int = 0) -> Iterator[Record 
     yield from view.items(start, EVENT + pack_revision(revision + 1, 0))
 
 
+def gap_end(view: View, revision: int) -> int:
+    """If a restore has skipped `revision`, which must not be compacted, return the revision at which the
+    restored cluster began. Otherwise return 0."""
+    start, stop = (EVENT + pack_revision(main, 0) for main in (revision, view.revision + 1))
+    record = next(iter(view.keys(start, stop)), stop)
+    deferred = (each.revision for each in view.unwritten(LATEST, LATEST_END) if each.revision >= revision)
+    end: int = min([unpack_revision(record, len(EVENT))[0], *deferred]) - 1
+    return end if end > revision else 0
+
+
+class RevisionSkipped(Exception):
+    """A restore has skipped the revisions from the requested one up to `end`."""
+
+    def __init__(self, end: int) -> None:
+        super().__init__(end)
+        self.end = end
+
+
 class RevisionTooLarge(Exception):
     """One revision has more events than `events_after` returns. `records` are the first of them."""
 
@@ -220,9 +241,12 @@ def events_after(
     view: View, after: int, is_wanted: Callable[[bytes], object]
 ) -> Sliced[tuple[list[Record], int]]:
     """Return the next `r` records after revision `after` whose keys satisfy `is_wanted`, and the revision up
-    to which the list is complete. A revision is never split. Raises RevisionTooLarge."""
+    to which the list is complete. A revision is never split, and the list ends before a gap. Raises
+    RevisionSkipped, RevisionTooLarge."""
+    if after < view.revision and (end := gap_end(view, after + 1)):
+        raise RevisionSkipped(end)
     found: list[Record] = []
-    read_bytes = worked = found_bytes = 0
+    read_bytes = worked = found_bytes = through = 0
     main = b""
     for item in event_records(view, view.revision, after):
         if item is None:
@@ -230,9 +254,10 @@ def events_after(
             continue
         record, event = item
         if not record.startswith(main) or not main:
-            if read_bytes >= EVENTS_BYTES:
-                return found, unpack_revision(main + bytes(8), len(EVENT))[0]
-            main = record[: len(EVENT) + 8]
+            revision = unpack_revision(record, len(EVENT))[0]
+            if read_bytes >= EVENTS_BYTES or 0 < through < revision - 1:
+                return found, through
+            main, through = record[: len(EVENT) + 8], revision
         cost = len(event) + RECORD_COST_BYTES
         read_bytes += cost
         worked += cost
@@ -240,11 +265,11 @@ def events_after(
             found.append(item)
             found_bytes += cost
             if found_bytes > FOUND_BYTES_MAX:
-                raise RevisionTooLarge(unpack_revision(record, len(EVENT))[0], found)
+                raise RevisionTooLarge(through, found)
         if worked >= SLICE_BYTES:
             worked = 0
             yield
-    return found, view.revision
+    return found, through or view.revision
 
 
 def index_records(view: View) -> Iterator[Record | None]:

@@ -9,8 +9,8 @@ where the last one stopped. The commands:
     expire                  revokes leases, except those that have not expired at this point in the log
 
 Time
-    The lease clock is a number in the state. A leader measures how long the clock has had its current value,
-    and proposes the next one (kvstore.tasks.lease_expiry). The command is a compare-and-swap: it names the
+    The lease clock is a number in the state. A leader measures how far the clock is behind real time,
+    and proposes its next value (kvstore.tasks.lease_expiry). The command is a compare-and-swap: it names the
     value that it advances from, and has no effect if another came first. So the clock never runs faster than
     real time, whoever proposes.
 

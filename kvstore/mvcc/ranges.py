@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE
 from kvstore.mvcc.answer_limits import AnswerShare
-from kvstore.mvcc.history import COUNT_CHUNK, alive_at, count_all, lookup, stored_at
+from kvstore.mvcc.history import COUNT_CHUNK, alive_at, count_all, gap_end, lookup, stored_at
 from kvstore.mvcc.keys import (
     HEADER_BYTES,
     LATEST,
@@ -27,7 +27,7 @@ from kvstore.mvcc.keys import (
     request_span,
     unpack_header,
 )
-from kvstore.mvcc.view import View
+from kvstore.mvcc.view import SnapshotView, View
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
@@ -122,6 +122,9 @@ def range_over(
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)
     revision = request.revision if 0 < request.revision < view.revision else 0
+    # Only for reads: a command must have the same result on members of earlier releases.
+    if revision and isinstance(view, SnapshotView) and gap_end(view, revision):
+        raise COMPACTED.error()
     if span.is_empty:
         return RangeResult([], 0, False, view.revision)
     if span.overlaps(hidden):

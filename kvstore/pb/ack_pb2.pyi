@@ -127,7 +127,7 @@ class AckGetRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class AckGetResponse(_message.Message):
-    __slots__ = ("header", "settings", "state", "leader", "members", "commit_index", "is_met", "acked", "counters")
+    __slots__ = ("header", "settings", "state", "leader", "members", "commit_index", "is_met", "acked", "counters", "health", "recovery")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,8 @@ class AckGetResponse(_message.Message):
     IS_MET_FIELD_NUMBER: _ClassVar[int]
     ACKED_FIELD_NUMBER: _ClassVar[int]
     COUNTERS_FIELD_NUMBER: _ClassVar[int]
+    HEALTH_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     settings: AckSettings
     state: AckState
@@ -146,7 +148,27 @@ class AckGetResponse(_message.Message):
     is_met: bool
     acked: int
     counters: _containers.RepeatedCompositeFieldContainer[AckCounter]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., settings: _Optional[_Union[AckSettings, _Mapping]] = ..., state: _Optional[_Union[AckState, str]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[AckMember, _Mapping]]] = ..., commit_index: _Optional[int] = ..., is_met: _Optional[bool] = ..., acked: _Optional[int] = ..., counters: _Optional[_Iterable[_Union[AckCounter, _Mapping]]] = ...) -> None: ...
+    health: AckHealth
+    recovery: Recovery
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., settings: _Optional[_Union[AckSettings, _Mapping]] = ..., state: _Optional[_Union[AckState, str]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[AckMember, _Mapping]]] = ..., commit_index: _Optional[int] = ..., is_met: _Optional[bool] = ..., acked: _Optional[int] = ..., counters: _Optional[_Iterable[_Union[AckCounter, _Mapping]]] = ..., health: _Optional[_Union[AckHealth, _Mapping]] = ..., recovery: _Optional[_Union[Recovery, _Mapping]] = ...) -> None: ...
+
+class AckHealth(_message.Message):
+    __slots__ = ("is_met", "blocked_by", "reason")
+    IS_MET_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_BY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    is_met: bool
+    blocked_by: _containers.RepeatedScalarFieldContainer[str]
+    reason: str
+    def __init__(self, is_met: _Optional[bool] = ..., blocked_by: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class Recovery(_message.Message):
+    __slots__ = ("policy", "report")
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    policy: str
+    report: str
+    def __init__(self, policy: _Optional[str] = ..., report: _Optional[str] = ...) -> None: ...
 
 class AckSetRequest(_message.Message):
     __slots__ = ("settings",)

@@ -17,13 +17,16 @@ from typing import Any, Final, TypeVar
 from kvstore.errors import (
     ACKS_CHANGED,
     MEMBER_NOT_FOUND,
+    TIMEOUT,
     ApiError,
     Code,
 )
 from kvstore.pb import ack_pb2 as pb
+from kvstore.server import ack_status
 from kvstore.server.ack_metadata import refuse_ack_options
 from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext
+from kvstore.server.published import change_published
 from raft import (
     LABELS_MAX,
     WAIT_BUCKETS_MS,
@@ -96,6 +99,8 @@ class AckService:
             members=self._members(view, stats),
             commit_index=status.commit_index,
             counters=_counters(stats),
+            health=ack_status.health(context),
+            recovery=ack_status.pending_recovery(context),
         )
         if view.members:
             judged = judge(view.settings.policy.requirement, view, status.commit_index)
@@ -124,10 +129,22 @@ class AckService:
                     raise
             else:
                 break
+        if request.settings.HasField("replicas") or request.settings.HasField("rules"):
+            await self._dismiss_recovery()
         settings = replica.acks.settings
         return context.with_header(
             pb.AckSetResponse(settings=_settings_message(settings.policy), state=_state(settings))
         )
+
+    async def _dismiss_recovery(self) -> None:
+        """If the policy is off after a recovery, record that an operator wants it so. Raises ApiError."""
+        context = self._context
+        if ack_status.pending_recovery(context) is None:
+            return
+        if context.replica.node_id not in context.store.published_members():
+            raise TIMEOUT.error(applied="no")  # this member has only just started
+        if not await change_published(context, has_dismissed_recovery=True):
+            raise TIMEOUT.error(applied="unknown")
 
     async def set_labels(self, request: pb.AckSetLabelsRequest, call: Call) -> pb.AckSetLabelsResponse:
         context = self._context

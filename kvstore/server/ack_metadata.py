@@ -19,6 +19,7 @@ from kvstore.errors import (
 )
 from kvstore.mvcc.deletes import DeferredDelete
 from kvstore.pb.rpc_pb2 import (
+    AlarmResponse,
     DeleteRangeRequest,
     DeleteRangeResponse,
     PutRequest,
@@ -141,7 +142,7 @@ def revision_of(result: object) -> int:
         return result
     if isinstance(result, DeferredDelete):
         return result.revision
-    assert isinstance(result, PutResponse | DeleteRangeResponse | TxnResponse)
+    assert isinstance(result, PutResponse | DeleteRangeResponse | TxnResponse | AlarmResponse)
     return result.header.revision
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -30,7 +31,8 @@ from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials, Enable, User
 from kvstore.replica import propose_own
 from kvstore.server.access_rules import ROOT_WRITE
 from kvstore.server.calls import Call, Method
-from kvstore.server.context import ApiContext
+from kvstore.server.command_kinds import started_members
+from kvstore.server.context import ApiContext, logged_if_applied
 from raft import RaftError
 
 logger = logging.getLogger(__name__)
@@ -112,7 +114,9 @@ class AuthService:
     async def enable(self, request: pb.AuthEnableRequest, call: Call) -> Message:
         context = self._context
         context.admit(call)
-        if not context.store.auth.is_enabled and (unreached := context.replica.status().unreached):
+        started = started_members(context)
+        unreached = [each for each in context.replica.status().unreached if each in started]
+        if unreached and not context.store.auth.is_enabled:
             published = context.store.published_members()
             names = (published[each].name if each in published else f"{each:x}" for each in unreached)
             raise ApiError(
@@ -164,8 +168,9 @@ class AuthService:
         # Also if this member believes that authentication is disabled: these commands could make a root user.
         await context.access.authorize(call, ROOT_WRITE, is_admitted=True)
         caller = context.access.describe_caller(call)
-        revision = await context.propose(CommandKind.AUTH, call, command, data=command.SerializeToString())
-        logger.info("auth: %s by %s", _described(command), caller)
+        with logged_if_applied(partial(logger.info, "auth: %s by %s", _described(command), caller)):
+            data = command.SerializeToString()
+            revision = await context.propose(CommandKind.AUTH, call, command, data=data)
         context.fill_header(response.header, revision)
         return response  # type: ignore[no-any-return]
 

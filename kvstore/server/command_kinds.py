@@ -5,7 +5,8 @@ configuration, which each member has in its log, lists the kinds of commands tha
 those of the first release, c576c7b:
 
     published    At startup each member publishes which kinds it knows (PublishRequest).
-    allowed      The first request that needs a kind adds it to that list, if all members have published it.
+    allowed      The first request that needs a kind adds it to that list, if all members that have ever
+                 run have published it.
     unknown      Release c576c7b ignores commands that it does not know, but it cannot read such a
                  configuration: it gets no further entries, and refuses to start on a log that has it. Later
                  releases stop at a command that they do not know (kvstore.storage.errors.CommandUnknown).
@@ -45,6 +46,14 @@ class Member(Protocol):
     def replica(self) -> Replica: ...
 
 
+def started_members(member: Member) -> list[int]:
+    """Return the ids of the members that have ever run. The others have no release yet, so they delay no
+    feature, like a member that is added later."""
+    replica = member.replica
+    seen = {replica.node_id, *replica.status().connected, *member.store.published_members()}
+    return [member_id for member_id, info in replica.members.items() if info.incarnation or member_id in seen]
+
+
 def can_allow(member: Member, kind: CommandKind) -> bool:
     """Return whether every member knows `kind`, will not be downgraded to a release that does not, and has
     space: an upgraded member starts a new log segment."""
@@ -54,7 +63,7 @@ def can_allow(member: Member, kind: CommandKind) -> bool:
         and kind in published[member_id].command_kinds
         and not published[member_id].may_go_back
         and not published[member_id].shortage
-        for member_id in member.replica.members
+        for member_id in started_members(member)
     )
 
 
@@ -68,7 +77,7 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
     published = await _published_members(member, timeout_s())
     outdated = [
         published[member_id].name if member_id in published else f"{member_id:x}"
-        for member_id in replica.members
+        for member_id in started_members(member)
         if member_id not in published or kind not in published[member_id].command_kinds
     ]
     if outdated:
@@ -87,7 +96,7 @@ async def _published_members(member: Member, timeout_s: float) -> Mapping[int, P
     now_s = asyncio.get_running_loop().time
     end_s = now_s() + min(FIRST_PUBLICATION_S, timeout_s / 2)
     published = member.store.published_members()
-    while not set(member.replica.members) <= set(published) and now_s() < end_s:
+    while not set(started_members(member)) <= set(published) and now_s() < end_s:
         await asyncio.sleep(FIRST_PUBLICATION_POLL_S)
         published = member.store.published_members()
     return published

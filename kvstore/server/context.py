@@ -7,7 +7,8 @@ at the read barrier and reads the store.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -27,8 +28,9 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
+from kvstore.pb.ack_pb2 import Recovery
 from kvstore.pb.rpc_pb2 import PutRequest, ResponseHeader, TxnRequest
-from kvstore.replica import Replica
+from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s
 from kvstore.server import alarms, command_kinds
 from kvstore.server.access import Access
 from kvstore.server.ack_metadata import (
@@ -110,6 +112,19 @@ class ApiSettings:
         return 5.0 + 2 * self.election_timeout_s
 
 
+@contextmanager
+def logged_if_applied(log: Callable[[], None]) -> Iterator[None]:
+    """Call `log` if the write in the block was applied, even if its client gets an error, as under an unmet
+    ack policy."""
+    try:
+        yield
+    except ApiError as error:
+        if error.applied == "yes":
+            log()
+        raise
+    log()
+
+
 class ApiContext:
     """What handlers work with: a replica, its store, and the settings."""
 
@@ -127,6 +142,8 @@ class ApiContext:
         """Members without space for new writes, and why (kvstore.server.room.Shortage)."""
         self.differing: frozenset[int] = frozenset()
         """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
+        self.recovery: Recovery | None = None
+        """How this member's cluster was recovered from another one (kvstore.server.ack_status)."""
         self.room = Room(store, lambda: len(replica.members))
         self.reserved = ReservedKeys(self.settings.reserved_prefix)
         tokens = Tokens(self.settings.auth_token_ttl_s)
@@ -164,12 +181,18 @@ class ApiContext:
         return AnswerShare(self._answers, call.when_sent)
 
     async def propose(
-        self, kind: CommandKind, call: Call, request: Message | None = None, *, data: bytes | None = None
+        self,
+        kind: CommandKind,
+        call: Call,
+        request: Message | None = None,
+        *,
+        data: bytes | None = None,
+        timeout_s: float = 0.0,
     ) -> Any:
         """Propose the request, wait until it is applied, and return the store's result. Raises ApiError. If
         `data` is given, it goes into the log instead of the request's own bytes. While disk space is low, a
         write reserves space first, and is refused if it may not fit; this needs `request`. So does the
-        protection of reserved keys.
+        protection of reserved keys. `timeout_s` replaces the timeout that follows from the call's deadline.
 
         If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
         trailers that report them. If `request` is simple enough, the client may ask for the leader's
@@ -179,7 +202,7 @@ class ApiContext:
             result, trailers = await self._propose_narrowed(narrowed, call)
         else:
             data = call.request_bytes if data is None else data
-            result, trailers = await self._propose_if_it_fits(kind, call, request, request, data)
+            result, trailers = await self._propose_if_it_fits(kind, call, request, request, data, timeout_s)
         if trailers:
             call.set_trailers(trailers)
         return result
@@ -197,7 +220,13 @@ class ApiContext:
         return result, trailers
 
     async def _propose_if_it_fits(
-        self, kind: CommandKind, call: Call, asked: Message | None, proposed: Message | None, data: bytes
+        self,
+        kind: CommandKind,
+        call: Call,
+        asked: Message | None,
+        proposed: Message | None,
+        data: bytes,
+        timeout_s: float = 0.0,
     ) -> tuple[Any, Trailers]:
         """`asked` is the client's request, and `proposed` the one that `data` holds."""
         if len(data) > self.settings.max_request_bytes:
@@ -205,20 +234,20 @@ class ApiContext:
         if self.store.alarms or self.differing:
             await alarms.check_write(self, kind, proposed, call)
         if self.room.is_plenty:
-            return await self._propose(kind, call, asked, data)
+            return await self._propose(kind, call, asked, data, timeout_s)
         needed_bytes = await self.room.needed_bytes(proposed, len(data))
         with self.room.taken(needed_bytes, self.settings.request_timeout_s):
-            return await self._propose(kind, call, asked, data)
+            return await self._propose(kind, call, asked, data, timeout_s)
 
     async def _propose(
-        self, kind: CommandKind, call: Call, request: Message | None, data: bytes
+        self, kind: CommandKind, call: Call, request: Message | None, data: bytes, timeout_s: float
     ) -> tuple[Any, Trailers]:
         if kind > FIRST_KINDS_MAX:
             await self.allow(kind, call)
         asked = call.metadata_under(ACK_KEY)
         options = parse_ack_options(asked) if asked else None
         replica = self.replica
-        timeout_s = self.timeout_s(call)
+        timeout_s = timeout_s or self.write_timeout_s(call, options.request.timeout_ms if options else None)
         try:
             if options is None:
                 proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
@@ -289,10 +318,20 @@ class ApiContext:
         except TimeoutError:
             raise applied_fault(unfinished) from None
 
-    def timeout_s(self, call: Call | DirectCall) -> float:
+    def write_timeout_s(self, call: Call | DirectCall | None = None, ack_ms: int | None = None) -> float:
+        """Like `timeout_s`, but long enough for the ack policy's timeout, or the write's own, `ack_ms`."""
+        wait_s = ack_wait_s(self.replica)
+        if ack_ms is not None:
+            wait_s = max(wait_s, min(ack_ms / 1000, ACK_WAIT_S_MAX))
+        longest = self.settings.request_timeout_s
+        if wait_s:  # a new leader waits for the whole timeout again before it degrades the policy
+            longest = max(longest, 2 * wait_s + self.settings.election_timeout_s)
+        return longest if call is None else self.timeout_s(call, longest)
+
+    def timeout_s(self, call: Call | DirectCall, longest: float = 0.0) -> float:
         """Return how long this request may wait for the log, which `raft` enforces (Proposals.expire). Raises
         ApiError if no time is left."""
-        longest = self.settings.request_timeout_s
+        longest = longest or self.settings.request_timeout_s
         left = call.time_left_s()
         if left is None:
             return longest

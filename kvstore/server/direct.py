@@ -62,7 +62,7 @@ class DirectKv:
             return False
         try:
             request = PutRequest.FromString(data)
-            timeout_s = context.timeout_s(call)
+            timeout_s = context.write_timeout_s(call)
         except (ApiError, DecodeError):
             return False
         if request.key.startswith(context.reserved.prefixes):

@@ -42,7 +42,7 @@ class LeaseService:
         self._context = context
         self._ttl_s_min = math.ceil(1.5 * context.settings.election_timeout_s)
         """The shortest time to live, as in etcd. A shorter lease could not outlive a change of the leader."""
-        self._renewals = Renewals(context.replica, context.settings.request_timeout_s)
+        self._renewals = Renewals(context.replica, context.write_timeout_s)
 
     def methods(self) -> list[AnyMethod]:
         return [

@@ -7,18 +7,24 @@ with these services.
 A candidate waits only for the one before it, and checks again when that key is gone. So releasing a lock with
 a thousand candidates wakes one of them, not a thundering herd. A candidate also wakes when its own key is
 deleted with its lease.
+
+A call that fails or is cancelled must not leave its key in the queue. But calls with the same lease share a
+key, and another of them may hold the lock. Each call puts the key once, so the key's version counts them. The
+key is deleted only if that equals the number of its calls that have failed at this member. If this member
+stops first, the key stays until its lease ends.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from kvstore.commands import CommandKind
-from kvstore.errors import ApiError, Code, Fault
+from kvstore.errors import TIMEOUT, ApiError, Code, Fault
 from kvstore.mvcc.change_feed import AppliedGroup
 from kvstore.mvcc.keys import key_of_event, unpack_header
 from kvstore.mvcc.ranges import fill_kv
@@ -38,14 +44,21 @@ from kvstore.server.calls import Call
 from kvstore.server.context import ApiContext
 from kvstore.server.lease import LeaseService
 from kvstore.store import Store
-from raft import RaftError
+from raft import PolicyUnmet, ProposalTooLarge, RaftError, Stopping
 
 logger = logging.getLogger(__name__)
 
 SESSION_TTL_S: Final = 60
 """The time to live of the lease for a candidate that has none of its own, as in etcd."""
 
+OUTCOME_S_MAX: Final = 60.0
+"""How long after a call has timed out this member still finds out whether its key was put."""
+LEAVE_BACKOFF_S: Final = 0.25
+FAILED_KEYS_MAX: Final = 10_000
+"""For how many keys failed calls are counted. Beyond that the oldest is forgotten, and stays in its queue."""
+
 EXPIRED: Final = Fault(Code.UNKNOWN, "mutex: session is expired")
+_STAYS: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
 
 
 class Candidate(NamedTuple):
@@ -53,8 +66,6 @@ class Candidate(NamedTuple):
     revision: int
     """The create revision of the key: the fencing token."""
     lease_id: int
-    joined: int
-    """The revision at which this call has put the key. Another call with the same lease may put it again."""
 
 
 class Candidates:
@@ -63,25 +74,32 @@ class Candidates:
         self._leases = LeaseService(context)
         self.waits = Waits(context.store)
         self._leaving: set[asyncio.Task[None]] = set()
+        self._failed_calls: Counter[Candidate] = Counter()
 
     async def join(self, name: bytes, lease_id: int, value: bytes, call: Call) -> Candidate:
         """Become a candidate, with `value`. An existing candidate with this lease keeps its position in the
-        queue. If the call is cancelled meanwhile, the key is removed again."""
+        queue. If the call fails or is cancelled, a key that it has created is removed again."""
+        context = self._context
         if not lease_id:
             lease_id = (await self._leases.grant(LeaseGrantRequest(TTL=SESSION_TTL_S), call)).ID
-        joining = asyncio.create_task(self._put(prefix_of(name) + b"%x" % lease_id, lease_id, value, call))
+        if not context.replica.leader:
+            await context.read_barrier(call)  # so that a call without a leader has certainly put nothing
+        put = PutRequest(key=prefix_of(name) + b"%x" % lease_id, value=value, lease=lease_id, prev_kv=True)
+        timeout_s = context.write_timeout_s(call)
+        joining = asyncio.create_task(self._put(put, call))
         try:
-            return await asyncio.shield(joining)
-        except asyncio.CancelledError:
-            self._leave_soon(joining)
+            if not (await asyncio.wait([joining], timeout=timeout_s))[0]:
+                raise TIMEOUT.error(applied="unknown")
+            return joining.result()
+        except BaseException:
+            self._in_background(self._leave_once_joined(put, joining))
             raise
 
-    async def _put(self, key: bytes, lease_id: int, value: bytes, call: Call) -> Candidate:
-        put = PutRequest(key=key, value=value, lease=lease_id, prev_kv=True)
-        done = await self.change(TxnRequest(success=[RequestOp(request_put=put)]), call)
-        joined = done.header.revision
-        before = done.responses[0].response_put.prev_kv
-        return Candidate(key, before.create_revision or joined, lease_id, joined)
+    async def _put(self, put: PutRequest, call: Call) -> Candidate:
+        context, txn = self._context, TxnRequest(success=[RequestOp(request_put=put)])
+        data, timeout_s = txn.SerializeToString(), context.write_timeout_s() + OUTCOME_S_MAX
+        done = await context.propose(CommandKind.TXN, call, txn, data=data, timeout_s=timeout_s)
+        return _candidate(put, done)
 
     async def change(self, txn: TxnRequest, call: Call) -> TxnResponse:
         """Execute a transaction that writes. Raises ApiError."""
@@ -111,7 +129,7 @@ class Candidates:
                     if all(map(self._is_there, newest)):
                         await changed.wait()
         except BaseException:
-            self._leave_soon(candidate)
+            self._in_background(self._leave(candidate))
             raise
 
     async def first(self, name: bytes) -> tuple[KeyValue | None, int]:
@@ -132,25 +150,53 @@ class Candidates:
         stored = self._context.store.get_nowait(kv.key)
         return stored is not None and unpack_header(stored)[0] == kv.create_revision
 
-    def _leave_soon(self, candidate: Candidate | asyncio.Task[Candidate]) -> None:
-        """Delete the key of a cancelled call in the background. If that fails, the key expires with its
-        lease."""
-        task = asyncio.create_task(self._leave(candidate))
+    def _in_background(self, leaving: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(leaving)
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
 
-    async def _leave(self, candidate: Candidate | asyncio.Task[Candidate]) -> None:
+    async def _leave_once_joined(self, put: PutRequest, joining: asyncio.Task[Candidate]) -> None:
         try:
-            if isinstance(candidate, asyncio.Task):
-                candidate = await candidate
-            # The client may be back with the same lease, perhaps at another member, and may have the lock.
-            is_own = Compare(key=candidate.key, target=Compare.MOD, mod_revision=candidate.joined)
-            delete = RequestOp(request_delete_range=DeleteRangeRequest(key=candidate.key))
-            txn = TxnRequest(compare=[is_own], success=[delete])
-            timeout_s = self._context.settings.request_timeout_s
-            await propose_own(self._context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
-        except (RaftError, ApiError) as error:
-            logger.info("a cancelled lock or election waiter stays queued until its lease expires: %s", error)
+            candidate = await joining
+        except ApiError as error:
+            if not isinstance(error.__cause__, PolicyUnmet):
+                if error.applied != "no":
+                    logger.info(_STAYS, error)
+                return
+            candidate = _candidate(put, error.__cause__.result)
+        await self._leave(candidate)
+
+    async def _leave(self, candidate: Candidate) -> None:
+        """Count a failed call, and delete its key if no other call has put it. Retry while the cluster takes
+        no writes. No call can join meanwhile, so the retries do not pile up."""
+        context, failed, key = self._context, self._failed_calls, candidate.key
+        failed[candidate] += 1
+        is_unused = [
+            Compare(key=key, target=Compare.CREATE, create_revision=candidate.revision),
+            Compare(key=key, target=Compare.VERSION, version=failed[candidate]),
+        ]
+        if len(failed) > FAILED_KEYS_MAX:
+            del failed[next(iter(failed))]
+        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
+        txn, timeout_s = TxnRequest(compare=is_unused, success=[delete]), context.write_timeout_s()
+        while True:
+            try:
+                await propose_own(context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
+                if not self._is_there(KeyValue(key=key, create_revision=candidate.revision)):
+                    del failed[candidate]
+                return
+            except (Stopping, ProposalTooLarge, ApiError) as error:
+                logger.info(_STAYS, error)
+                return
+            except RaftError:
+                await asyncio.sleep(LEAVE_BACKOFF_S)
+
+
+def _candidate(put: PutRequest, done: object) -> Candidate:
+    """Return the candidate that `put` has made, given the result of its txn."""
+    assert isinstance(done, TxnResponse)
+    before = done.responses[0].response_put.prev_kv
+    return Candidate(put.key, before.create_revision or done.header.revision, put.lease)
 
 
 def prefix_of(name: bytes) -> bytes:

@@ -35,13 +35,13 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
 )
 from kvstore.replica import ReplicaStatus
-from kvstore.server import alarms
+from kvstore.server import ack_status, alarms
 from kvstore.server.calls import Call, Method
-from kvstore.server.context import ApiContext
+from kvstore.server.context import ApiContext, logged_if_applied
 from kvstore.server.differences import differences
 from kvstore.server.room import reason
 from kvstore.server.version import etcd_version
-from raft import AckState, NotLeader, RaftError
+from raft import NotLeader, RaftError
 
 logger = logging.getLogger(__name__)
 
@@ -101,9 +101,7 @@ class MaintenanceService:
             for member in sorted(found.wrong | found.undecided):
                 response.errors.append(f"{published[member].name}: {found.about(member)}")
         response.errors.extend(_alarm_errors(context))
-        acks = context.replica.acks.settings
-        if acks.policy.is_on and acks.state is not AckState.SYNC:
-            response.errors.append(f"ack policy {acks.state.value}")
+        response.errors.extend(ack_status.status_lines(context))
         return context.with_header(response, context.store.revision)
 
     async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
@@ -118,10 +116,11 @@ class MaintenanceService:
         if self._changes_alarms(request):
             change = AlarmRequest(action=request.action, memberID=request.memberID, alarm=request.alarm)
             caller = context.access.describe_caller(call)
-            changed = await context.propose(CommandKind.ALARM, call, change, data=change.SerializeToString())
-            assert isinstance(changed, AlarmResponse)
             action = "activated" if request.action == AlarmRequest.ACTIVATE else "disarmed"
-            logger.warning("the alarm %s was %s by %s", AlarmType.Name(request.alarm), action, caller)
+            name, data = AlarmType.Name(request.alarm), change.SerializeToString()
+            with logged_if_applied(lambda: logger.warning("the alarm %s was %s by %s", name, action, caller)):
+                changed = await context.propose(CommandKind.ALARM, call, change, data=data)
+            assert isinstance(changed, AlarmResponse)
             return context.with_header(changed)
         response = AlarmResponse()
         if request.action == AlarmRequest.GET:

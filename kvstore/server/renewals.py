@@ -9,6 +9,7 @@ its lease.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvstore.commands import CommandKind
@@ -37,7 +38,7 @@ class Renewal(NamedTuple):
 class Renewals:
     """Batches lease renewals. All methods run on the event loop's thread."""
 
-    def __init__(self, replica: Replica, timeout_s: float) -> None:
+    def __init__(self, replica: Replica, timeout_s: Callable[[], float]) -> None:
         self._replica = replica
         self._timeout_s = timeout_s
         self._waiting: list[tuple[int, asyncio.Future[Renewal]]] = []
@@ -84,7 +85,7 @@ class Renewals:
     async def _propose(self, lease_ids: list[int]) -> Renewed:
         command = LeaseCommand(renew=Leases(ids=lease_ids))
         try:
-            result = await propose_own(self._replica, CommandKind.LEASE, command, timeout_s=self._timeout_s)
+            result = await propose_own(self._replica, CommandKind.LEASE, command, timeout_s=self._timeout_s())
         except RaftError as error:
             raise from_raft(error, leader_known=bool(self._replica.leader)) from error
         assert isinstance(result, Renewed)

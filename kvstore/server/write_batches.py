@@ -76,7 +76,11 @@ class _Batch:
         # What is applied has a revision, whatever the ack policy.
         results = _results(error.result) if isinstance(error, PolicyUnmet) else count()
         for waiter, own in zip(self.waiting, results, strict=False):
-            if not waiter.done():
+            if waiter.done():
+                continue
+            if isinstance(own, Exception):  # this request has written nothing
+                waiter.set_exception(own)
+            else:
                 waiter.set_exception(_with_result(error, own) if isinstance(error, PolicyUnmet) else error)
 
 

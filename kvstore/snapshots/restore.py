@@ -24,11 +24,13 @@ from kvstore.mvcc.keys import (
     FORMATS_READ,
     META_BASE,
     META_FORMAT,
+    META_LEASE,
     META_NUMBER,
     META_POSITION,
     POSITION,
     is_own,
 )
+from kvstore.mvcc.leases import Lease, clock_ms
 from kvstore.snapshots.backup import SnapshotDamaged, SnapshotReader, SnapshotSummary, SnapshotVersionUnknown
 from kvstore.storage import leveldb, plyvel, slots
 from kvstore.storage.database import Database
@@ -59,8 +61,12 @@ class Base(NamedTuple):
         return cls(*_BASE.unpack(data))
 
 
-def restore_state(file: BinaryIO, size_bytes: int, path: str, *, bump_revision: int = 0) -> SnapshotSummary:
+def restore_state(
+    file: BinaryIO, size_bytes: int, path: str, *, bump_revision: int = 0, renews_leases: bool = False
+) -> SnapshotSummary:
     """Restore a backup durably into `path`, which must not hold a state, and return the backup's summary.
+
+    `renews_leases`: give each lease its full TTL, since the backup may lack its last renewals.
 
     Raises SnapshotDamaged, SnapshotVersionUnknown, StateError, OSError, and ValueError for a revision that
     would be too large. After an error, the contents of `path` must be discarded.
@@ -81,6 +87,8 @@ def restore_state(file: BinaryIO, size_bytes: int, path: str, *, bump_revision: 
         _copy(reader, db)
         summary = reader.summary
         batch = db.write_batch()
+        if renews_leases:
+            _renew_leases(db, batch)
         batch.put(META_FORMAT, META_NUMBER.pack(FORMAT))
         batch.put(META_POSITION, POSITION.pack(0, 0, revision, header.compact_revision))
         batch.put(META_BASE, Base(summary.digest, bump_revision).packed())
@@ -104,6 +112,13 @@ def _copy(reader: SnapshotReader, db: Any) -> None:
                 raise SnapshotDamaged(reader.offset, "it holds a record that no snapshot has")
             batch.put(key, value)
         batch.write()
+
+
+def _renew_leases(db: Any, batch: Any) -> None:
+    now_ms = clock_ms(db)
+    with db.iterator(prefix=META_LEASE) as leases:
+        for record, value in leases:
+            batch.put(record, Lease.begun(Lease.unpacked(value).ttl_s, now_ms).packed())
 
 
 def _check(slot: str, summary: SnapshotSummary, base: Base) -> None:

@@ -30,7 +30,7 @@ from kvstore.mvcc.leases import ADVANCE_MS_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, LeaseTime
 from kvstore.replica import propose_own
 from kvstore.server.command_kinds import can_allow
-from raft import RaftError
+from raft import AcksMissing, RaftError
 
 if TYPE_CHECKING:
     from kvstore.server.context import ApiContext
@@ -40,6 +40,8 @@ logger = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.5
 """The time between two commands that advance the lease clock. Each is an entry in the log, even when nothing
 else happens."""
+INTERVAL_S_MIN: Final = 0.05
+"""Slow commits shorten the interval down to this (`Stopwatch`)."""
 
 LEASES_AT_ONCE_MAX: Final = 64
 """How many leases a command revokes. The next command follows when this one is applied, so a hundred thousand
@@ -52,8 +54,12 @@ a thousandth."""
 
 
 class Stopwatch:
-    """Measures how long the lease clock has had its current value, as observed by this member. The caller
-    supplies the time."""
+    """Measures how far the lease clock is behind real time. The caller supplies the time.
+
+    A lease that was renewed just before an advance was credited with ADVANCE_MS_MAX, and that advance used
+    only a part of it. So the next one may make up for the time that this one took to commit, by at most the
+    rest. The clock thus keeps real time as long as the interval and two commits fit into ADVANCE_MS_MAX.
+    """
 
     def __init__(self) -> None:
         self._clock_ms = -1
@@ -63,7 +69,11 @@ class Stopwatch:
         """Return how far the lease clock may advance from its current value, `clock_ms`. `now_s` is a
         monotonic time."""
         if clock_ms != self._clock_ms:
-            self._clock_ms, self._since_s = clock_ms, now_s
+            since_s = now_s
+            if 0 <= self._clock_ms < clock_ms:
+                advance_s = (clock_ms - self._clock_ms) / 1000
+                since_s = min(now_s, max(self._since_s, now_s - ADVANCE_MS_MAX / 1000) + advance_s)
+            self._clock_ms, self._since_s = clock_ms, since_s
         return max(0, min(int((now_s - self._since_s) * 1000), ADVANCE_MS_MAX))
 
     def reset(self) -> None:
@@ -84,15 +94,21 @@ class LeaseExpiry:
         self._now_s = now_s
         self._sleep = sleep
         self._stopwatch = Stopwatch()
+        self._commit_s = 0.0
+        """How long the last advance of the clock took."""
         self._term = 0
         """The last term in which this member has checked for lost locks."""
 
     async def run(self) -> None:
         """Advance the lease clock and revoke expired leases, until cancelled."""
         while True:
-            await self._sleep(INTERVAL_S)
+            spare_s = ADVANCE_MS_MAX / 1000 - 2 * self._commit_s
+            await self._sleep(max(INTERVAL_S_MIN, min(INTERVAL_S, spare_s)))
+            self._commit_s = 0.0
             try:
                 await self.step()
+            except AcksMissing:
+                continue  # this may last for hours, and the policy's state was logged
             except (RaftError, ApiError) as error:
                 logger.info("leases cannot expire now: %s", error)
 
@@ -109,11 +125,12 @@ class LeaseExpiry:
             return
         if replica.term != self._term:
             await self._revoke_lost_locks()
-        from_ms = leases.clock_ms
-        passed_ms = self._stopwatch.passed_ms(from_ms, self._now_s())
+        from_ms, began_s = leases.clock_ms, self._now_s()
+        passed_ms = self._stopwatch.passed_ms(from_ms, began_s)
         if passed_ms:
             await self._propose(LeaseCommand(time=LeaseTime(from_ms=from_ms, to_ms=from_ms + passed_ms)))
             self._stopwatch.passed_ms(leases.clock_ms, self._now_s())
+            self._commit_s = self._now_s() - began_s
         # While a command is in flight, this member may be deposed, and its state replaced.
         while replica.leader == replica.node_id:
             over = self._context.store.leases.over(LEASES_AT_ONCE_MAX)

@@ -13,11 +13,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.commands import CommandKind, later_kinds
-from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
-from kvstore.replica import propose_own
 from kvstore.server.command_kinds import can_allow
 from kvstore.server.context import ApiContext
+from kvstore.server.published import publish
 from kvstore.server.version import ETCD_PATCH
 from raft import ChangeRefusal, ChangeRefused, RaftError, Stopping
 
@@ -62,38 +61,12 @@ async def publish_member(
         shortage=context.shortages.get(member_id, 0),
         knows_journals=True,
         etcd_patch=ETCD_PATCH,
+        recovery=context.recovery,
+        has_dismissed_recovery=before is not None and before.has_dismissed_recovery,
     )
     while context.store.published_members().get(member_id) != request:
-        if not await _publish(context, request):
+        if not await publish(context, request):
             await asyncio.sleep(PUBLISH_BACKOFF_S)
-
-
-async def change_published(context: ApiContext, **changed: int) -> bool:
-    """Change fields of this member's PublishRequest, which must exist. Return whether that is known to be
-    done."""
-    async with context.publishing:  # otherwise one change would undo another
-        try:
-            own = context.store.published_members()[context.replica.node_id]
-            own.comparison = 0  # otherwise the record would begin another comparison
-            for name, value in changed.items():
-                setattr(own, name, value)
-            return await _publish(context, own)
-        except (Stopping, ApiError) as error:
-            logger.info("cannot update this member's published attributes: %s", error)
-            return False
-
-
-async def _publish(context: ApiContext, request: PublishRequest) -> bool:
-    """Replace this member's record. Return whether that is known to be done. Raises Stopping."""
-    timeout_s = context.settings.request_timeout_s
-    try:
-        await propose_own(context.replica, CommandKind.PUBLISH, request, timeout_s=timeout_s)
-    except Stopping:
-        raise
-    except RaftError as error:
-        logger.info("cannot publish this member's attributes: %s", error)
-        return False
-    return True
 
 
 async def allow_put_batches(context: ApiContext) -> None:

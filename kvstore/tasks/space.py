@@ -25,9 +25,9 @@ from typing import Final, NamedTuple
 from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.context import ApiContext
+from kvstore.server.published import change_published
 from kvstore.server.room import Limit, Shortage, reason
 from kvstore.storage.errors import StateError
-from kvstore.tasks.publication import change_published
 
 logger = logging.getLogger(__name__)
 

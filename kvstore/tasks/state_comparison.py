@@ -26,8 +26,8 @@ from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.context import ApiContext
 from kvstore.server.differences import UNFINISHED, Differences, differences, is_unfinished
+from kvstore.server.published import change_published
 from kvstore.storage.errors import StateError
-from kvstore.tasks.publication import change_published
 
 logger = logging.getLogger(__name__)
 

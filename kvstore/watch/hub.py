@@ -23,6 +23,7 @@ Why no event is lost or duplicated
 Failures
     a crash              nothing is stored here. The client resumes from its next revision at another member
     a snapshot install   all watches become unsynced, and read the new state's history
+    a restore            a watch that needs a revision which the restore has skipped ends as compacted
     no leader            the member sends no progress notifications, since its state may be stale
 """
 
@@ -38,7 +39,7 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import SERVER_STOPPED, ApiError
 from kvstore.mvcc.change_feed import AppliedGroup
-from kvstore.mvcc.history import RevisionTooLarge
+from kvstore.mvcc.history import RevisionSkipped, RevisionTooLarge
 from kvstore.mvcc.keys import key_of_event
 from kvstore.mvcc.range_tombstones import overlapping
 from kvstore.pb.rpc_pb2 import WatchResponse
@@ -346,6 +347,10 @@ class WatchHub:
         ones."""
         try:
             records, through = await self._store.events_after(after, self._unsynced.matching)
+        except RevisionSkipped as gap:
+            crossing = [watcher for watcher in self._unsynced.all if after < watcher.next_revision < gap.end]
+            await self._cancel_all(crossing, gap.end, "", budget)
+            return
         except RevisionTooLarge as large:
             await self._cancel_largest(large, budget)
             return

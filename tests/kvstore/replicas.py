@@ -166,6 +166,10 @@ class LocalReplica:
     def is_ack_policy_on(self) -> bool:
         return self.acks.settings.policy.is_on
 
+    @property
+    def ack_wait_s(self) -> float:
+        return self.acks.settings.policy.wait_timeout_ms / 1000 if self.is_ack_policy_on else 0.0
+
     def propose_nowait(
         self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0, waits_for_acks: bool = True
     ) -> asyncio.Future[object]:

@@ -39,6 +39,7 @@ from tests.kvstore.auth.users import (
     revoke,
 )
 from tests.kvstore.helpers import everything, fill
+from tests.kvstore.replicas import LocalMember
 
 DENIED, ANONYMOUS, INVALID = "permission denied", "user name is empty", "invalid auth token"
 RECORD = RESERVED + b"1"
@@ -327,7 +328,8 @@ def test_without_a_majority_an_operator_still_logs_in_and_gets_the_status(disabl
 
 def test_every_member_must_be_there_to_enable_authentication(disabled: Server) -> None:
     disabled.apply(PublishRequest(member_id=0xB, name="n2"))
-    disabled.replica.unreached = {0xB: "connection refused"}
+    disabled.replica.members = {**disabled.replica.members, 0xB: LocalMember(()), 0xC: LocalMember(())}
+    disabled.replica.unreached = {0xB: "connection refused", 0xC: "it has never run, and does not count"}
     assert "Start or remove n2 first" in disabled.call(None, "Auth/AuthEnable", pb.AuthEnableRequest())
     assert not disabled.store.auth.is_enabled
 

@@ -166,7 +166,7 @@ async def test_alarms_are_listed_without_a_leader(context: ApiContext) -> None:
 
 async def test_only_activating_needs_all_members_upgraded(context: ApiContext, monkeypatch) -> None:
     monkeypatch.setattr(command_kinds, "FIRST_PUBLICATION_S", 0.0)
-    context.replica.members = {**context.replica.members, 0xB: LocalMember(())}
+    context.replica.members = {**context.replica.members, 0xB: LocalMember((), incarnation=7)}
     assert await listed(context) == await listed(context, disarm(NOSPACE)) == []
     with pytest.raises(ApiError, match="b must be upgraded first"):
         await ask(context, ALARM, activate(NOSPACE))

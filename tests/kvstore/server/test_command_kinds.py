@@ -28,7 +28,7 @@ def context(store: Store, monkeypatch: pytest.MonkeyPatch) -> ApiContext:
     monkeypatch.setattr(commands_module, "CommandKind", [*CommandKind, LATER])
     monkeypatch.setattr(command_kinds, "FIRST_PUBLICATION_S", 0.0)
     replica = LocalReplica(store)
-    replica.members = {**replica.members, 0xB: LocalMember(("http://127.0.0.1:2",))}
+    replica.members = {**replica.members, 0xB: LocalMember(("http://127.0.0.1:2",), incarnation=7)}
     return ApiContext(store, replica)
 
 

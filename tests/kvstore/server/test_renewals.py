@@ -30,7 +30,7 @@ async def test_a_lost_command_delays_only_its_own_renewals(
         return await propose(command, timeout_s=timeout_s)
 
     monkeypatch.setattr(replica, "propose", lose_the_first)
-    renewals = Renewals(replica, 60)
+    renewals = Renewals(replica, lambda: 60)
     lost = renewals.begin(1)
     await until(lambda: bool(sent))
     others = [renewals.begin(lease_id) for lease_id in (2, 3)]
@@ -52,7 +52,7 @@ async def test_all_callers_hear_of_a_failure_that_nobody_foresaw(
         raise KeyError("a mistake in our own code")
 
     monkeypatch.setattr(replica, "propose", fail)
-    renewals = Renewals(replica, 60)
+    renewals = Renewals(replica, lambda: 60)
     async with asyncio.timeout(60):
         results = await asyncio.gather(renewals.begin(1), renewals.begin(2), return_exceptions=True)
     assert [error.code for error in results if isinstance(error, ApiError)] == [Code.INTERNAL] * 2

@@ -283,7 +283,7 @@ async def test_an_unmet_policy_names_the_revision_of_each_txn(txns: Txns) -> Non
 async def published(store: Store, *before: PublishRequest) -> tuple[int, ...]:
     """Start a member beside another one, after what was published `before`. Return what is allowed then."""
     replica = LocalReplica(store)
-    replica.members = {**replica.members, 0xB: LocalMember(("http://127.0.0.1:2",))}
+    replica.members = {**replica.members, 0xB: LocalMember(("http://127.0.0.1:2",), incarnation=7)}
     context = ApiContext(store, replica)
     for index, request in enumerate(before, 1):
         data = encode_command(CommandKind.PUBLISH, request.SerializeToString())

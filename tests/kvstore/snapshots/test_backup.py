@@ -196,8 +196,10 @@ async def test_the_revision_can_be_raised(store: Store, tmp_path: Path) -> None:
     copy = open_or_rebuild(str(tmp_path / "n"), base=restored(data, tmp_path / "n", 1_000_000))
     assert copy.revision == revision + 1_000_000
     newest = await copy.range(RangeRequest(key=b"k", range_end=b"l"))
-    between = await copy.range(RangeRequest(key=b"k", range_end=b"l", revision=revision + 500))
-    assert newest.items == between.items == (await store.range(RangeRequest(key=b"k", range_end=b"l"))).items
+    before = await copy.range(RangeRequest(key=b"k", range_end=b"l", revision=revision))
+    with pytest.raises(ApiError, match="compacted"):
+        await copy.range(RangeRequest(key=b"k", range_end=b"l", revision=revision + 500))
+    assert newest.items == before.items == (await store.range(RangeRequest(key=b"k", range_end=b"l"))).items
     do(copy, PutRequest(key=b"after"))
     assert copy.revision == revision + 1_000_001
     copy.close()

@@ -21,8 +21,8 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.server import answer
+from kvstore.server.published import change_published
 from kvstore.server.room import Shortage
-from kvstore.tasks.publication import change_published
 from raft import NoQuorum
 from tests.kvstore.helpers import until
 from tests.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalStatus
