@@ -40,6 +40,12 @@ class AckPolicy:
     on_timeout: Literal["fail", "degrade"]
     is_satisfiable: bool | None
     """Whether the reachable members are enough to meet it; None without a leader's report."""
+    is_met: bool | None = None
+    """Whether a write that began now would meet it in time; None if that is unknown."""
+    blocked_by: Sequence[str] = ()
+    """The members that keep it from being met."""
+    reason: str = ""
+    """What is wrong with them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +69,8 @@ class Cluster:
     members: Sequence[Member]
     ack_policy: AckPolicy | None = None
     """None if a majority is enough."""
+    suspended_ack_policy: str | None = None
+    """The policy that force-new-cluster has suspended, as flags of `quorumlog ack set`."""
     faults: Sequence[Fault] = ()
     store: Literal["quorumlog", "etcd"] = "quorumlog"
     """Whose members these are. With etcd, all of this is what they have told the process directly."""

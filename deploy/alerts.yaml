@@ -1,5 +1,24 @@
-# Prometheus alerts for distributed transactions. etcd's alerts cover the members
+# Prometheus alerts for the ack policy and distributed transactions. etcd's alerts cover the members
 groups:
+  - name: ack policy
+    rules:
+      - alert: AckPolicyUnmet
+        expr: min by (job) (quorumlog_ack_policy_met) == 0
+        for: 1m
+        annotations: {summary: "Writes are not meeting the ack policy. To find the member at fault: quorumlog doctor"}
+      - alert: AckPolicyDegraded
+        # Also while it flaps between degraded and recovering. A member without a leader has a stale state.
+        expr: min by (job) (quorumlog_ack_policy_state{state="sync"} and on (job, instance) etcd_server_has_leader == 1) == 0
+        for: 1m
+        annotations: {summary: "The ack policy is degraded: writes need only a majority, or are refused. See quorumlog doctor"}
+      - alert: AckPolicyMissed
+        # Outages that are too short for the alerts above, but keep happening.
+        expr: sum by (job) (increase(quorumlog_ack_no_tx_total[5m])) > 0
+        for: 10m
+        annotations: {summary: "Writes keep missing their acknowledgements. For each member's lag: quorumlog ack show"}
+      - alert: AckPolicySuspended
+        expr: max by (job) (quorumlog_ack_policy_suspended) == 1
+        annotations: {summary: "force-new-cluster has suspended the ack policy. To set it again: quorumlog doctor"}
   - name: distributed transactions
     rules:
       - alert: TransactionsNeedAttention

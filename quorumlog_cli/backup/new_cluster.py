@@ -9,7 +9,8 @@ the flags that it had:
     DIR/old-cluster-ID/           a data directory like any other, until somebody removes it
 
 Like every restored cluster, the new one has its own cluster id, incarnation, empty log and first start. So
-it admits no member of the old cluster (restore.py).
+it admits no member of the old cluster (restore.py). Its revision is raised, its leases are renewed, and
+its ack policy is suspended (report.py).
 
 After a crash before the old identity has moved, the old member is as it was. After a later one `serve`
 refuses the directory, because the identity is missing or does not fit the log; `finish` resumes from there.
@@ -22,13 +23,16 @@ import os
 import shutil
 from typing import Final
 
+from kvstore.server.ack_status import undismissed_recovery
 from kvstore.snapshots.backup import SnapshotSummary
 from quorumlog_cli.backup.interrupted import IDENTITY, KEPT_PREFIX, NEW
 from quorumlog_cli.backup.part_file import sync_directory
+from quorumlog_cli.backup.report import Survivor
 from quorumlog_cli.backup.restore import LOST_AND_FOUND, NEW_NAMES, build, give_to_owner, move_in
+from quorumlog_cli.backup.restored_note import read_recovery
 from quorumlog_cli.backup.stopped_member import Stopped
 from quorumlog_cli.ids import NO_TOKEN, member_id
-from raft import InitialMember, StorageError, logged_members
+from raft import InitialMember, StorageError, logged_members, logged_membership
 
 WORK_PREFIX: Final = "new-cluster-"
 _LOG: Final = "log"
@@ -51,7 +55,21 @@ def own_entry(stopped: Stopped) -> InitialMember:
     return InitialMember(published[node_id].name if node_id in published else f"{node_id:x}", info.peer_urls)
 
 
-def prepare(stopped: Stopped) -> tuple[str, SnapshotSummary]:
+def survivor_of(stopped: Stopped) -> Survivor:
+    """Return what the member knows of its old cluster. Raises StorageError."""
+    directory, published = stopped.found.directory, stopped.member.store.published_members()
+    assert directory is not None
+    earlier = undismissed_recovery(published, read_recovery(directory.path))
+    return Survivor(
+        directory.identity.node_id,
+        logged_membership(stopped.found),
+        {node_id: record.name for node_id, record in published.items()},
+        stopped.member.replayed.has_lost_data,
+        earlier.policy if earlier is not None else "",
+    )
+
+
+def prepare(stopped: Stopped, bump_revision: int) -> tuple[str, SnapshotSummary]:
     """Build the new member. Return the directory in which it waits for `finish`, and a summary of its state.
 
     Raises StorageError, StateError and OSError; then nothing has changed.
@@ -75,7 +93,7 @@ def prepare(stopped: Stopped) -> tuple[str, SnapshotSummary]:
         size_bytes = file.tell()
         file.seek(0)
         node_id = member_id(own.peer_urls, NO_TOKEN)
-        summary = build(file, size_bytes, node_id, {node_id: own}, new, 0)
+        summary = build(file, size_bytes, node_id, {node_id: own}, new, bump_revision, survivor_of(stopped))
     kept = os.path.join(directory.path, f"{KEPT_PREFIX}{directory.identity.cluster_id:x}")
     shutil.rmtree(os.path.join(kept, NEW), ignore_errors=True)  # left by an earlier attempt
     os.makedirs(kept, 0o700, exist_ok=True)

@@ -25,6 +25,7 @@ from typing import BinaryIO, Final
 from kvstore.snapshots.backup import SnapshotSummary
 from kvstore.snapshots.restore import Base, restore_state
 from quorumlog_cli.backup.part_file import sync_directory
+from quorumlog_cli.backup.report import Survivor, backup_recovery
 from quorumlog_cli.backup.restored_note import RESTORED_NAME, write_note
 from quorumlog_cli.ids import cluster_id
 from raft import DataDirectory, InitialMember, NodeId
@@ -111,10 +112,16 @@ def build(
     members: Mapping[NodeId, InitialMember],
     work: str,
     bump_revision: int,
+    survivor: Survivor | None = None,
 ) -> SnapshotSummary:
-    """Create the files of a member in `work`, for `move_in`. Raises what `restore` raises."""
+    """Create the files of a member in `work`, for `move_in`. Raises what `restore` raises.
+
+    `survivor`: the member that continues alone, if the backup was just made from its data.
+    """
     state_path = os.path.join(work, "state")
-    summary = restore_state(file, size_bytes, state_path, bump_revision=bump_revision)
+    summary = restore_state(
+        file, size_bytes, state_path, bump_revision=bump_revision, renews_leases=survivor is not None
+    )
     base = Base(summary.digest, bump_revision)
     sync_directory(state_path)
     directory = DataDirectory.open(
@@ -126,7 +133,11 @@ def build(
     try:
         assert os.path.samefile(directory.state_path, state_path)
         header = summary.header
-        write_note(work, base, {"from_cluster": f"{header.cluster_id:x}", "revision": header.revision})
+        more: dict[str, object] = {"from_cluster": f"{header.cluster_id:x}", "revision": header.revision}
+        recovery = backup_recovery(header) if survivor is None else survivor.recovery()
+        if survivor is None or recovery.policy:  # otherwise an operator has nothing to decide
+            more["recovery"] = {"policy": recovery.policy, "report": recovery.report}
+        write_note(work, base, more)
     finally:
         directory.close()
     return summary

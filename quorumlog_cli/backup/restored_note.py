@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import os
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
 
+from kvstore.pb.ack_pb2 import Recovery
 from kvstore.snapshots.restore import Base
 from quorumlog_cli.backup.part_file import PartFile
 from raft import StorageError
+
+T = TypeVar("T")
 
 RESTORED_NAME: Final = "restored.json"
 
@@ -18,13 +22,25 @@ def read_base(data_dir: str) -> bytes:
 
     Raises StorageError if the file is unreadable.
     """
+    base = _read(
+        data_dir,
+        lambda note: Base(bytes.fromhex(note["snapshot_sha256"]), int(note["bump_revision"])).packed(),
+    )
+    return base or b""
+
+
+def read_recovery(data_dir: str) -> Recovery | None:
+    """Return what this member is to publish about the recovery that created it. Raises StorageError."""
+    return _read(data_dir, lambda note: Recovery(**note["recovery"]) if "recovery" in note else None)
+
+
+def _read(data_dir: str, parse: Callable[[Any], T]) -> T | None:
     path = os.path.join(data_dir, RESTORED_NAME)
     try:
         with open(path, "rb") as file:
-            content = json.load(file)
-        return Base(bytes.fromhex(content["snapshot_sha256"]), int(content["bump_revision"])).packed()
+            return parse(json.load(file))
     except FileNotFoundError:
-        return b""
+        return None
     except OSError as error:
         raise StorageError(f"{path} cannot be read: {error.strerror or error}") from error
     except (ValueError, KeyError, TypeError, OverflowError) as error:
@@ -48,7 +64,7 @@ def write_base(data_dir: str, packed: bytes) -> None:
 
 
 def write_note(directory: str, base: Base, more: dict[str, object]) -> None:
-    """Write restored.json, with `more` for people to read. Raises OSError."""
+    """Write restored.json, with the further fields in `more`. Raises OSError."""
     content = {"snapshot_sha256": base.digest.hex(), "bump_revision": base.bump_revision, **more}
     with PartFile(os.path.join(directory, RESTORED_NAME)) as part:
         part.file.write(json.dumps(content, indent=1).encode() + b"\n")

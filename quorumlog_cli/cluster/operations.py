@@ -84,6 +84,7 @@ def _plan(cluster: Cluster, size: int | None) -> None:
 def restore(cluster: Cluster, output: Output, backup: str, size: int | None = None) -> None:
     """Start a new cluster that begins with the content of a backup."""
     from coordinator.storage.keys import FORMAT
+    from quorumlog_cli.backup.report import backup_recovery, reused_revisions
     from quorumlog_cli.cluster.probe import may_have_key
     from quorumlog_cli.cluster.restore import restore_nodes
 
@@ -91,6 +92,8 @@ def restore(cluster: Cluster, output: Output, backup: str, size: int | None = No
     summary = restore_nodes(cluster, backup)
     cluster.save()
     _say(output, f"restored {backup}: revision {summary.header.revision}")
+    _say(output, backup_recovery(summary.header).report)
+    _say(output, f"warning: {reused_revisions(summary.header)}")
     start(cluster, output)
     if may_have_key(cluster.nodes[0], FORMAT):
         tx = f"{_client(cluster)} tx"

@@ -67,6 +67,9 @@ cluster refuses a policy that its members and their labels cannot meet.
 
 A new cluster requires only a majority, and its other settings are: --stage persisted --wait-point after_apply
 --wait-timeout 3s --on-timeout fail --wait-no-replica --recover-hold 5s --no-count-learners
+
+After force-new-cluster or a restore, `doctor` reports that the policy is off until you set one, or run this
+with --off.
 """
 
 _SET_EXAMPLES = """\
@@ -157,10 +160,14 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         "--wait-point",
         type=word,
         choices=("after_apply", "before_apply"),
-        help="after_apply: only the reply waits; before_apply: nobody sees the write until the policy is met",
+        help="after_apply: only the reply waits; before_apply: nobody sees the write until the policy is "
+        "met, and renewals of leases wait too",
     )
     parser.add_argument(
-        "--wait-timeout", metavar="TIME", type=duration_s, help="how long a write waits for the policy"
+        "--wait-timeout",
+        metavar="TIME",
+        type=duration_s,
+        help="how long a write waits for the policy. Give clients a longer timeout",
     )
     parser.add_argument(
         "--on-timeout",
@@ -178,7 +185,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         "--recover-hold",
         metavar="TIME",
         type=duration_s,
-        help="how long a degraded policy must be met again before it is enforced again",
+        help="how long a degraded policy must be met again before its state returns to sync",
     )
     parser.add_argument(
         "--count-learners",
@@ -209,13 +216,25 @@ async def _is_met(client: Client, settings: AckSettings) -> bool | None:
 
     loop = asyncio.get_running_loop()
     until_s = loop.time() + MET_WAIT_S
+    first: AckStatus | None = None
     while True:
         heard, _errors = await _ask_all(client, timeout_s=MET_WAIT_S)
         known = {e: a for e, a in heard.items() if a.leader and a.settings == settings}
-        is_met = _best(known).is_met if known else None
+        is_met = None
+        if known:
+            status = _best(known)
+            first = first or status
+            is_met = bool(_is_met_now(status)) and (
+                status.is_met or _have_reached(status, first.commit_index)
+            )
         if is_met or loop.time() > until_s:
             return is_met
         await asyncio.sleep(MET_POLL_S)
+
+
+def _have_reached(status: AckStatus, index: int) -> bool:
+    """Whether the members that count as up have an entry. One that has just failed still counts as up."""
+    return all(member.persisted_index >= index for member in status.members if member.is_heard)
 
 
 def _settings_of(args: argparse.Namespace) -> AckSettings:
@@ -354,13 +373,23 @@ def _best(answers: Mapping[str, AckStatus]) -> AckStatus:
     )
 
 
+def _is_met_now(status: AckStatus) -> bool | None:
+    if status.health is not None and status.health.is_met is not None:
+        return status.health.is_met
+    return status.is_met if status.leader else None
+
+
 def _print_status(output: Output, status: AckStatus) -> None:
     output.line(f"policy: {_policy_text(status.settings)}")
     if status.settings.is_on:
-        met = ("yes" if status.is_met else "no") if status.leader else "-"
+        met = {True: "yes", False: "no", None: "-"}[_is_met_now(status)]
         output.line(
             f"state: {status.state}, met now: {met}, acknowledged by {status.acked} besides the leader"
         )
+    if status.health is not None and status.health.reason:
+        output.line(f"unmet: {status.health.reason}")
+    if status.recovery is not None:
+        output.line(f"after a recovery: {status.recovery.report}")
     header = ("ID", "NAME", "ROLE", "LABELS", "HEARD", "PERSISTED", "APPLIED", "LAG", "LAG BYTES", "LAST ACK")
     rows = [_member_cells(member, tells_applied=status.tells_applied) for member in status.members]
     if output.is_table:
@@ -426,7 +455,9 @@ def _status_json(status: AckStatus) -> dict[str, Any]:
         "state": status.state,
         "leader": status.leader,
         "commit_index": status.commit_index,
-        "met": status.is_met,
+        "met": bool(_is_met_now(status)),
+        "blocked_by": status.health.blocked_by if status.health else [],
+        "recovery": status.recovery and {"policy": status.recovery.policy, "report": status.recovery.report},
         "acked": status.acked,
         "members": [
             {

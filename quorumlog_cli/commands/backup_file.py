@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from typing import TYPE_CHECKING, BinaryIO
 
 from quorumlog_cli.commands.exits import UsageError
@@ -41,3 +42,11 @@ def read_through(file: BinaryIO, name: str) -> tuple[SnapshotSummary, int]:
     except (SnapshotDamaged, SnapshotVersionUnknown) as error:
         raise UsageError(f"{name} is not a usable snapshot: {error}") from None
     return reader.summary, keys
+
+
+def time_text(time_ms: int) -> str:
+    """Return the time in a backup's header, in UTC."""
+    try:
+        return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time_ms / 1000))
+    except (OverflowError, ValueError, OSError):
+        return f"{time_ms} ms"

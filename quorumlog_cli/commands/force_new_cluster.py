@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import time
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.arguments import add_command
+from quorumlog_cli.commands.arguments import add_command, count
 from quorumlog_cli.commands.confirmation import check_confirmation, confirms, not_confirmed
-from quorumlog_cli.commands.exits import Exit, complain
+from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.runner import print_locally
 from quorumlog_cli.commands.snapshot import replayed_json, replayed_text
@@ -22,7 +23,12 @@ one was permanently lost. It keeps everything in its log, including writes that 
 committed. Start it with the flags that it had. Members of the old cluster cannot talk to it. The old data is
 kept.
 
-Never do this while a majority can still come back: you would have two clusters with different data.
+First stop the other members for good, or fence them off from all clients. Otherwise you would have two
+clusters with different data.
+
+The revision is raised beyond any that the old cluster can have reached. So fencing tokens keep growing, and
+old watches end as compacted. Every lease gets its full TTL again. An ack policy is suspended until you set it
+again. See `quorumlog manual two-data-centres`.
 """
 _EPILOG = """\
 example:
@@ -46,6 +52,13 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument(
         "--data-dir", metavar="PATH", required=True, help="data directory of the remaining member"
+    )
+    parser.add_argument(
+        "--bump-revision",
+        metavar="N",
+        type=count,
+        help="raise the revision by N (default: by at least 1,000,000,000, and at least to the number of "
+        "microseconds since 2026)",
     )
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
@@ -85,6 +98,7 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
     """Create the new cluster. Return the result as JSON fields and as lines; None without a confirmation."""
     from quorumlog_cli.backup import new_cluster
     from quorumlog_cli.backup.interrupted import unfinished
+    from quorumlog_cli.backup.restored_note import read_recovery
     from quorumlog_cli.backup.stopped_member import stopped_member
 
     data_dir: str = args.data_dir
@@ -92,26 +106,54 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
     if kept is not None:
         new_cluster.finish(data_dir, kept)
         text = f"{data_dir}: finished the new cluster that an earlier run of this command had begun"
-        return {"data_dir": data_dir, "old_data": kept}, [text, *_next_steps(kept)]
+        recovery = read_recovery(data_dir)
+        policy, report = ("", []) if recovery is None else (recovery.policy, [recovery.report])
+        lines = [text, *report, *_next_steps(kept, policy)]
+        return {"data_dir": data_dir, "old_data": kept, "suspended_ack_policy": policy or None}, lines
     with stopped_member(data_dir, new_cluster.WORK_PREFIX, data_dir) as stopped:
-        name = new_cluster.own_entry(stopped).name
-        if not args.yes and not confirms(_warning(stopped, name)):
+        name, survivor = new_cluster.own_entry(stopped).name, new_cluster.survivor_of(stopped)
+        recovery, old_revision = survivor.recovery(), stopped.member.store.revision
+        bump = _bump(old_revision, args.bump_revision)
+        if not args.yes and not confirms(_warning(stopped, name, recovery.report)):
             return None
-        kept, summary = new_cluster.prepare(stopped)
+        kept, _ = new_cluster.prepare(stopped, bump)
         new_cluster.finish(data_dir, kept)
         replayed = stopped.member.replayed
-        fields = {
-            "data_dir": data_dir,
-            "name": name,
-            "revision": summary.header.revision,
-            **replayed_json(replayed),
-            "old_data": kept,
-        }
-        text = f"{data_dir}: member {name}, alone in a new cluster, at revision {summary.header.revision}"
-        return fields, [text, replayed_text(replayed), *_next_steps(kept)]
+    fields = {
+        "data_dir": data_dir,
+        "name": name,
+        "revision": old_revision + bump,
+        "old_revision": old_revision,
+        "bump_revision": bump,
+        **replayed_json(replayed),
+        "suspended_ack_policy": recovery.policy or None,
+        "may_lack_acknowledged_writes": not survivor.has_all_writes,
+        "report": recovery.report,
+        "old_data": kept,
+    }
+    return fields, [
+        f"{data_dir}: member {name}, alone in a new cluster, at revision {old_revision + bump}",
+        replayed_text(replayed),
+        f"the revision was {old_revision}, and is raised by {bump}",
+        recovery.report,
+        *_next_steps(kept, recovery.policy),
+    ]
 
 
-def _warning(stopped: Stopped, name: str) -> list[str]:
+def _bump(revision: int, given: int | None) -> int:
+    """Return by how much the revision is raised. Raises UsageError."""
+    from kvstore.snapshots.restore import REVISION_MAX
+    from quorumlog_cli.backup.report import safe_bump
+
+    bump = safe_bump(revision, time.time()) if given is None else given
+    if revision + bump > REVISION_MAX:
+        raise UsageError(
+            f"--bump-revision: the revision would be {revision + bump}; the largest is {REVISION_MAX}"
+        )
+    return bump
+
+
+def _warning(stopped: Stopped, name: str, report: str) -> list[str]:
     from raft import logged_members
 
     assert stopped.found.directory is not None
@@ -122,18 +164,21 @@ def _warning(stopped: Stopped, name: str) -> list[str]:
         f"{stopped.found.path} holds the data of {name}. Other members: {', '.join(others) or 'none'}",
         f"Its revision is {stopped.member.store.revision}: {replayed_text(stopped.member.replayed)}.",
         f"{name} will be the only member of a new cluster. Writes that only the others have are lost.",
+        f"In the new cluster, {report}.",
         f"This writes {size_text(stopped.member.store.size_bytes())} twice, and keeps the old data.",
-        "Do not continue if a majority of the old cluster can still come back.",
+        "Continue only if the other members are stopped for good, or fenced off from all clients.",
     ]
 
 
-def _next_steps(kept: str) -> list[str]:
-    return [
-        "what to do next:",
-        "  1. make sure that no other member of the old cluster starts again",
-        "  2. start this member with the flags that it had, and check the data",
-        "  3. add other members, with empty data directories: "
-        "quorumlog member add NAME --peer-urls URL --learner",
-        "  4. distributed transactions, if there are any, are paused until you run: quorumlog tx resume",
-        f"  5. remove {kept}, the old data, when nobody needs it any more",
+def _next_steps(kept: str, policy: str) -> list[str]:
+    set_policy = f"once the members have their labels, set the ack policy again: quorumlog ack set {policy}"
+    steps = [
+        "make sure that no other member of the old cluster runs, or starts again",
+        "if acknowledged writes can be missing, so can locks: let their longest TTL pass",
+        "start this member with the flags that it had, and check the data",
+        "distributed transactions, if there are any, are paused until you run: quorumlog tx resume",
+        "add other members, with empty data directories: quorumlog member add NAME --peer-urls URL --learner",
+        *([set_policy] if policy else []),
+        f"remove {kept}, the old data, when nobody needs it any more",
     ]
+    return ["what to do next:", *(f"  {number}. {step}" for number, step in enumerate(steps, 1))]

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from quorumlog_cli.commands.arguments import add_command, count
-from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through
+from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through, time_text
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.progress import Progress
@@ -41,8 +41,9 @@ _RESTORE_HELP = """\
 Create the data directory of a member of a new cluster that begins with the content of FILE. This needs no
 running cluster. Repeat it for each member, with the same FILE and with the flags that you will give to
 `quorumlog serve`. Members refuse to talk to any that were restored from another file or not restored, and
-to the old cluster. Revisions continue from that of FILE. The directory must not exist yet, or must be
-empty.
+to the old cluster. The directory must not exist yet, or must be empty.
+
+Revisions continue from that of FILE, unless you give --bump-revision. The new cluster has no ack policy.
 
 For a cluster on this machine, `quorumlog cluster restore FILE` does all of it.
 """
@@ -108,7 +109,8 @@ def add_arguments(subparsers: Any) -> None:
         metavar="N",
         type=count,
         default=0,
-        help="raise the revision by N, beyond any that clients of the old cluster may have seen. Use the "
+        help="raise the revision by N, beyond any that clients of the old cluster may have seen. Their "
+        "watches then end as compacted, and fencing tokens keep growing. Use the "
         "same N for all members (default: 0)",
     )
     restore.set_defaults(run=run_restore, command="snapshot restore")
@@ -279,7 +281,7 @@ def run_status(args: argparse.Namespace) -> Exit:
             ("raft term", str(header.raft_term)),
             ("cluster id", f"{header.cluster_id:x}"),
             ("member id", f"{header.member_id:x}"),
-            ("time", _time_text(header.time_ms)),
+            ("time", time_text(header.time_ms)),
         ]
         if output.is_table:
             output.table(("WHAT", "VALUE"), rows)
@@ -288,13 +290,6 @@ def run_status(args: argparse.Namespace) -> Exit:
                 output.line(f"{name}: {value}")
 
     return print_locally(args, show, default_output="table")
-
-
-def _time_text(time_ms: int) -> str:
-    try:
-        return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time_ms / 1000))
-    except (OverflowError, ValueError, OSError):
-        return f"{time_ms} ms"
 
 
 def _summary_json(summary: SnapshotSummary, keys: int | None) -> dict[str, Any]:
@@ -322,6 +317,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
     config = _settings(args)
     from kvstore.snapshots.backup import SnapshotDamaged, SnapshotVersionUnknown
     from kvstore.storage.errors import StateError
+    from quorumlog_cli.backup.report import backup_recovery, reused_revisions, safe_bump
     from quorumlog_cli.backup.restore import check_is_new, restore
     from raft import StorageError
 
@@ -348,7 +344,16 @@ def run_restore(args: argparse.Namespace) -> Exit:
     text = f"{config.data_dir}: member {config.name} of a new cluster, revision {revision}, "
     text += f"{summary.records} records; restore all its members from the same file, and start each with "
     text += "`quorumlog serve` and the same flags"
-    return print_locally(args, lambda output: output.line(text), default_output="simple")
+
+    def show(output: Output) -> None:
+        output.line(text)
+        output.line(backup_recovery(summary.header).report)
+
+    status = print_locally(args, show, default_output="simple")
+    if not args.bump_revision:
+        advice = f"restore all members with --bump-revision {safe_bump(revision, time.time())}"
+        complain(command, f"warning: {reused_revisions(summary.header)}. To prevent that, {advice}")
+    return status
 
 
 def _settings(args: argparse.Namespace) -> NewMember:

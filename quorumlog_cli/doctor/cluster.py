@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from kvstore.client import Member, MemberStatus
+from quorumlog_cli.doctor.acks import diagnose_acks
 from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
@@ -135,6 +136,7 @@ def diagnose(facts: Facts) -> list[Finding]:
     facts = _without_refused(facts)
     found = [
         *_majority(facts),
+        *diagnose_acks(facts.acks),
         *_absent(facts),
         *diagnose_links([status for _, status in _answered(facts)], _names(facts)),
         *_cut_off(facts),
@@ -427,6 +429,8 @@ def _reported(facts: Facts) -> Iterator[Finding]:
     for seen, status in _answered(facts):
         for line in status.errors:
             if line.startswith(NO_LEADER):  # `_majority` covers that
+                continue
+            if line.startswith(ACK_POLICY) and any(diagnose_acks(facts.acks)):
                 continue
             if line.startswith(ETCD_ALARM) and status.release:  # our members also explain it in another line
                 continue

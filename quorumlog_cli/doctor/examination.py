@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from coordinator.participants import Participant, Reports
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
-from kvstore.client import Client, ClientError, MemberStatus, PermissionDenied
+from kvstore.client import AckStatus, Client, ClientError, MemberStatus, PermissionDenied
 from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observation
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.doctor.workers import reported_unserved
@@ -44,10 +44,23 @@ async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) 
         return Facts(seen)
     unreadable = {key: problem for one in seen for key, problem in one.unreadable.items()}
     unreadable |= await find_unreadable(client)
+    acks = await _acks(client, seen)
     try:
-        return Facts(_once(seen), members, *await _transactions(client), unreadable)
+        return Facts(_once(seen), members, *await _transactions(client), unreadable, acks=acks)
     except PermissionDenied:
-        return Facts(_once(seen), members, unreadable=unreadable, may_read_records=False)
+        return Facts(_once(seen), members, unreadable=unreadable, may_read_records=False, acks=acks)
+
+
+async def _acks(client: Client, seen: Sequence[Observation]) -> AckStatus | None:
+    """Ask the member that knows most about the ack policy."""
+    _, endpoint = max(
+        ((bool(status.leader), status.raft_term, status.is_leader), one.endpoint)
+        for one in seen
+        if (status := one.status) is not None
+    )
+    async with client.elsewhere([endpoint]) as member:
+        [answer] = (await member.ack_status_all()).values()
+    return None if isinstance(answer, ClientError) else answer
 
 
 def _once(seen: list[Observation]) -> list[Observation]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kvstore.client import Member, MemberStatus
+from kvstore.client import AckStatus, Member, MemberStatus
 
 CLIENTS = "clients"
 PEERS = "other members"
@@ -66,3 +66,5 @@ class Facts:
     """The keys of the coordinator's damaged records, with their problems."""
     may_read_records: bool = True
     """False if the user lacks the permission to read the coordinator's records."""
+    acks: AckStatus | None = None
+    """The ack policy, according to the leader if that has answered. None for etcd."""

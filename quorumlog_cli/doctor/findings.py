@@ -27,6 +27,8 @@ class Section(Enum):
     ETCD_FAILURES = "etcd.md", "When something fails"
     DISK_HANGS = "disks.md", "A disk hangs"
     ACKS = "ack-policy.md", "When writes wait or fail"
+    WAY_BACK = "two-data-centres.md", "The way back"
+    RESTORE = "backup.md", "Restore"
     NO_CONTACT = "members.md", "Members cannot reach each other"
     CLIENT_TLS = "tls.md", "Clients"
     PEER_TLS = "tls.md", "Between members"

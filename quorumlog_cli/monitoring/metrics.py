@@ -3,7 +3,7 @@
 They cost a request nothing: the counters exist anyway, and are read only on a scrape. A metric that does
 not apply, such as that of a quota that is not set, is left out, so that alerts on it stay silent.
 
-transactions.py has the metrics of distributed transactions, and monitor.py puts all together.
+acks.py and transactions.py have further metrics, and monitor.py puts all together.
 """
 
 from __future__ import annotations

@@ -97,6 +97,7 @@ class Monitor:
         in_thread = partial(asyncio.get_running_loop().run_in_executor, None)
         if self._metrics is None:
             await in_thread(import_module, "quorumlog_cli.monitoring.metrics")
+        from quorumlog_cli.monitoring.acks import ack_metrics
         from quorumlog_cli.monitoring.metrics import (  # imported late: it takes 2 MB of memory
             Metrics,
             as_text,
@@ -104,7 +105,7 @@ class Monitor:
         )
 
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
-        read = [*self._metrics.read(await self.health.results())]
+        read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
         if (tls := self._node.config.transport.tls) is not None:
             read.append(await in_thread(peer_certificate, tls))
         if self.coordinator is not None:

@@ -14,6 +14,8 @@ from typing import Final
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
 from kvstore import ApiContext
 from kvstore.errors import LOG_STALLED, RECOVERING
+from kvstore.pb.ack_pb2 import AckHealth
+from kvstore.server import ack_status
 from kvstore.server.room import reason
 from raft import AckView, Direction, FaultyTransport, Node, NodeId, NodeStatus, RaftError, judge
 
@@ -53,7 +55,10 @@ class ClusterView:
             term=status.term,
             commit_index=status.commit_index,
             members=sorted(members, key=lambda member: member.name),
-            ack_policy=_ack_policy(report),
+            ack_policy=_ack_policy(
+                report, ack_status.health(self._context) if report.members else AckHealth()
+            ),
+            suspended_ack_policy=ack_status.suspended_policy(self._context) or None,
             faults=sorted(self._injected(names), key=lambda fault: (fault.source, fault.target)),
         )
 
@@ -118,7 +123,7 @@ def _last_index(report: AckView) -> int:
     return max((each.persisted_index for each in report.members.values()), default=0)
 
 
-def _ack_policy(report: AckView) -> AckPolicy | None:
+def _ack_policy(report: AckView, health: AckHealth) -> AckPolicy | None:
     policy = report.settings.policy
     if not policy.is_on:
         return None
@@ -130,4 +135,7 @@ def _ack_policy(report: AckView) -> AckPolicy | None:
         rules=[str(rule) for rule in required.rules],
         on_timeout=policy.on_timeout.value,
         is_satisfiable=judge(required, report, next_index).is_possible if report.members else None,
+        is_met=health.is_met if health.HasField("is_met") else None,
+        blocked_by=[*health.blocked_by],
+        reason=health.reason,
     )

@@ -62,7 +62,7 @@ from kvstore.server import AnyMethod
 from kvstore.server.client_port import ClientPort
 from kvstore.server.http1 import Answerer, Http1Server
 from ngrpc.tls import server_credentials
-from quorumlog_cli.backup.restored_note import read_base
+from quorumlog_cli.backup.restored_note import read_base, read_recovery
 from quorumlog_cli.commands.exits import complain
 from quorumlog_cli.faults.client import SOCKET_NAME
 from quorumlog_cli.faults.control import FaultControl, FaultSocket, MemberName
@@ -438,6 +438,7 @@ class Member:
         if self._config.allows_leader_ack:
             logger.warning("--unsafe-allow-leader-ack: %s", LEADER_ACK_STATEMENT)
         context = ApiContext(store, node, self._api_settings())
+        context.recovery = read_recovery(self._config.data_dir)
         methods = build_methods(context)
         monitor = Monitor(context, node)
         probes.answer = monitor.answer

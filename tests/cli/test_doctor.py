@@ -382,6 +382,7 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
         "A disk fails",
         "A disk is an older copy",
         "Two histories",
+        "Revisions after a recovery",
     }
 
 

@@ -17,6 +17,7 @@ from kvstore import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.backup import new_cluster
 from quorumlog_cli.backup.interrupted import unfinished
+from quorumlog_cli.backup.report import BUMP_MIN
 from quorumlog_cli.backup.stopped_member import stopped_member
 from quorumlog_cli.ids import cluster_id, member_id
 from quorumlog_cli.server.data_directory import open_directory
@@ -72,7 +73,8 @@ def is_new(data_dir: Path) -> bool:
     assert [member.name for member in directory.members.values()] == ["n1"]
     assert not directory.incarnations and not directory.starts.own and not (data_dir / "log").exists()
     with stopped_member(str(data_dir), "look-", str(data_dir.parent)) as stopped:
-        assert stopped.member.store.revision == PUTS + 1
+        assert stopped.member.store.revision >= PUTS + 1 + BUMP_MIN
+        assert stopped.member.store.get_nowait(b"k%d" % PUTS) is not None
     return True
 
 
@@ -81,7 +83,9 @@ def test_the_new_member_has_the_whole_log_and_the_old_data_is_kept(data_dir: Pat
     outcome = force(data_dir, "--yes", "-o", "json")
     assert outcome.status == 0, outcome
     told = json.loads(outcome.stdout)
-    assert (told["name"], told["revision"]) == ("n1", PUTS + 1)
+    assert (told["name"], told["old_revision"]) == ("n1", PUTS + 1)
+    assert told["revision"] == PUTS + 1 + told["bump_revision"]
+    assert (told["may_lack_acknowledged_writes"], told["suspended_ack_policy"]) == (True, None)
     assert (told["last_index"], told["committed_index"], told["uncommitted"]) == (PUTS, COMMITTED, 3)
     assert is_new(data_dir)
     kept = files(Path(told["old_data"]))
@@ -141,7 +145,7 @@ def test_a_log_on_a_disk_of_its_own_cannot_be_moved(data_dir: Path, monkeypatch:
         stopped_member(str(data_dir), new_cluster.WORK_PREFIX, str(data_dir)) as stopped,
         pytest.raises(StorageError, match="log is a mount point"),
     ):
-        new_cluster.prepare(stopped)
+        new_cluster.prepare(stopped, BUMP_MIN)
     assert files(data_dir).keys() == before.keys()
 
 
@@ -220,7 +224,7 @@ def is_killed(path: Path, step: int, monkeypatch: pytest.MonkeyPatch) -> bool:
     ):
         patch.setattr(os, "rename", until_killed)
         try:
-            kept, _ = new_cluster.prepare(stopped)
+            kept, _ = new_cluster.prepare(stopped, BUMP_MIN)
             new_cluster.finish(str(path), kept)
         except Killed:
             return True

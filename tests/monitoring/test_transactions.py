@@ -19,7 +19,7 @@ from tests.coordinator.world import World, message, saga, saga_at, tcc, virtuall
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "monitoring.md").read_text()
-ALERTS = (ROOT / "deploy" / "alerts.yaml").read_text()
+ALERTS = (ROOT / "deploy" / "alerts.yaml").read_text().partition("- name: distributed transactions")[2]
 PREFIX = "quorumlog_transactions_"
 
 

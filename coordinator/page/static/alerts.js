@@ -65,16 +65,20 @@ function* memberAlerts(cluster) {
   }
 }
 
-function* policyAlerts({ ack_policy: policy }) {
+function* policyAlerts({ ack_policy: policy, suspended_ack_policy: suspended }) {
+  if (suspended) {
+    yield alert("warn", "The ack policy is suspended.", `Since force-new-cluster, writes need only a majority. Once the members are back, run: quorumlog ack set ${suspended}`);
+  }
   if (!policy) return;
-  const needs = `It requires ${requirement(policy)}. `;
-  const meaning = policy.on_timeout === "degrade" ? "Writes are acknowledged with only a majority." : "Writes return errors.";
+  const needs = `It requires ${requirement(policy)}${policy.reason && `, but ${policy.reason}`}. `;
+  const [level, meaning] =
+    policy.on_timeout === "degrade" ? ["warn", "Writes are acknowledged with only a majority."] : ["bad", "Writes return errors."];
   if (policy.state === "degraded") {
-    yield alert(policy.on_timeout === "degrade" ? "warn" : "bad", "The ack policy is degraded.", needs, meaning);
+    yield alert(level, "The ack policy is degraded.", needs, meaning);
+  } else if (policy.is_met === false) {
+    yield alert(level, "The ack policy is unmet.", needs, meaning);
   } else if (policy.state === "recovering") {
-    yield alert("warn", "The ack policy is recovering.", needs, "It is met again, and is enforced once that has lasted.");
-  } else if (policy.is_satisfiable === false) {
-    yield alert("warn", "The reachable members cannot meet the ack policy.", needs, `After its timeout: ${meaning.toLowerCase()}`);
+    yield alert("warn", "The ack policy is recovering.", needs, "It is met again, and returns to sync once that has lasted.");
   }
 }
 

@@ -76,7 +76,8 @@ export function requirement({ replicas, rules }) {
 
 function policyFact(policy) {
   if (!policy) return "off: a majority is enough";
-  const state = badge(policy.state === "sync" ? "good" : "warn", policy.state);
+  const word = policy.is_met === false && policy.state !== "degraded" ? "unmet" : policy.state;
+  const state = badge({ sync: "good", unmet: "bad" }[word] ?? "warn", word);
   return make("span", {}, state, ` ${requirement(policy)}; on timeout: ${policy.on_timeout}`);
 }
 

@@ -1,0 +1,138 @@
+"""What a recovery does to revisions and to the ack policy, and which acknowledged writes it can lose.
+
+These are pure functions. `force-new-cluster` and the restores print their results, and `doctor` repeats them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from kvstore.pb.ack_pb2 import Recovery
+from kvstore.snapshots.backup import SnapshotHeader
+from quorumlog_cli.commands.backup_file import time_text
+from raft import AckPolicy, Membership, NodeId, OnTimeout, impossible
+
+BUMP_MIN: Final = 1_000_000_000
+_YEAR_2026_S: Final = 1_767_225_600
+_CLOCK_REVISION_MAX: Final = 2**52
+"""Even with a clock that is centuries ahead, revisions stay exact as floating-point numbers."""
+
+
+def safe_bump(revision: int, unix_s: float) -> int:
+    """Return by how much to raise `revision`, to get beyond any that the old cluster can have reached.
+
+    The result is at least BUMP_MIN, and leads at least to the number of microseconds since 2026. No cluster
+    writes that fast, so this also passes a cluster that was recovered from the same data earlier.
+    """
+    by_clock = min(int(unix_s - _YEAR_2026_S) * 1_000_000, _CLOCK_REVISION_MAX)
+    return max(BUMP_MIN, by_clock - revision)
+
+
+def policy_flags(policy: AckPolicy) -> str:
+    """Return the flags of `quorumlog ack set` that give a new cluster this policy; empty if it is off."""
+    if not policy.is_on:
+        return ""
+    defaults = _flags(AckPolicy())
+    return " ".join(flag for flag in _flags(policy) if flag not in defaults)
+
+
+def _flags(policy: AckPolicy) -> list[str]:
+    required = policy.requirement
+    return [
+        f"--replicas {required.replicas}",
+        *(f"--require {rule}" for rule in required.rules),
+        f"--stage {required.stage.value}",
+        "--count-learners" if required.counts_learners else "--no-count-learners",
+        f"--wait-point {policy.wait_point.value}",
+        f"--wait-timeout {policy.wait_timeout_ms}ms",
+        f"--on-timeout {policy.on_timeout.value}",
+        "--wait-no-replica" if policy.wait_no_replica else "--no-wait-no-replica",
+        f"--recover-hold {policy.recover_hold_ms}ms",
+    ]
+
+
+class Survivor(NamedTuple):
+    """A member that continues alone, with the last configuration in its log."""
+
+    node_id: NodeId
+    membership: Membership
+    names: Mapping[NodeId, str]
+    has_lost_data: bool = False
+    suspended_policy: str = ""
+    """The policy that an earlier recovery has suspended, if no operator has decided on it since."""
+
+    @property
+    def has_all_writes(self) -> bool:
+        """Whether it has every write that was acknowledged under this configuration."""
+        return not self.has_lost_data and self._is_required({self.node_id})
+
+    def recovery(self) -> Recovery:
+        ack = self.membership.ack
+        policy = policy_flags(ack.policy) or self.suspended_policy
+        if ack.policy.is_on:
+            text = f"the ack policy is suspended: it was `{policy}`, last known as {ack.state.value}"
+        elif policy:
+            text = f"the ack policy `{policy}` stays suspended, as it has been since an earlier recovery"
+        else:
+            text = "the ack policy was off, and stays off"
+        return Recovery(policy=policy, report=f"{text}. {self._writes()}")
+
+    def _writes(self) -> str:
+        name, policy = self._name(self.node_id), self.membership.ack.policy
+        if self.has_all_writes:
+            return (
+                f"No acknowledged write is missing: each needed {name}, unless the policy, the labels or the "
+                "members were changed while it was cut off"
+            )
+        if self.has_lost_data:
+            reason = f"{name} has lost the end of its log"
+        elif policy.is_on and policy.on_timeout is OnTimeout.DEGRADE:
+            reason = f"the policy may have degraded without {name} learning of it"
+        elif site := self._required_site():
+            listed = ", ".join(sorted(map(self._name, site)))
+            reason = f"each needed only one of {listed}, and only the newest of their logs has all"
+        else:
+            reason = f"they did not need {name}"
+        return f"Acknowledged writes can be missing: {reason}"
+
+    def _is_required(self, members: Set[NodeId]) -> bool:
+        """Whether no write can have been acknowledged without one of `members`."""
+        old = self.membership
+        if not old.has_quorum(old.members - members):
+            return True
+        others = replace(
+            old,
+            voters=old.voters - members,
+            learners=old.learners - members,
+            learners_next=old.learners_next - members,
+        )
+        policy = old.ack.policy
+        # A joint configuration ends by itself, and its leader may be a member that does not count.
+        is_enforced = policy.on_timeout is OnTimeout.FAIL and not old.is_joint
+        return is_enforced and bool(impossible(policy.requirement, others))
+
+    def _required_site(self) -> Set[NodeId]:
+        """Return members that share a label with this one, and of which every write needed one; or none."""
+        labels = dict(self.membership.labels)
+        sites = ({i for i in labels if label in labels[i]} for label in labels.get(self.node_id, ()))
+        return min(filter(self._is_required, sites), key=len, default=set())
+
+    def _name(self, node_id: NodeId) -> str:
+        return self.names.get(node_id) or f"{node_id:x}"
+
+
+def backup_recovery(header: SnapshotHeader) -> Recovery:
+    return Recovery(
+        report="the ack policy is off, since a backup does not include it. Writes that were acknowledged "
+        f"after the backup (revision {header.revision}, {time_text(header.time_ms)}) are missing"
+    )
+
+
+def reused_revisions(header: SnapshotHeader) -> str:
+    """Return the warning for a restore that does not raise the revision."""
+    return (
+        f"revisions continue from {header.revision}. If the old cluster got further, fencing tokens repeat, "
+        "and its clients' watches miss changes"
+    )
