@@ -132,7 +132,7 @@ class Lease:
 
     async def _renew(self) -> None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=self.id)
-        delay_s = self._left_s() / RENEWALS_PER_TTL  # short, if the servers took long to grant the lease
+        delay_s = self._until_renewal_s()
         while self._left_s():
             await asyncio.sleep(delay_s)
             sent_s, sent_slept_s = self._now_s(), slept_s()
@@ -151,9 +151,13 @@ class Lease:
                 break  # a late response does not count: somebody else may have the lock by now
             self._expiry.reschedule(sent_s + response.TTL)
             self._slept_s = sent_slept_s
-            delay_s = self._left_s() / RENEWALS_PER_TTL
+            delay_s = self._until_renewal_s()
         if not self._expiry.expired():
             self._expiry.reschedule(self._now_s())
+
+    def _until_renewal_s(self) -> float:
+        """Count from when the last request was sent, so that a late response does not delay the next one."""
+        return max(0.0, self._left_s() - self.ttl_s * (1 - 1 / RENEWALS_PER_TTL))
 
     async def _has_required_key(self) -> bool:
         if not self.required_key:

@@ -85,21 +85,27 @@ class Candidates:
         if not context.replica.leader:
             await context.read_barrier(call)  # so that a call without a leader has certainly put nothing
         put = PutRequest(key=prefix_of(name) + b"%x" % lease_id, value=value, lease=lease_id, prev_kv=True)
-        timeout_s = context.write_timeout_s(call)
-        joining = asyncio.create_task(self._put(put, call))
+        is_new = Compare(key=put.key, target=Compare.VERSION, version=0)
+        # In two steps, so that a retry which fails like the call before it does not touch that call's key.
+        candidate = await self._try_put(put, [is_new], call) or await self._try_put(put, [], call)
+        assert candidate is not None
+        return candidate
+
+    async def _try_put(self, put: PutRequest, conditions: list[Compare], call: Call) -> Candidate | None:
+        """Return None if a condition is false. The write outlives the call, to learn what to remove."""
+        context, txn = self._context, TxnRequest(compare=conditions, success=[RequestOp(request_put=put)])
+        call_s, outcome_s = context.write_timeout_s(call), context.write_timeout_s() + OUTCOME_S_MAX
+        joining = asyncio.create_task(
+            context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString(), timeout_s=outcome_s)
+        )
         try:
-            if not (await asyncio.wait([joining], timeout=timeout_s))[0]:
+            await asyncio.wait([joining], timeout=call_s)
+            if not joining.done():
                 raise TIMEOUT.error(applied="unknown")
-            return joining.result()
+            return _candidate(put, joining.result())
         except BaseException:
             self._in_background(self._leave_once_joined(put, joining))
             raise
-
-    async def _put(self, put: PutRequest, call: Call) -> Candidate:
-        context, txn = self._context, TxnRequest(success=[RequestOp(request_put=put)])
-        data, timeout_s = txn.SerializeToString(), context.write_timeout_s() + OUTCOME_S_MAX
-        done = await context.propose(CommandKind.TXN, call, txn, data=data, timeout_s=timeout_s)
-        return _candidate(put, done)
 
     async def change(self, txn: TxnRequest, call: Call) -> TxnResponse:
         """Execute a transaction that writes. Raises ApiError."""
@@ -155,16 +161,17 @@ class Candidates:
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
 
-    async def _leave_once_joined(self, put: PutRequest, joining: asyncio.Task[Candidate]) -> None:
+    async def _leave_once_joined(self, put: PutRequest, joining: asyncio.Task[object]) -> None:
         try:
-            candidate = await joining
+            done = await joining
         except ApiError as error:
             if not isinstance(error.__cause__, PolicyUnmet):
                 if error.applied != "no":
                     logger.info(_STAYS, error)
                 return
-            candidate = _candidate(put, error.__cause__.result)
-        await self._leave(candidate)
+            done = error.__cause__.result
+        if candidate := _candidate(put, done):
+            await self._leave(candidate)
 
     async def _leave(self, candidate: Candidate) -> None:
         """Count a failed call, and delete its key if no other call has put it. Retry while the cluster takes
@@ -192,9 +199,11 @@ class Candidates:
                 await asyncio.sleep(LEAVE_BACKOFF_S)
 
 
-def _candidate(put: PutRequest, done: object) -> Candidate:
-    """Return the candidate that `put` has made, given the result of its txn."""
+def _candidate(put: PutRequest, done: object) -> Candidate | None:
+    """Return the candidate that `put` has made, if any, given the result of its txn."""
     assert isinstance(done, TxnResponse)
+    if not done.succeeded:
+        return None
     before = done.responses[0].response_put.prev_kv
     return Candidate(put.key, before.create_revision or done.header.revision, put.lease)
 

@@ -115,8 +115,11 @@ class LeaseExpiry:
     async def step(self) -> None:
         """Do what is due now. Raises RaftError, ApiError."""
         replica, leases = self._context.replica, self._context.store.leases
-        if not leases or replica.leader != replica.node_id:
+        if replica.leader != replica.node_id:
             self._stopwatch.reset()
+            return
+        if not leases:
+            self._stopwatch.passed_ms(leases.clock_ms, self._now_s())  # or the next lease would last longer
             return
         if CommandKind.LEASE not in replica.command_kinds:
             # The leases were restored from a backup.

@@ -18,6 +18,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.backup import new_cluster
 from quorumlog_cli.backup.interrupted import unfinished
 from quorumlog_cli.backup.report import BUMP_MIN
+from quorumlog_cli.backup.restored_note import read_recovery
 from quorumlog_cli.backup.stopped_member import stopped_member
 from quorumlog_cli.ids import cluster_id, member_id
 from quorumlog_cli.server.data_directory import open_directory
@@ -252,3 +253,18 @@ def _found_by_a_start(path: Path) -> str:
     finally:
         directory.close()
     return "old" if directory.identity.cluster_id == OLD_ID else "new"
+
+
+def test_the_bump_can_be_chosen(data_dir: Path) -> None:
+    assert_one_line(force(data_dir, "--yes", "--bump-revision", str(2**62)), 2, "--bump-revision")
+    assert f"at revision {PUTS + 1001}\n" in force(data_dir, "--yes", "--bump-revision", "1000").text
+
+
+@pytest.mark.parametrize("flags", [(), ("--bump-revision", "1000")])
+def test_a_restore_says_what_it_has_lost(data_dir: Path, flags: tuple[str, ...]) -> None:
+    backup, restored = (str(data_dir.with_name(name)) for name in ("n1.snap", "restored"))
+    assert quorumlog("snapshot", "save", backup, "--data-dir", str(data_dir)).status == 0
+    outcome = quorumlog("snapshot", "restore", backup, "--data-dir", restored, *flags)
+    report = read_recovery(restored).report
+    assert report in outcome.text and "ack policy is off" in report and "are missing" in report
+    assert ("fencing tokens repeat" in outcome.stderr) is not bool(flags)

@@ -22,12 +22,14 @@ from kvstore.client import (
     HistoryCompacted,
     LeaseLost,
     OutcomeUnknown,
+    PolicyUnmet,
     Put,
     RequestRefused,
     Txn,
     Unavailable,
     WatchEvent,
 )
+from kvstore.client.acks import revision_in
 from kvstore.pb import election_pb2, lock_pb2
 from quorumlog_cli.history.rpc import Rpc
 from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, GUARDED, LEASED, LOCKS, Read, Told, Turn
@@ -163,6 +165,11 @@ class Worker:
                 done = await client.txn(txn.when(compare) if compare else txn, timeout_s=CALL_S_MAX)
         except OutcomeUnknown:
             self.told.counts["writes of unknown outcome"] += 1
+            raise
+        except PolicyUnmet as error:
+            if compare is None:
+                self.told.written += (Change(revision_in(error.message), key, value) for key in keys)
+            self.told.counts["writes that missed the ack policy"] += 1
             raise
         except ClientError:
             self.told.refused.add(value)

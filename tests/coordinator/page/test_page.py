@@ -215,9 +215,12 @@ async def test_trouble_is_not_shown_as_health(browser: Browser) -> None:
         await browser.click("#question-yes")
         await browser.wait_for_text("is being retried. The ack policy is degraded", "#notice")
 
-        fake.cluster = replace(DEGRADED, leader=None)
+        unmet = replace(DEGRADED.ack_policy, state="sync", is_met=False, reason="<b>n3</b> is slow")
+        fake.cluster = replace(DEGRADED, leader=None, ack_policy=unmet, suspended_ack_policy="--replicas 2")
         await browser.run("location.hash = 'view=cluster'")
         await browser.wait_for_text("n1 knows no leader", "#alerts")
+        for alert in "The ack policy is unmet", "but <b>n3</b> is slow", "quorumlog ack set --replicas 2":
+            await browser.wait_for_text(alert, "#alerts")
         assert browser.console == []
 
 

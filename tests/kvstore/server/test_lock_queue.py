@@ -184,3 +184,18 @@ async def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.Monkey
     with pytest.raises(AssertionError, match=found):
         for seed in range(20):
             await simulate(tmp_path / str(seed), seed, patience_s=0.5)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_shared_key_leaves_with_the_last_of_its_calls(run: Run, order: int) -> None:
+    candidates = run.candidates
+    await candidates.join(NAME, 1, b"", LocalCall())
+    calls = [await candidates.join(NAME, 2, b"", LocalCall()) for _ in range(2)]
+    waits = [asyncio.create_task(candidates.wait_for_turn(NAME, each, LocalCall())) for each in calls]
+    await until(lambda: len(candidates.waits._waiting.get(calls[0].key, ())) == 2)
+    for waiting in waits[::order]:
+        assert run.store.get_nowait(calls[0].key)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        await all_have_left(run)
+    assert run.store.get_nowait(calls[0].key) is None and not candidates._failed_calls

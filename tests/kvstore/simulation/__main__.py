@@ -29,13 +29,14 @@ def main() -> int:
     )
     parser.add_argument("--seeds", type=seeds, default=range(20), metavar="FIRST:END")
     parser.add_argument("--steps", type=int, default=STEPS)
+    parser.add_argument("--semi-sync", action="store_true", help="add ack policies and a distant member")
     parser.add_argument("--trace", action="store_true", help="print every event")
     arguments = parser.parse_args()
     trace = TextTrace(sys.stdout) if arguments.trace else None
     counts: Counter[str] = Counter()
     violations = 0
     for seed in arguments.seeds:
-        result = run_store_seed(seed, steps=arguments.steps, trace=trace)
+        result = run_store_seed(seed, steps=arguments.steps, trace=trace, semi_sync=arguments.semi_sync)
         counts += result.counts
         if result.violation:
             violations += 1

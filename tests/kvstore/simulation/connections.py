@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 
+from kvstore.client.acks import report_from
 from kvstore.client.connection import Deadline, Metadata, Method, NoConnection, Response
 from kvstore.client.errors import Unavailable, classify
 from kvstore.errors import ApiError, Code
@@ -163,4 +164,5 @@ class Connection:
             endpoint=self.endpoint,
             is_write=method.is_write,
             applied_trailer=error.applied,
+            ack=report_from(dict(error.trailers)),
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from pathlib import Path
 from unittest import mock
 
@@ -34,6 +35,13 @@ def test_many_seeds() -> None:
     counts = sum((run_well(seed).counts for seed in range(100, 130)), start=run_well(99).counts)
     assert counts["crashes"] > 10 and counts["pauses"] > 10 and counts["snapshots_installed"] > 10
     assert counts["clients: watches that a compaction overtook"] > 10
+
+
+@pytest.mark.slow
+def test_many_seeds_under_ack_policies() -> None:
+    counts = sum((run_well(seed, semi_sync=True).counts for seed in range(30)), start=Counter())
+    for what in ("policies", "writes that missed the ack policy", "writes acknowledged", "locks taken"):
+        assert counts[f"clients: {what}"] > 5, what
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ from typing import Any, Final
 from unittest import mock
 
 from kvstore import slices
-from kvstore.client import Client, ClientError, Put, Txn, failover, prefix_range
+from kvstore.client import AckSettings, Client, ClientError, Put, Txn, failover, prefix_range
 from kvstore.storage import sweeper
 from raft.core.types import Entry
 from raft.testing import TICK, AnswerChecker, CoreSettings, NetworkFaults, Profile, Violation
@@ -227,6 +227,39 @@ class StoreSimulation(RuntimeSimulation):
         self._is_over = True
 
 
+class SemiSyncSimulation(StoreSimulation):
+    """The same with a distant member, and an operator who changes the ack policy and moves the leader. The
+    faults then leave the policy unmet, degraded or flapping."""
+
+    def _safety_phase(self) -> None:
+        delay, far = self.network._delay, self.profile.voters
+        self.network._delay = lambda message: (
+            delay(message) + TICK // 10 * (far in (message.sender, message.to))
+        )
+        self.begin(self._operate())
+        super()._safety_phase()
+
+    async def _operate(self) -> None:
+        random_ = self.split_random()
+        async with Client(self.endpoints) as client:
+            while not self.faults_stopped:
+                settings = AckSettings(
+                    replicas=self.profile.voters - 1,
+                    wait_point=random_.choice(("after_apply", "before_apply")),
+                    on_timeout=random_.choice(("fail", "degrade")),
+                    wait_timeout_ms=random_.choice((500, 2000)),
+                    recover_hold_ms=random_.choice((500, 2000)),
+                )
+                await asyncio.sleep(POLL_S)
+                with suppress(ClientError):
+                    await client.ack_set(settings)
+                    self.told.counts["policies"] += 1
+                    await asyncio.sleep(random_.uniform(1, 20))
+                    await client.move_leader(
+                        random_.choice(self.endpoints), random_.choice(sorted(self.nodes))
+                    )
+
+
 async def _until(is_true: Callable[[], bool]) -> None:
     while not is_true():  # noqa: ASYNC110 # the clock is virtual
         await asyncio.sleep(POLL_S)
@@ -256,11 +289,13 @@ def _virtual(world: StoreSimulation) -> Iterator[None]:
         logger.setLevel(before[2])
 
 
-def run_store_seed(seed: int, *, steps: int = STEPS, trace: Any = None) -> Result:
+def run_store_seed(seed: int, *, steps: int = STEPS, trace: Any = None, semi_sync: bool = False) -> Result:
     """Run one seed to its end. Its counts include those of the clients."""
     where = MEMORY_FILE_SYSTEM if os.access(MEMORY_FILE_SYSTEM, os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix="store-simulation-", dir=where) as root:
-        world = StoreSimulation(seed, Path(root), steps=steps, trace=trace)
+        world = (SemiSyncSimulation if semi_sync else StoreSimulation)(
+            seed, Path(root), steps=steps, trace=trace
+        )
         with _virtual(world):
             try:
                 result = world.run()

@@ -1,0 +1,57 @@
+"""What a recovery says about revisions, the ack policy and acknowledged writes."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorumlog_cli.backup.report import BUMP_MIN, Survivor, safe_bump
+from raft import AckPolicy, AckRequirement, AckSettings, LabelRule, Membership, OnTimeout
+
+NOW_S = 1_800_000_000
+TWO_ZONES = AckRequirement(rules=(LabelRule("zone", "", 2),))
+
+
+def last_of(zones, policy):
+    ids = range(1, len(zones) + 1)
+    labels = tuple((i, (("zone", zones[i - 1]),)) for i in ids)
+    membership = Membership(voters=frozenset(ids), labels=labels, ack=AckSettings(policy))
+    return Survivor(ids[-1], membership, {i: f"n{i}" for i in ids})
+
+
+@pytest.mark.parametrize(
+    ("zones", "policy", "said"),
+    [
+        ("aab", AckPolicy(), "can be missing: they did not need n3"),
+        ("ab", AckPolicy(), "No acknowledged write is missing"),
+        ("aab", AckPolicy(TWO_ZONES), "No acknowledged write is missing"),
+        ("abc", AckPolicy(TWO_ZONES), "can be missing: they did not need n3"),
+        ("aab", AckPolicy(AckRequirement(2)), "No acknowledged write is missing"),
+        ("aab", AckPolicy(AckRequirement(1)), "can be missing: they did not need n3"),
+        (
+            "aab",
+            AckPolicy(TWO_ZONES, on_timeout=OnTimeout.DEGRADE),
+            "can be missing: the policy may have degraded",
+        ),
+        ("aaabb", AckPolicy(TWO_ZONES), "can be missing: each needed only one of n4, n5"),
+    ],
+)
+def test_whether_acknowledged_writes_can_be_missing(zones, policy, said):
+    survivor = last_of(zones, policy)
+    assert said in survivor.recovery().report
+    assert "can be missing: n" in survivor._replace(has_lost_data=True).recovery().report
+
+
+def test_the_policy_is_reported_as_the_flags_that_set_it():
+    policy = AckPolicy(TWO_ZONES, wait_timeout_ms=700, on_timeout=OnTimeout.DEGRADE, wait_no_replica=False)
+    flags = "--require zone:2 --wait-timeout 700ms --on-timeout degrade --no-wait-no-replica"
+    assert last_of("aab", policy).recovery().policy == flags
+
+
+def test_a_second_recovery_from_the_same_data_passes_the_first():
+    assert safe_bump(20, NOW_S + 60) > safe_bump(20, NOW_S) + 60 * 100_000
+
+
+@pytest.mark.parametrize("unix_s", [0, NOW_S, 1e12])
+@pytest.mark.parametrize("revision", [1, 10**15])
+def test_the_margin_holds_with_any_clock(revision, unix_s):
+    assert revision + BUMP_MIN <= revision + safe_bump(revision, unix_s) < 2**53

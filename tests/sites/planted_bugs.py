@@ -1,0 +1,104 @@
+"""Bugs that the combinations must find. Each replaces one name in the real code while a test runs."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.tasks.lease_expiry import Stopwatch
+from raft import AckSettings, AckState, Node, PolicyUnmet
+from raft.runtime.acks.verdict import Ruling, Verdict
+from tests.kvstore.replicas import command_of
+
+
+class PlantedBug(NamedTuple):
+    target: str
+    replacement: Any
+    policy: str
+    condition: str
+    found_by: str
+
+
+async def _waits(replica, kind, request, *, timeout_s):
+    try:
+        return await replica.propose(command_of(request), timeout_s=timeout_s)
+    except PolicyUnmet as error:
+        return error.result
+
+
+def _loses_commit_time(stopwatch, clock_ms, now_s, passed_ms=Stopwatch.passed_ms):
+    if clock_ms != stopwatch._clock_ms:
+        stopwatch.reset()
+    return passed_ms(stopwatch, clock_ms, now_s)
+
+
+async def _stays(candidates, candidate):
+    pass
+
+
+async def _always_leaves(candidates, put, joining):
+    await asyncio.gather(joining, return_exceptions=True)
+    command = command_of(DeleteRangeRequest(key=put.key))
+    await candidates._context.replica.propose_nowait(command, waits_for_acks=False)
+
+
+async def _drops_labels(node, change, timeout_s, removed=0, make=Node._change):
+    await make(node, replace(change, labels=()) if removed else change, timeout_s, removed)
+
+
+def _needs_its_leader(ruling, index, term, *, is_overdue, of=Ruling.of):
+    return Verdict.UNKNOWN if term < ruling.term else of(ruling, index, term, is_overdue=is_overdue)
+
+
+def _gates_only_in_sync(settings, gates=AckSettings.gates_commits.fget):
+    return gates(settings) and settings.state is AckState.SYNC
+
+
+_LEAVE = "kvstore.server.lock_queue.Candidates._leave"
+_EXPIRY = "kvstore.tasks.lease_expiry."
+_HEALTH = "raft.runtime.acks.health."
+
+PLANTED_BUGS = {
+    "a watch crosses skipped revisions": PlantedBug(
+        "kvstore.mvcc.history.gap_end", lambda *_: 0, "fail", "lost_site", "a watcher has other keys"
+    ),
+    "a recovery keeps the revision": PlantedBug(
+        "quorumlog_cli.backup.report.safe_bump", lambda *_: 0, "degrade", "lost_site", "token has fallen"
+    ),
+    "expiry waits for the policy": PlantedBug(
+        _EXPIRY + "propose_own", _waits, "fail", "outage", "expired late"
+    ),
+    "the lease clock loses the time of each commit": PlantedBug(
+        _EXPIRY + "Stopwatch.passed_ms", _loses_commit_time, "hide-fail", "delay", "expired late"
+    ),
+    "renewals wait for the policy": PlantedBug(
+        "kvstore.server.renewals.propose_own", _waits, "degrade", "outage", "has lost its lock"
+    ),
+    "a failed Lock keeps its key": PlantedBug(_LEAVE, _stays, "hide-fail", "outage", "holds its lock"),
+    "a failed Lock removes any key": PlantedBug(
+        _LEAVE + "_once_joined", _always_leaves, "fail", "outage", "an earlier key"
+    ),
+    "a replacement has no labels": PlantedBug(
+        "raft.Node._change", _drops_labels, "fail", "replacement", "ack policy"
+    ),
+    "only its own leader confirms a write": PlantedBug(
+        "raft.runtime.acks.verdict.Ruling.of", _needs_its_leader, "fail", "leader_moves", "a write failed"
+    ),
+    "a request times out before the policy": PlantedBug(
+        "raft.Node.ack_wait_s", 0.0, "mysql", "outage", "a write failed"
+    ),
+    "a recovery drops the policy in silence": PlantedBug(
+        "quorumlog_cli.backup.report.policy_flags", lambda _: "", "fail", "lost_site", "status is wrong"
+    ),
+    "the status misses an unmet policy": PlantedBug(
+        _HEALTH + "_suffice", lambda *_: True, "fail", "outage", "status is wrong"
+    ),
+    "the status misses a slow replica": PlantedBug(
+        _HEALTH + "_Delay.seconds", lambda *_: 0, "fail", "slow_replica", "status is wrong"
+    ),
+    "a recovering policy hides nothing": PlantedBug(
+        "raft.AckSettings.gates_commits", property(_gates_only_in_sync), "hide-fail", "flapping", "exposed"
+    ),
+}

@@ -1,0 +1,65 @@
+"""All features at once, for each ack policy and each condition."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import product
+from unittest import mock
+
+import pytest
+
+from raft import AckPolicy, AckRequirement, LabelRule, OnTimeout, WaitPoint
+from tests.sites.cluster import run_sites
+from tests.sites.conditions import CONDITIONS
+from tests.sites.features import FEATURES, Trial
+from tests.sites.planted_bugs import PLANTED_BUGS
+from tests.style.rules import ROOT
+
+FAIL = AckPolicy(AckRequirement(rules=(LabelRule("zone", "", 2),)))
+DEGRADE = replace(FAIL, on_timeout=OnTimeout.DEGRADE)
+POLICIES = {
+    "off": AckPolicy(),
+    "fail": FAIL,
+    "degrade": DEGRADE,
+    "hide-fail": replace(FAIL, wait_point=WaitPoint.BEFORE_APPLY),
+    "mysql": replace(DEGRADE, wait_point=WaitPoint.BEFORE_APPLY, wait_timeout_ms=10_000),
+}
+QUICK = {
+    ("fail", "lost_site", True),
+    ("fail", "replacement", False),
+    ("fail", "leader_moves", False),
+    ("hide-fail", "flapping", False),
+    ("mysql", "outage", True),
+}
+
+
+def run_trial(root, policy, condition, **options):
+    run_sites(
+        root, POLICIES[policy], lambda sites: Trial(sites, CONDITIONS[condition]).run(FEATURES), **options
+    )
+
+
+@pytest.mark.parametrize(
+    ("policy", "condition", "has_users"),
+    [
+        pytest.param(*each, marks=() if each in QUICK else pytest.mark.slow)
+        for each in product(POLICIES, CONDITIONS, (False, True))
+    ],
+)
+def test_clients_are_told_the_truth(tmp_path, policy, condition, has_users):
+    run_trial(tmp_path, policy, condition, has_users=has_users, seed=int(has_users))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PLANTED_BUGS)
+def test_a_planted_bug_is_found(tmp_path, name):
+    bug = PLANTED_BUGS[name]
+    with mock.patch(bug.target, bug.replacement), pytest.raises(ExceptionGroup) as caught:
+        run_trial(tmp_path, bug.policy, bug.condition)
+    assert caught.group_contains(Exception, match=bug.found_by), caught.value.exceptions
+
+
+def test_the_page_has_the_planted_bugs():
+    page = (ROOT / "docs" / "internals" / "planted-bugs.md").read_text()
+    for name, bug in PLANTED_BUGS.items():
+        assert f"| {name} | {bug.policy} | {bug.condition} |" in page
