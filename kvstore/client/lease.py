@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import ClassVar, Final
 
@@ -86,9 +87,9 @@ class Lease:
         leader may do that (`kvstore.lock_leases`)."""
         self.is_abandoned = False
         """If True, the client never revokes the lease, since somebody may still rely on it."""
-        self.required_key = b""
-        """A key that was put with this lease. A cluster that was recovered from a lagging member or a backup
-        may have the lease without the key. The lease then counts as lost."""
+        self.verify: Callable[[], Awaitable[object]] | None = None
+        """Called when a recovered cluster first renews the lease, since that may lack writes on which the
+        holder relies. If the result is false, the lease counts as lost."""
 
     @property
     def is_held(self) -> bool:
@@ -140,7 +141,7 @@ class Lease:
                 response = await self._calls.read(
                     wire.LEASE_KEEP_ALIVE, request, self.ttl_s, silence_s=self.ttl_s / SILENCES_PER_TTL
                 )
-                if response.header.cluster_id != self._cluster_id and not await self._has_required_key():
+                if response.header.cluster_id != self._cluster_id and self.verify and not await self.verify():
                     break
                 self._cluster_id = response.header.cluster_id
             except ClientError as error:
@@ -158,12 +159,6 @@ class Lease:
     def _until_renewal_s(self) -> float:
         """Count from when the last request was sent, so that a late response does not delay the next one."""
         return max(0.0, self._left_s() - self.ttl_s * (1 - 1 / RENEWALS_PER_TTL))
-
-    async def _has_required_key(self) -> bool:
-        if not self.required_key:
-            return True
-        request = rpc_pb2.RangeRequest(key=self.required_key, count_only=True)
-        return (await self._calls.read(wire.RANGE, request, self.ttl_s)).count > 0
 
     async def _revoke(self) -> None:
         """Revoke the lease, which nobody needs any more."""

@@ -20,11 +20,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from kvstore.client.arguments import StrOrBytes, check_seconds, to_bytes
-from kvstore.client.errors import Fault, RequestRefused, Unavailable
-from kvstore.client.lease import LeaseLost
+from kvstore.client.errors import Fault, OutcomeUnknown, PolicyUnmet, RequestRefused, Unavailable
+from kvstore.client.lease import RETRY_BACKOFF_S, LeaseLost
 from kvstore.client.lease_file import LeaseFile
-from kvstore.client.operations import Compare, Put, Txn, prefix_range
-from kvstore.client.results import KeyValue
+from kvstore.client.operations import Compare, Delete, Put, Txn, prefix_range
+from kvstore.client.results import KeyValue, RangeResult
 from kvstore.client.watch import HistoryCompacted, states
 from kvstore.printable import printable
 
@@ -136,8 +136,10 @@ class Lock:
             put = Put(self.key, self._value, lease=lease.id)
             written = await self._client.txn(Txn().when(Compare("VERSION", self.key, "=", 0)).then(put))
             self.token = written.header.revision
-            lease.required_key = self.key
-            await self._wait_for_others()
+            revision = await self._wait_for_others()
+            lease.verify = self._is_first
+            if written.ack is not None and revision > self.token:
+                await self._wait_for_acks()
             self._held = stack.pop_all()
 
     async def _revoke_previous(self, file: LeaseFile) -> None:
@@ -158,18 +160,39 @@ class Lock:
         finally:
             self._is_used = False
 
-    async def _wait_for_others(self) -> None:
-        """Return when no key is older than ours, which must still exist."""
+    async def _own_and_previous(self) -> RangeResult:
+        """Read our key and the one before it in the queue."""
+        low, end = prefix_range(self._prefix)
+        return await self._client.range(
+            low, end, max_create_revision=self.token, sort_target="CREATE", sort_order="DESCEND", limit=2
+        )
+
+    async def _is_first(self) -> bool:
+        return [kv.key for kv in await self._own_and_previous()] == [self.key]
+
+    async def _wait_for_acks(self) -> None:
+        """Wait until the ack policy is met for the deletion of the keys before ours. Otherwise a failover to
+        another site could bring back the previous holder."""
+        no_change = Txn().when(Compare("VERSION", self.key, "=", 0)).then(Delete(self.key))
+        while True:
+            try:
+                await self._client.txn(no_change)
+                break
+            except (PolicyUnmet, OutcomeUnknown, Unavailable):
+                await asyncio.sleep(RETRY_BACKOFF_S)
+        if not await self._is_first():  # such a failover may have happened meanwhile
+            raise LeaseLost(self._lease.id)
+
+    async def _wait_for_others(self) -> int:
+        """Wait until no key is older than ours, which must still exist. Return the revision then."""
         client = self._client
         low, end = prefix_range(self._prefix)
         while True:
-            found = await client.range(
-                low, end, max_create_revision=self.token, sort_target="CREATE", sort_order="DESCEND", limit=2
-            )
+            found = await self._own_and_previous()
             if not found.kvs or found.kvs[0].key != self.key:
                 raise LeaseLost(self._lease.id)
             if len(found.kvs) == 1:
-                return
+                return found.header.revision
             self._has_seen_others = True
             awaited: tuple[bytes, ...] = (found.kvs[1].key,)
             if not found.kvs[1].lease:

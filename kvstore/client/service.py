@@ -84,7 +84,7 @@ class Registration:
         """Register the instance until cancelled, or until the lease is lost."""
         async with self._client.lease(self._ttl_s) as lease:
             await self._client.put(self.instance.key, self.instance.value, lease=lease.id)
-            lease.required_key = self.instance.key
+            lease.verify = lambda: self._client.get(self.instance.key)
             logger.info("%s is registered at %s", *self._place)
             if not begun.done():
                 begun.set_result(None)

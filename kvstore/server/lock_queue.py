@@ -11,7 +11,11 @@ deleted with its lease.
 A call that fails or is cancelled must not leave its key in the queue. But calls with the same lease share a
 key, and another of them may hold the lock. Each call puts the key once, so the key's version counts them. The
 key is deleted only if that equals the number of its calls that have failed at this member. If this member
-stops first, the key stays until its lease ends.
+stops first, the key stays, and its client may retry elsewhere. So, as in etcd, cancelling the latest call of
+a key also deletes it, but only while it is behind another key and nobody else waits with it here.
+
+Under an ack policy, a candidate wins only once the policy is met for the deletion of the keys before it.
+Otherwise a failover to the second site could bring back the previous holder.
 """
 
 from __future__ import annotations
@@ -21,7 +25,8 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Final
 
 from kvstore.commands import CommandKind
 from kvstore.errors import TIMEOUT, ApiError, Code, Fault
@@ -39,12 +44,12 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.replica import propose_own
+from kvstore.replica import ack_wait_s, propose_own
 from kvstore.server.calls import Call
 from kvstore.server.context import ApiContext
 from kvstore.server.lease import LeaseService
 from kvstore.store import Store
-from raft import PolicyUnmet, ProposalTooLarge, RaftError, Stopping
+from raft import AcksMissing, PolicyUnmet, ProposalTooLarge, RaftError, Stopping
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +58,7 @@ SESSION_TTL_S: Final = 60
 
 OUTCOME_S_MAX: Final = 60.0
 """How long after a call has timed out this member still finds out whether its key was put."""
-LEAVE_BACKOFF_S: Final = 0.25
+BACKOFF_S: Final = 0.25
 FAILED_KEYS_MAX: Final = 10_000
 """For how many keys failed calls are counted. Beyond that the oldest is forgotten, and stays in its queue."""
 
@@ -61,11 +66,14 @@ EXPIRED: Final = Fault(Code.UNKNOWN, "mutex: session is expired")
 _STAYS: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
 
 
-class Candidate(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Candidate:
     key: bytes
     revision: int
     """The create revision of the key: the fencing token."""
     lease_id: int
+    joined: int = field(compare=False)
+    """The revision at which this call has put the key. The candidates of all calls of one key are equal."""
 
 
 class Candidates:
@@ -75,6 +83,7 @@ class Candidates:
         self.waits = Waits(context.store)
         self._leaving: set[asyncio.Task[None]] = set()
         self._failed_calls: Counter[Candidate] = Counter()
+        self._waiting_calls: Counter[Candidate] = Counter()
 
     async def join(self, name: bytes, lease_id: int, value: bytes, call: Call) -> Candidate:
         """Become a candidate, with `value`. An existing candidate with this lease keeps its position in the
@@ -123,6 +132,8 @@ class Candidates:
             sort_order=RangeRequest.DESCEND,
             limit=2,
         )
+        newest: list[KeyValue] = []
+        self._waiting_calls[candidate] += 1
         try:
             while True:
                 await self._context.read_barrier(call)
@@ -130,13 +141,35 @@ class Candidates:
                 if not newest or newest[0].key != candidate.key:
                     raise EXPIRED.error()
                 if len(newest) == 1:
-                    return revision
+                    if revision == candidate.joined or await self._is_confirmed(candidate, call):
+                        return revision
+                    continue
                 with self.waits.on(*(kv.key for kv in newest)) as changed:
                     if all(map(self._is_there, newest)):
                         await changed.wait()
-        except BaseException:
-            self._in_background(self._leave(candidate))
+        except BaseException as error:
+            gives_up = isinstance(error, asyncio.CancelledError) and self._waiting_calls[candidate] == 1
+            self._in_background(self._leave(candidate, newest[1] if gives_up and newest[1:] else None))
             raise
+        finally:
+            self._waiting_calls[candidate] -= 1
+            if not self._waiting_calls[candidate]:
+                del self._waiting_calls[candidate]
+
+    async def _is_confirmed(self, candidate: Candidate, call: Call) -> bool:
+        """Wait for the ack policy, with a write that changes nothing. Return whether the policy has let that
+        succeed, and the candidate is still there. Raises ApiError."""
+        if not ack_wait_s(self._context.replica):
+            return True
+        is_gone = Compare(key=candidate.key, target=Compare.VERSION, version=0)
+        try:
+            await self.change(_delete_if(candidate.key, is_gone), call)
+        except ApiError as error:
+            if not isinstance(error.__cause__, PolicyUnmet | AcksMissing):
+                raise
+            await asyncio.sleep(BACKOFF_S)
+            return False
+        return self._is_there(KeyValue(key=candidate.key, create_revision=candidate.revision))
 
     async def first(self, name: bytes) -> tuple[KeyValue | None, int]:
         """Return the first candidate as this member knows it, and the revision."""
@@ -173,19 +206,26 @@ class Candidates:
         if candidate := _candidate(put, done):
             await self._leave(candidate)
 
-    async def _leave(self, candidate: Candidate) -> None:
+    async def _leave(self, candidate: Candidate, behind: KeyValue | None = None) -> None:
         """Count a failed call, and delete its key if no other call has put it. Retry while the cluster takes
-        no writes. No call can join meanwhile, so the retries do not pile up."""
+        no writes. No call can join meanwhile, so the retries do not pile up.
+
+        `behind`: while this key exists, only a later call keeps the candidate's key.
+        """
         context, failed, key = self._context, self._failed_calls, candidate.key
         failed[candidate] += 1
-        is_unused = [
+        txn = _delete_if(
+            key,
             Compare(key=key, target=Compare.CREATE, create_revision=candidate.revision),
             Compare(key=key, target=Compare.VERSION, version=failed[candidate]),
-        ]
+        )
+        if behind is not None:
+            is_latest = Compare(key=key, target=Compare.MOD, mod_revision=candidate.joined)
+            is_behind = Compare(key=behind.key, target=Compare.CREATE, create_revision=behind.create_revision)
+            txn.failure.add(request_txn=_delete_if(key, is_latest, is_behind))
         if len(failed) > FAILED_KEYS_MAX:
             del failed[next(iter(failed))]
-        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
-        txn, timeout_s = TxnRequest(compare=is_unused, success=[delete]), context.write_timeout_s()
+        timeout_s = context.write_timeout_s()
         while True:
             try:
                 await propose_own(context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
@@ -196,7 +236,13 @@ class Candidates:
                 logger.info(_STAYS, error)
                 return
             except RaftError:
-                await asyncio.sleep(LEAVE_BACKOFF_S)
+                await asyncio.sleep(BACKOFF_S)
+
+
+def _delete_if(key: bytes, *conditions: Compare) -> TxnRequest:
+    return TxnRequest(
+        compare=conditions, success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key))]
+    )
 
 
 def _candidate(put: PutRequest, done: object) -> Candidate | None:
@@ -205,7 +251,7 @@ def _candidate(put: PutRequest, done: object) -> Candidate | None:
     if not done.succeeded:
         return None
     before = done.responses[0].response_put.prev_kv
-    return Candidate(put.key, before.create_revision or done.header.revision, put.lease)
+    return Candidate(put.key, before.create_revision or done.header.revision, put.lease, done.header.revision)
 
 
 def prefix_of(name: bytes) -> bytes:

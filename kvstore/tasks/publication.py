@@ -65,8 +65,24 @@ async def publish_member(
         has_dismissed_recovery=before is not None and before.has_dismissed_recovery,
     )
     while context.store.published_members().get(member_id) != request:
-        if not await publish(context, request):
+        if not (await _keep_dismissal(context, request) and await publish(context, request)):
             await asyncio.sleep(PUBLISH_BACKOFF_S)
+
+
+async def _keep_dismissal(context: ApiContext, request: PublishRequest) -> bool:
+    """Copy an operator's decision from this member's latest record into `request`. After a crash, the local
+    state may lack that record. Return False if it cannot be read now. Raises Stopping."""
+    if not context.store.base:  # this cluster was not recovered from another
+        return True
+    try:
+        await context.replica.read_barrier(timeout_s=context.settings.request_timeout_s)
+    except Stopping:
+        raise
+    except RaftError:
+        return False
+    latest = context.store.published_members().get(request.member_id, request)
+    request.has_dismissed_recovery = latest.has_dismissed_recovery
+    return True
 
 
 async def allow_put_batches(context: ApiContext) -> None:

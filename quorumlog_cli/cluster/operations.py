@@ -159,10 +159,11 @@ def send(output: Output, node: Node, number: int, expected: State) -> None:
 def restart(cluster: Cluster, output: Output, node: Node) -> None:
     from quorumlog_cli.cluster.members import voters
 
-    voting = voters(cluster)
     _end(node, output)
     check_ports([node])
     launch(cluster, node, os.environ)
+    wait_until_serving(cluster, [node], linearizable=False)
+    voting = voters(cluster)
     running = sum(one.state == "running" for one in voting)
     has_majority = 2 * running > len(voting)
     if not has_majority:

@@ -80,6 +80,8 @@ class ClusterView:
             yield f"{self._name} cannot send to it: {status.unreached[member]}"
         if member in self._context.shortages:
             yield f"no space for new writes: {reason(self._context.shortages[member])}"
+        if member in self._node.ack_stats.health.slow:
+            yield "too slow for the ack policy"
         if member == status.node_id and status.is_log_stalled:
             yield LOG_STALLED
         if member == status.node_id and status.is_recovering:

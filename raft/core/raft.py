@@ -1071,8 +1071,8 @@ class Raft:
 
     def _change(self, change: MembershipChange) -> LogIndex:
         leadership, previous = self._leading(), self.configurations.newest
-        if change.ack is not None and leadership.commit_limit is not None:
-            # Bookkeeping may be held back by the very policy that this change relaxes.
+        if leadership.commit_limit is not None and not change.command_kinds:
+            # The ack policy may hold bookkeeping back, and this change may be what repairs the policy.
             committed, *pending = self.configurations.possible
             if all(is_bookkeeping(committed.membership, each.membership) for each in pending):
                 previous = committed

@@ -156,6 +156,7 @@ class Sites:
                 call = LocalCall(command.SerializeToString())
                 await self.leader.context.propose(CommandKind.AUTH, call, command)
         await self.configure()
+        await asyncio.sleep(1)
 
     async def configure(self):
         await self.lead("n1")

@@ -34,7 +34,7 @@ def _loses_commit_time(stopwatch, clock_ms, now_s, passed_ms=Stopwatch.passed_ms
     return passed_ms(stopwatch, clock_ms, now_s)
 
 
-async def _stays(candidates, candidate):
+async def _stays(candidates, candidate, behind=None):
     pass
 
 

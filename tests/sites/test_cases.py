@@ -198,3 +198,43 @@ async def test_a_member_that_has_never_started_blocks_no_feature(sites, client):
     await client._calls.write(ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="first"))
     await asyncio.sleep(6)
     assert await client.get("expiring") is None and await client.lease_grant(5)
+
+
+@under(FAIL)
+async def test_a_waiter_gets_no_lock_whose_release_the_second_site_lacks(sites, client):
+    holder, waiter = await client.lease_grant(600), await client.lease_grant(600)
+    for name in b"service", b"library":
+        await client._calls.write(LOCK, lock_pb2.LockRequest(name=name, lease=holder))
+
+    async def take():
+        async with client.lock("library"):
+            pass
+
+    call = client._calls.write(LOCK, lock_pb2.LockRequest(name=b"service", lease=waiter))
+    waits = [asyncio.create_task(each) for each in (call, take())]
+    await asyncio.sleep(1)
+    sites.is_cut = True
+    with pytest.raises(PolicyUnmet):
+        await client.lease_revoke(holder)
+    await asyncio.sleep(8)
+    assert not any(each.done() for each in waits)
+    sites.is_cut = False
+    await asyncio.gather(*waits)
+
+
+@under(DEGRADE)
+async def test_a_lock_is_lost_if_a_failover_brings_its_previous_holder_back(sites, client):
+    holder = await client.lease_grant(600)
+    await client._calls.write(LOCK, lock_pb2.LockRequest(name=b"job", lease=holder))
+
+    async def release():
+        await asyncio.sleep(1)
+        sites.is_cut = True
+        await client.lease_revoke(holder)
+
+    releasing = asyncio.create_task(release())
+    with pytest.raises(LeaseLost):
+        async with client.lock("job", ttl_s=20):
+            await releasing
+            await fail_over(sites)
+            await asyncio.sleep(10)

@@ -11,6 +11,8 @@ Every member measures this at each tick, from the leader's reports. Nothing is s
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -23,6 +25,8 @@ from raft.runtime.acks.policy import AckView, indexes, judge, unmet_rules
 SAMPLE_TTL_S: Final = 30.0
 """How long a member's last delay counts while nothing is written. A slow member catches up between two
 writes, and yet each of them times out."""
+SAMPLES_MAX: Final = 1200
+"""For each member: a minute of ticks. The oldest sample decides, so further ones are not taken."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,27 +44,32 @@ class AckHealth:
 
 
 class _Delay:
-    """Measures one member's delay, on one entry at a time."""
+    """Measures how long after a majority one member acknowledges entries."""
 
     def __init__(self) -> None:
         self._index: LogIndex = 0
-        self._began_s: float | None = None
-        """When a majority was seen to have that entry; None once the member has it too."""
-        self._was_absent = False
+        self._pending: deque[tuple[LogIndex, float]] = deque()
+        """Entries that the member lacks, each with the time at which a majority was seen to have it."""
+        self._absent_s = -math.inf
+        """When the member was last absent."""
         self._last_s = self._last_until_s = 0.0
 
     def update(self, own_index: LogIndex, majority_index: LogIndex, now_s: float, *, is_heard: bool) -> None:
-        if self._began_s is None and majority_index > self._index:
-            self._index, self._began_s, self._was_absent = majority_index, now_s, False
-        self._was_absent |= not is_heard
-        if self._began_s is not None and own_index >= self._index:
+        pending = self._pending
+        if majority_index > self._index and len(pending) < SAMPLES_MAX:
+            pending.append((majority_index, now_s))
+            self._index = majority_index
+        if not is_heard:
+            self._absent_s = now_s
+        while pending and pending[0][0] <= own_index:
+            _, began_s = pending.popleft()
             # The length of an outage says nothing about the next write.
-            self._last_s = 0.0 if self._was_absent else now_s - self._began_s
-            self._began_s, self._last_until_s = None, now_s + SAMPLE_TTL_S
+            self._last_s = now_s - began_s if began_s > self._absent_s else 0.0
+            self._last_until_s = now_s + SAMPLE_TTL_S
 
     def seconds(self, now_s: float) -> float:
         last_s = self._last_s if now_s < self._last_until_s else 0.0
-        return last_s if self._began_s is None else max(last_s, now_s - self._began_s)
+        return max(last_s, now_s - self._pending[0][1]) if self._pending else last_s
 
 
 class AckMonitor:

@@ -78,7 +78,7 @@ class PolicyUnmet(RaftError):
         state: AckState | None = None,
         is_known: bool = True,
     ) -> None:
-        shortfall = f"acked {acked} of {needed}"
+        shortfall = f"acked {acked}" if unmet_rules and not needed else f"acked {acked} of {needed}"
         if unmet_rules:
             # If the policy asks for labels, the numbers alone may look sufficient.
             shortfall += f", not {' nor '.join(map(str, unmet_rules))}"

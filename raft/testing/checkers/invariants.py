@@ -266,15 +266,15 @@ def votes_only_from_voters(cluster: Cluster, record: NodeRecord, term: Term) -> 
 def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
     """A leader changes the membership only when the previous change and an entry of its own term are
     committed. Changes of voters go through a joint configuration, and a removed id never returns. Only a
-    state of the ack policy need not wait for the previous change, and a new policy need not wait for
+    state of the ack policy need not wait for the previous change, and no change need wait for
     bookkeeping (dissertation 4.1, 4.3, and its errata on the single-server change; traps 41 and 47)."""
     trace = record.configurations
     index = trace.index_at(entry.index - 1)
     before, after = trace.at(index), trace.at(entry.index)
     wrong = ""
     is_state = after.ack.state is not before.ack.state and replace(after, ack=before.ack) == before
-    need_not_wait = replace(after, ack=before.ack) == before and (
-        after.ack.policy == before.ack.policy or is_bookkeeping(trace.at(record.commit_index), before)
+    need_not_wait = (is_state and after.ack.policy == before.ack.policy) or is_bookkeeping(
+        trace.at(record.commit_index), before
     )
     if index > record.commit_index and not need_not_wait:
         wrong = "is not committed"

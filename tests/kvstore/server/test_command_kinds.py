@@ -96,3 +96,22 @@ def test_a_command_of_a_later_release_ends_this_one(store: Store) -> None:
     with pytest.raises(CommandUnknown, match=f"of kind {LATER}, which this version does not know"):
         store.apply([put, Command(2, 1, bytes([LATER]))], 2)
     assert len(failures) == 1 and store.applied_index == 0
+
+
+async def test_a_start_after_a_crash_keeps_a_decision_that_it_has_yet_to_replay(context: ApiContext) -> None:
+    async def catch_up(*, timeout_s):
+        decided = PublishRequest(member_id=OWN, has_dismissed_recovery=True)
+        await context.replica.propose(command_of(decided), timeout_s=timeout_s)
+
+    context.store.base, context.replica.read_barrier = b"restored", catch_up
+    await publish_member(context, "n1", ())
+    own = context.store.published_members()[OWN]
+    assert own.name == "n1" and own.has_dismissed_recovery
+
+
+async def test_a_member_that_has_never_run_delays_no_kind(context: ApiContext) -> None:
+    context.replica.members = {**context.replica.members, 0xB: LocalMember((), incarnation=0)}
+    await publish_member(context, "n1", ())
+    assert command_kinds.can_allow(context, LATER)
+    await context.allow(LATER, LocalCall())
+    assert context.replica.command_kinds == (LATER,)

@@ -199,3 +199,15 @@ async def test_a_shared_key_leaves_with_the_last_of_its_calls(run: Run, order: i
         await asyncio.wait([waiting])
         await all_have_left(run)
     assert run.store.get_nowait(calls[0].key) is None and not candidates._failed_calls
+
+
+async def test_a_waiter_that_has_retried_at_another_member_can_give_up(run: Run) -> None:
+    await run.candidates.join(NAME, 1, b"", LocalCall())
+    await Candidates(ApiContext(run.store, run.replica)).join(NAME, 2, b"", LocalCall())  # that member dies
+    retried = await run.candidates.join(NAME, 2, b"", LocalCall())
+    waiting = asyncio.create_task(run.candidates.wait_for_turn(NAME, retried, LocalCall()))
+    await until(lambda: bool(run.candidates.waits._waiting))
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    await all_have_left(run)
+    assert run.store.get_nowait(retried.key) is None

@@ -774,7 +774,8 @@ def test_a_write_is_hidden_for_its_whole_timeout_at_any_moment_of_a_recovery(on_
         until(cluster, AckState.DEGRADED, 3)
 
 
-def test_allowing_a_kind_of_command_exposes_no_write_and_blocks_no_operator() -> None:
+@pytest.mark.parametrize("repair", [{"ack": AckPolicy()}, {"labels": ((2, (("zone", "dr"),)),)}])
+def test_allowing_a_kind_of_command_exposes_no_write_and_blocks_no_operator(repair) -> None:
     cluster = group(GATE)
     cluster.cut(3)
     cluster.change(1, MembershipChange(command_kinds=(6,)))
@@ -782,7 +783,7 @@ def test_allowing_a_kind_of_command_exposes_no_write_and_blocks_no_operator() ->
     index = write(cluster)
     cluster.change(1, MembershipChange(command_kinds=(7,)))
     assert cluster[1].core.commit_index < index
-    cluster.change(1, MembershipChange(ack=AckPolicy()))
+    cluster.change(1, MembershipChange(**repair))
     assert cluster[1].core.commit_index == index + 2
 
 
