@@ -17,7 +17,8 @@ One workflow:
     execution.py   runs its function, and ends, rolls back or halts it
     replay.py      hands the entries of its journal to the function, in order
     journal.py     appends and fetches entries; entries.py defines them
-    scopes.py      what the function has asked for; branches.py runs concurrent branches
+    scopes.py      what the function has asked for
+    branches.py    the ids of its steps; forks.py runs concurrent branches
     calls.py       what a step does that calls a function, a database or a service
     attempts.py    executes and retries a step; timeouts.py limits an attempt
     inbox.py       its events and messages

@@ -33,7 +33,7 @@ from ..acks import Ack
 from ..databases import WrongUse
 from . import background
 from .arguments import HasFunction, encode_progress
-from .branches import Race
+from .forks import Race
 from .options import FOREVER, Retry
 from .run import STEP_IN_STEP, Run
 from .service import Workflow, Workflows

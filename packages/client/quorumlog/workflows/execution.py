@@ -35,6 +35,7 @@ from .entries import Entry
 from .failures import failure_entry
 from .health import Health
 from .journal import Ended, Journal
+from .options import Definition
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
 from .scopes import Operation, Work
@@ -108,6 +109,10 @@ class Execution:
         self.hides_values = False
         """Whether to keep the messages of exceptions out of the reason why it needs attention."""
         self.may_suspend = True
+        """False once the function has done something that a replay could not repeat."""
+        self.definition: Definition | None = None
+        self.replay_doubt = ""
+        """Why a replay may not behave like this execution, although nothing rules it out; "" if it will."""
         self.is_suspending = False
         """Whether it has asked to be suspended, and that has not been declined."""
         self.on_progress: Callable[[Execution], None] = lambda _: None

@@ -14,9 +14,10 @@ from collections.abc import Collection, Iterable
 from contextvars import Context
 from typing import Any, Final
 
-from .branches import Branch, Fork, Race
+from .branches import Branch
 from .children import CALLER
 from .execution import Execution
+from .forks import Fork, Race
 from .results import Results
 from .scopes import Scope
 

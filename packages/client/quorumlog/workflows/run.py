@@ -19,11 +19,12 @@ from ..transactions import to_payload
 from ..values import InvalidValue, from_json_strict
 from .arguments import check_name, decode_result, encode_arguments, encode_progress
 from .attempts import Attempts
-from .branches import Branch, Fork, Race
+from .branches import Branch
 from .calls import Step, check_call
 from .children import CALLER
 from .entries import Entry
 from .execution import DATA_BYTES_MAX, Execution
+from .forks import Fork, Race
 from .identity import digest_of
 from .options import FOREVER, SECONDS_MAX, Retry, StepOptions
 from .refusals import decode_failure, decode_refusal

@@ -312,9 +312,9 @@ class Worker(ServiceClient):
 
     def _run(self, execution: Execution) -> Awaitable[Ended]:
         claimed = execution.claimed
-        definition = self._settings.functions.get(claimed["function"])
+        definition = execution.definition = self._settings.functions.get(claimed["function"])
         function = execution.function = definition.function if definition else None
-        execution.may_suspend = definition is not None and definition.may_suspend
+        execution.may_suspend = definition is not None and definition.may_suspend is not False
         execution.hides_values = self._settings.hide_values.get(claimed["function"], False)
 
         async def call() -> Any:
