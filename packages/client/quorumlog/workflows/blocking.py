@@ -410,7 +410,7 @@ class SyncWorkflows:
             *,
             at_once: int = 0,
             per_minute: int = 0,
-            suspend: bool = True,
+            suspend: bool | None = None,
             hide_values: bool | None = None,
         ) -> _Decorator: ...
 
@@ -427,7 +427,9 @@ class SyncWorkflows:
                 Further ones wait in a queue. The default, 0, means no limit.
             per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
                 means no limit.
-            suspend: False keeps these workflows in their worker, each with its thread, during long waits.
+            suspend: Whether these workflows leave their worker during long waits. False keeps them there,
+                each with its thread. The default, None, suspends them unless a replay might behave
+                differently, and True does so even then.
             hide_values: Overrides the option of `SyncWorkflows` for this function.
 
         Raises:
