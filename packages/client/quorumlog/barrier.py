@@ -129,6 +129,8 @@ class Barrier:
         """The number of successful uses. A failed one may be retried under the same number."""
         self.has_worked = False
         """Internal: whether the last attempt ran the work, and did not only find an earlier outcome."""
+        self.action_result = "null"
+        """Internal: while the work of a compensation runs, the recorded result of its action, as JSON."""
 
     @classmethod
     def from_query(cls, query: Mapping[str, Any]) -> Barrier:
@@ -264,7 +266,7 @@ class Barrier:
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
-        self.has_worked = True
+        self.has_worked, self.action_result = True, rows[action].answer if action else "null"
         row = await self._run(database, work, returns)
         await self.end(database, row)
         return row
