@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
-
-Applied: TypeAlias = Literal["yes", "no", "unknown"]
-"""Whether the request changed anything."""
-
-
-class CoordinatorError(Exception):
-    """The base of these errors. The text says what the caller can do."""
-
-    applied: Applied = "no"
-    is_retryable = False
-
-
-class BadRequest(CoordinatorError):
-    """The request is invalid, and will always be refused."""
+from quorumlog._protocol.errors import Applied as Applied
+from quorumlog._protocol.errors import BadRequest as BadRequest
+from quorumlog._protocol.errors import Conflict as Conflict
+from quorumlog._protocol.errors import CoordinatorError as CoordinatorError
+from quorumlog._protocol.errors import IdTaken as IdTaken
+from quorumlog._protocol.errors import NotFound as NotFound
+from quorumlog._protocol.errors import Replaced as Replaced
 
 
 class Denied(CoordinatorError):
@@ -31,15 +23,6 @@ class Forbidden(Denied):
     """The request is never allowed, or its token has the wrong role or is bound to another service."""
 
 
-class NotFound(CoordinatorError):
-    """There is no such transaction, or it was removed."""
-
-
-class Conflict(CoordinatorError):
-    """The request contradicts an earlier decision, e.g. a submit after an abort, or reuses an id for other
-    content."""
-
-
 class AlreadyDecided(Conflict):
     """The transaction was decided otherwise. Carries its status, and the reason if it was rolled back."""
 
@@ -49,14 +32,6 @@ class AlreadyDecided(Conflict):
         self.status = status
         self.rollback_reason = rollback_reason
         self.is_stopped = is_stopped
-
-
-class Replaced(CoordinatorError):
-    """The worker's claim on a workflow is no longer valid: another worker has it, or it has finished."""
-
-
-class IdTaken(Conflict):
-    """Another transaction with different content has this id."""
 
 
 class TooMany(CoordinatorError):

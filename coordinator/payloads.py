@@ -17,9 +17,9 @@ from collections.abc import Iterator, Mapping
 from itertools import groupby
 from typing import Any, Final
 
-from coordinator import strict_json
 from coordinator.models.orders import sequential, steps_before
 from coordinator.transaction import Transaction
+from quorumlog._protocol import strict_json
 
 MARK: Final = "$result"
 

@@ -40,9 +40,10 @@ from coordinator.execution.calls import Tools
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, records, workflows
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
-from coordinator.storage.workflows import Run, Schedule, schedule_key
+from coordinator.storage.workflows import Schedule, schedule_key
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
+from quorumlog._protocol.state import Run
 
 SCHEDULES_MAX: Final = 1_000
 """The most schedules of one service. A node checks all of them on every heartbeat of every worker."""

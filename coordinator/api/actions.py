@@ -10,13 +10,11 @@ from collections.abc import Awaitable, Callable
 
 from coordinator.api.access import Role
 from coordinator.api.answers import answer
-from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
-from coordinator.api.workflows import EVENT_NAME_CHARACTERS_MAX, read_name
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, NotFound
 from coordinator.operators import Operator
@@ -24,6 +22,8 @@ from coordinator.scope import Scope
 from coordinator.transaction import CallKey
 from coordinator.workflows.actions import Actions
 from kvstore.text.files import decoded
+from quorumlog._protocol.commands import read_name
+from quorumlog._protocol.limits import EVENT_NAME_CHARACTERS_MAX, REASON_CHARACTERS_MAX
 
 
 class WorkflowActions:

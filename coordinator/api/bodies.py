@@ -25,12 +25,11 @@ from coordinator.models.orders import Cycle, simplified
 from coordinator.participants.protocol import check_query, is_json_rpc
 from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options, Status, Transaction
 from kvstore.text.words import plain
+from quorumlog._protocol.commands import read_gid as read_gid
+from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
 from quorumlog.headers import check_headers
 
-GID_CHARACTERS_MAX: Final = 128
 STEPS_MAX: Final = 1_000
-REQUEST_BYTES_MAX: Final = 1 << 20
-"""This also limits a stored transaction, which is JSON as well. The store accepts 1.5 MiB per write."""
 URL_CHARACTERS_MAX: Final = 2_048
 HEADERS_MAX: Final = 64
 TAGS_MAX: Final = 16
@@ -75,17 +74,6 @@ def read_body(request: Request) -> Fields:
     if request.fields is None:
         request.fields = Fields(parse(request.body, "the body"), "")
     return request.fields
-
-
-def read_gid(body: Fields) -> str:
-    gid = body.text("gid")
-    if not gid:
-        raise BadRequest("gid is missing: /api/dtmsvr/newGid generates one, or choose your own")
-    if len(gid) > GID_CHARACTERS_MAX or " " in gid or not gid.isprintable():
-        raise BadRequest(f"gid must be 1 to {GID_CHARACTERS_MAX} printable characters without white space")
-    if gid in (".", ".."):  # browsers resolve them in every path
-        raise BadRequest("gid must not be . or ..")
-    return gid
 
 
 def read_model(body: Fields) -> str:

@@ -21,6 +21,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Unavailable
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
+from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog.redaction import redact, redact_url
 from quorumlog.trace_context import read_trace
 
@@ -36,7 +37,6 @@ its own timeout."""
 ERROR_CHARACTERS_MAX: Final = 100
 """How much of a failing participant's response to quote. Some respond with a whole page."""
 
-REASON_CHARACTERS_MAX: Final = 1_000
 
 Operation: TypeAlias = Callable[[Fields, Request], Awaitable[Sequence[str]]]
 """Carries out a request with these parameters, and returns warnings."""

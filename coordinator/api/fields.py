@@ -1,127 +1,25 @@
-"""Reads the fields of received JSON. A wrong value becomes a BadRequest that names the field."""
+"""Parses received JSON, also from bytes in the encodings in which people save files."""
 
 from __future__ import annotations
 
-from collections.abc import Set as AbstractSet
-from typing import Final
-
-from coordinator import strict_json
 from coordinator.errors import BadRequest
 from kvstore.text.files import decoded
-
-_KINDS: Final = {
-    str: "a string",
-    bool: "true or false",
-    int: "a whole number",
-    float: "a fraction",
-    list: "a list",
-    dict: "an object",
-    type(None): "null",
-}
+from quorumlog._protocol import fields
+from quorumlog._protocol.fields import Fields as Fields
 
 
 def parse(text: str | bytes, where: str) -> object:
     """Parse JSON. `where` names it in error messages."""
-    try:
-        value: object = strict_json.parse(decoded(text) if isinstance(text, bytes) else text)
-    except ValueError as error:
-        raise BadRequest(f"{where} is not JSON: {error}") from None
-    return value
+    return fields.parse(_text(text, where), where)
 
 
 def parse_object(text: str | bytes, where: str) -> dict[str, object]:
     """Parse a JSON object. `where` names it in error messages."""
-    value = parse(text, where)
-    if not isinstance(value, dict):
-        raise BadRequest(f"{where} must be an object, not {_KINDS[type(value)]}")
-    return value
+    return fields.parse_object(_text(text, where), where)
 
 
-class Fields:
-    """One JSON object. A field that is null counts as missing, and unknown fields are ignored."""
-
-    __slots__ = ("_values", "_where")
-
-    def __init__(self, value: object, where: str) -> None:
-        """`where` names the object in error messages; "" stands for the whole request."""
-        if not isinstance(value, dict):
-            raise BadRequest(f"{where or 'the body'} must be an object, not {_KINDS[type(value)]}")
-        self._values = value
-        self._where = f"{where}." if where else ""
-
-    @property
-    def names(self) -> AbstractSet[str]:
-        return self._values.keys()
-
-    def path(self, name: str) -> str:
-        """Return the full name of a field, for error messages."""
-        return self._where + name
-
-    def get(self, name: str) -> object:
-        """Return a value of any type; None if it is missing."""
-        return self._values.get(name)
-
-    def text(self, name: str) -> str:
-        value = self._values.get(name)
-        if value is None:
-            return ""
-        if not isinstance(value, str):
-            raise self._wrong(name, "a string", value)
-        return value
-
-    def flag(self, name: str) -> bool:
-        value = self._values.get(name)
-        if value is None:
-            return False
-        if not isinstance(value, bool):
-            raise self._wrong(name, "true or false", value)
-        return value
-
-    def number(self, name: str, largest: int) -> int:
-        value = self._values.get(name)
-        if value is None:
-            return 0
-        if type(value) is not int or not 0 <= value <= largest:
-            raise self._wrong(name, f"a whole number from 0 to {largest}", value)
-        return value
-
-    def items(self, name: str) -> list[object]:
-        value = self._values.get(name)
-        if value is None:
-            return []
-        if not isinstance(value, list):
-            raise self._wrong(name, "a list", value)
-        return value
-
-    def texts(self, name: str) -> list[str]:
-        """Return a list of strings. null counts as an empty string."""
-        texts = []
-        for position, item in enumerate(self.items(name)):
-            if item is not None and not isinstance(item, str):
-                raise self._wrong(f"{name}[{position}]", "a string", item)
-            texts.append(item or "")
-        return texts
-
-    def mapping(self, name: str) -> dict[str, object]:
-        """Return the fields of an object. PHP writes an empty object as a list."""
-        value = self._values.get(name)
-        if value is None or value == []:
-            return {}
-        if not isinstance(value, dict):
-            raise self._wrong(name, "an object", value)
-        return value
-
-    def text_mapping(self, name: str) -> dict[str, str]:
-        """Return the fields of an object of strings, without those that are null."""
-        texts = {}
-        for key, value in self.mapping(name).items():
-            if isinstance(value, str):
-                texts[key] = value
-            elif value is not None:
-                raise self._wrong(f"{name}.{key}", "a string", value)
-        return texts
-
-    def _wrong(self, name: str, wanted: str, value: object) -> BadRequest:
-        # Do not show the value: it may be long, or a secret in the wrong place.
-        got = str(value) if type(value) is int and abs(value) < 10**20 else _KINDS[type(value)]
-        return BadRequest(f"{self.path(name)} must be {wanted}, not {got}")
+def _text(text: str | bytes, where: str) -> str:
+    try:
+        return decoded(text) if isinstance(text, bytes) else text
+    except ValueError as error:
+        raise BadRequest(f"{where} is not JSON: {error}") from None

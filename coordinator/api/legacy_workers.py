@@ -7,22 +7,12 @@ from typing import Final
 from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.answers import answer
-from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.api.views import Json
-from coordinator.api.workflows import (
-    PATIENCE_MS_MAX,
-    TIME_MAX,
-    describe_step,
-    read_end,
-    read_event_name,
-    read_halt,
-    read_name,
-    read_start,
-)
+from coordinator.api.workflows import PATIENCE_MS_MAX, describe_step, read_start
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest
 from coordinator.storage import workflows
@@ -30,6 +20,8 @@ from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallKey, CallStatus
 from coordinator.workflows import Busy, Claimed, Ended, Taken, Worker
 from coordinator.workflows.legacy import Claim, LegacyRequests
+from quorumlog._protocol.commands import read_end, read_event_name, read_halt, read_name
+from quorumlog._protocol.limits import REASON_CHARACTERS_MAX, TIME_MAX
 
 WAITS_MAX: Final = 10_000
 LONG_POLL_S: Final = 1.0

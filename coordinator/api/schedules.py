@@ -13,10 +13,10 @@ from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.api.views import Json, rfc3339
-from coordinator.api.workflows import read_limits, read_name
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest
 from coordinator.storage.workflows import Schedule
+from quorumlog._protocol.commands import read_limits, read_name
 
 ONE: Final = "/v1/schedules/{name}"
 CRON_CHARACTERS_MAX: Final = 256

@@ -18,11 +18,11 @@ from coordinator.coordinator import Coordinator
 from coordinator.errors import NotFound
 from coordinator.scope import Scope
 from coordinator.storage.failures import Failure
-from coordinator.storage.journals import Entry
 from coordinator.transaction import CallKey
 from coordinator.workflows import Whereabouts
 from coordinator.workflows.inspection import Inspection, inspect, peek
 from coordinator.workflows.story import State, Step, open_steps
+from quorumlog._protocol.entries import Entry
 from quorumlog.redaction import redact, redact_json
 
 STEPS_DEFAULT: Final = 100
@@ -156,11 +156,11 @@ class _View:
         }
 
     def delivery(self, entry: Entry) -> Json:
-        value = self._value(entry.get("data", "null"))
+        value = self._value(entry.data or "null")
         return {
-            "type": entry["kind"],
-            "name": entry["name"],
-            "sent": _time(entry.get("at", 0)),
+            "type": entry.kind,
+            "name": entry.name,
+            "sent": _time(entry.at),
             "value": value and value[:VALUE_CHARACTERS_MAX],
             "truncated": len(value or "") > VALUE_CHARACTERS_MAX,
         }

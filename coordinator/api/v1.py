@@ -12,7 +12,6 @@ from coordinator.api.access import Role
 from coordinator.api.actions import WorkflowActions
 from coordinator.api.answers import answer
 from coordinator.api.bodies import CheckUrl
-from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route
@@ -29,6 +28,7 @@ from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Transaction
 from coordinator.workflows.inspection import as_shown, inspect, without_values
 from coordinator.workflows.timeline import with_steps
+from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 
 PAGE_MAX: Final = 1_000
 EXPORT_MAX: Final = 10**9

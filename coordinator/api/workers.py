@@ -8,31 +8,19 @@ knows may be lost there.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.answers import answer, status_of
-from coordinator.api.dtm import REASON_CHARACTERS_MAX
-from coordinator.api.fields import Fields, parse
+from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.api.views import Json
-from coordinator.api.workflows import (
-    EVENT_NAME_CHARACTERS_MAX,
-    NAME_CHARACTERS_MAX,
-    PATIENCE_MS_MAX,
-    TIME_MAX,
-    describe_step,
-    read_end,
-    read_halt,
-    read_limits,
-    read_name,
-    read_start,
-)
+from coordinator.api.workflows import PATIENCE_MS_MAX, describe_step, read_start
 from coordinator.coordinator import Coordinator
 from coordinator.errors import (
     BadRequest,
@@ -44,39 +32,30 @@ from coordinator.errors import (
     Unavailable,
     Unreadable,
 )
-from coordinator.storage import encoding, failures, journals, workflows
-from coordinator.storage.journals import Entry
+from coordinator.storage import encoding, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Restart, Taken, Worker
-from coordinator.workflows.machine import Functions
+from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Worker
+from quorumlog._protocol import responses
+from quorumlog._protocol.commands import (
+    read_append,
+    read_functions,
+    read_ids,
+    read_name,
+    read_parent,
+)
+from quorumlog._protocol.limits import (
+    COMMANDS_MAX,
+    FUNCTIONS_MAX,
+    NAME_CHARACTERS_MAX,
+    TIME_MAX,
+)
 from quorumlog.trace_context import TRACEPARENT, TraceContext, read_trace, trace_fields
 
-COMMANDS_MAX: Final = 500
-ENTRIES_MAX: Final = 1_000
-"""In one command."""
-WATCHED_MAX: Final = 2_000
-"""Workflows that one long poll names."""
-FUNCTIONS_MAX: Final = 1_000
-"""Workflow functions of one worker."""
 HOST_CHARACTERS_MAX: Final = 255
 """As in DNS. A longer name is cut, since it must not cost a worker its lease."""
-LOCK_KEYS_MAX: Final = 100
-"""The write that ends a workflow deletes them all, and etcd allows 128 changes."""
-PROGRESS_BYTES_MAX: Final = 65_536
 LONG_POLL_MS_MAX: Final = 1_000
 ANSWER_BYTES_MAX: Final = 4 << 20
 """Once a response has about this many bytes, the remaining commands that need more are answered `again`."""
-
-_COPIED_KINDS: Final = frozenset(("event", "message"))
-"""A worker copies these for the next run of a workflow that continues as new."""
-_STEP_KINDS: Final = frozenset(("begun", "attempt", "done", "refused", "failed", "undone"))
-_ENTRY_KINDS: Final = (
-    _STEP_KINDS | _COPIED_KINDS | {"timer", "wait", "lock", "closed", "child", "rollback", "error"}
-)
-_ENTRY_TEXTS: Final = frozenset(
-    ("kind", "id", "type", "name", "origin", "undo", "data", "error", "timer", "patches", "traceback")
-)
-_ENTRY_NUMBERS: Final = frozenset(("seen", "began", "ended", "attempts", "unsure", "after_ms", "deadline"))
 
 
 class Workers:
@@ -107,7 +86,7 @@ class Workers:
         body = bodies.read_body(request)
         worker, flows = self._worker(body), self._coordinator.workflows
         own, capacity = (
-            _read_ids(body, "own"),
+            read_ids(body, "own"),
             body.number("capacity", TIME_MAX) if "capacity" in body.names else TIME_MAX,
         )
         wait_s = body.number("wait_ms", LONG_POLL_MS_MAX) / 1000
@@ -115,7 +94,7 @@ class Workers:
             worker.service,
             worker.id,
             body.number("patience_ms", PATIENCE_MS_MAX),
-            _read_functions(body) if "functions" in body.names else None,
+            read_functions(body) if "functions" in body.names else None,
             body.text("host")[:HOST_CHARACTERS_MAX],
         )
         if "hide_values" in body.names:
@@ -130,7 +109,7 @@ class Workers:
     async def await_ends(self, request: Request) -> Response:
         """Answer as soon as one of some workflows has ended or halted. This is a hint, and needs no lease."""
         body = bodies.read_body(request)
-        caller, awaited = self._worker(body), _read_ids(body, "awaited")
+        caller, awaited = self._worker(body), read_ids(body, "awaited")
         (ended,) = await self._coordinator.workflows.heartbeats.wait_for(
             caller.service,
             lambda known: ([gid for gid in awaited if known.is_over_for(caller.id, gid)],),
@@ -182,19 +161,15 @@ class _Batch:
                 self._request.denial = error
             # An owner that gave up would keep its workflow from going on after the repair.
             awaits_repair = isinstance(error, Unreadable) and handler is _Batch.append
-            return {
-                "is": "error",
-                "status": status_of(error),
-                "error": str(error),
-                "retry": error.is_retryable or awaits_repair,
-            }
+            return responses.error(
+                status_of(error), str(error), is_retryable=error.is_retryable or awaits_repair
+            )
 
     async def start(self, gid: str, fields: Fields) -> Json:
         request = read_start(fields, self._worker.service)
         if TRACEPARENT in fields.names:  # not a header, since each command has its own
             request.transaction.trace = read_trace({name: fields.text(name) for name in TraceContext._fields})
-        if fields.text("parent") not in ("", gid):
-            parent = bodies.read_gid(Fields({"gid": fields.text("parent")}, "parent"))
+        if parent := read_parent(fields, gid):
             request = request._replace(run=request.run._replace(parent=parent))
         return await self._describe(await self._flows.start(self._worker, request, self._request.scope))
 
@@ -221,46 +196,10 @@ class _Batch:
             await self._coordinator.roll_back(
                 gid, self._request.caller, f"its parent {parent} is rolled back", cause="cancelled"
             )
-        return {"is": "busy", "trouble": ""}
+        return responses.busy()
 
     async def append(self, gid: str, fields: Fields) -> Json:
-        entries = fields.items("entries")
-        if len(entries) > ENTRIES_MAX:
-            raise BadRequest(f"a command may have {ENTRIES_MAX} entries")
-        status, text = read_end(fields) if fields.text("status") else (None, "")
-        restart, progress = None, fields.text("progress")
-        if "restart" in fields.names:
-            dropped = Fields(fields.mapping("restart"), "restart")
-            restart = Restart(*(dropped.number(name, TIME_MAX) for name in ("entries", "messages", "bytes")))
-            text = fields.text("data")
-            if not isinstance(parse(text, "data"), list):
-                raise BadRequest("data must have the arguments of the next run")
-        if progress:
-            parse(progress, "progress")
-        if len(progress) > PROGRESS_BYTES_MAX:
-            raise BadRequest(f"progress may have {PROGRESS_BYTES_MAX} bytes")
-        journaled, errors = _read_entries(entries)
-        if errors and restart is not None:
-            raise BadRequest("a command that continues a workflow as new must report no failed attempts")
-        request = Append(
-            self._worker.id,
-            claim=fields.number("claim", TIME_MAX),
-            seen=fields.number("seen", TIME_MAX),
-            number=fields.number("number", TIME_MAX),
-            entries=journaled,
-            dropped_timers=fields.texts("dropped_timers"),
-            is_healthy=fields.flag("healthy"),
-            attention=fields.text("attention")[:REASON_CHARACTERS_MAX]
-            if "attention" in fields.names
-            else None,
-            halt=read_halt(fields, "halt"),
-            status=status,
-            text=text,
-            suspend=_read_ids(fields, "suspend") if "suspend" in fields.names else None,
-            restart=restart,
-            is_stopped=fields.flag("stopped"),
-            is_compensated=fields.flag("rewound"),
-        )
+        request, progress, errors = read_append(fields, self._worker.id)
         found = await self._flows.append(self._worker.service, gid, request, progress, errors)
         if isinstance(found, Ended):
             return await self._describe(found)
@@ -286,23 +225,13 @@ class _Batch:
 
     async def _describe(self, found: Claimed | Ended | Busy | Taken) -> Json:
         if isinstance(found, Busy):
-            busy: Json = {"is": "busy", "trouble": found.trouble}
-            return {**busy, "needs_attention": True} if found.needs_attention else busy
+            return responses.busy(found.trouble, needs_attention=found.needs_attention)
         if isinstance(found, Taken):
-            return (
-                {"is": "taken", "arguments": found.arguments}
-                if self._fits(found.arguments)
-                else {"is": "again"}
-            )
+            return responses.taken(found.arguments) if self._fits(found.arguments) else {"is": "again"}
         transaction = found.transaction
         if isinstance(found, Ended):
             text = found.result or transaction.rollback_reason
-            ended: Json = {
-                "is": "ended",
-                "status": transaction.status,
-                "text": text,
-                "stopped": transaction.is_stopped,
-            }
+            ended = responses.ended(transaction.status, text, is_stopped=transaction.is_stopped)
             return ended if self._fits(text) else {"is": "again"}
         run, call = found.run, workflows.call_of(transaction)
         assert call is not None
@@ -315,31 +244,25 @@ class _Batch:
         if not self._fits(arguments):
             return {"is": "again"}
         return {
-            "is": "claimed",
-            "claim": run.starts,
-            "appended": run.appended,
-            "expiries": run.expiries,
-            "due": run.due,
-            "function": call.function,
-            "arguments": arguments,
-            "generation": run.generation,
-            "attention": transaction.last_error,
+            **responses.claimed(run, call.function, arguments, transaction.last_error),
             **trace_fields(transaction.trace),
             **await self._journal(transaction.gid, Appended(run, ()), 0),
         }
 
     async def _journal(self, gid: str, found: Appended, seen: int) -> Json:
         """Return the entries from the position `seen` on, as many as fit, and when the next timer is due."""
-        run, entries = found
-        if seen != run.length - len(entries):
+        run, added = found
+        if seen == run.length - len(added):
+            entries = [entry.to_json() for entry in added]
+        else:
             entries, size = await journals.read(
                 self._flows.tools.kv, gid, run.first + seen, run.first + run.length, self._bytes_left
             )
             self._bytes_left -= size
-        journal: Json = {"entries": entries, "length": run.length}
-        if run.timers:
-            journal["timer_ms"] = self._flows.tools.clock.steady.wait_ms(min(run.timers.values()))
-        return journal
+        steady = self._flows.tools.clock.steady
+        return responses.journal(
+            run, entries, steady.wait_ms(min(run.timers.values())) if run.timers else None
+        )
 
     def _fits(self, text: str) -> bool:
         """Return whether the response has room for a text, and count it."""
@@ -359,66 +282,9 @@ _COMMANDS: Final[Mapping[str, Callable[[_Batch, str, Fields], Awaitable[Json]]]]
 }
 
 
-def _read_entries(values: Iterable[object]) -> tuple[list[Entry], list[Entry]]:
-    """Return the entries for the journal, and the reports of failed attempts."""
-    entries: list[Entry] = []
-    errors: list[Entry] = []
-    for entry in map(_read_entry, values):
-        (errors if entry["kind"] == "error" else entries).append(entry)
-    if len(errors) > failures.IN_COMMAND_MAX:
-        raise BadRequest(f"a command may report {failures.IN_COMMAND_MAX} failed attempts")
-    return entries, errors
-
-
-def _read_entry(value: object) -> Entry:
-    fields = Fields(value, "entry")
-    entry: Entry = {}
-    for name in fields.names:
-        if name in _ENTRY_TEXTS:
-            entry[name] = fields.text(name)
-        elif name in _ENTRY_NUMBERS:
-            entry[name] = fields.number(name, TIME_MAX)
-    if entry.get("kind") not in _ENTRY_KINDS or "id" not in entry:
-        raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_ENTRY_KINDS))}")
-    kind = entry["kind"]
-    if kind in ("wait", "lock", "event", "message") and "name" not in entry:
-        raise BadRequest(f"an entry of the kind {kind} needs a name")
-    if kind == "message" and not (entry["id"].isascii() and entry["id"].isdigit()):
-        raise BadRequest("the id of a message is its number")
-    if kind == "lock":
-        locked = Fields({"keys": parse(entry["name"], "name")}, "lock").texts("keys")
-        if not 0 < len({*locked}) == len(locked) <= LOCK_KEYS_MAX:
-            raise BadRequest(f"a lock has 1 to {LOCK_KEYS_MAX} different keys")
-        for key in locked:
-            read_name(Fields({"key": key}, "lock"), "key", EVENT_NAME_CHARACTERS_MAX)
-    return entry
-
-
-def _read_ids(fields: Fields, name: str) -> list[str]:
-    if len(ids := fields.texts(name)) > WATCHED_MAX:
-        raise BadRequest(f"{name} may have {WATCHED_MAX} ids")
-    return ids
-
-
 def _read_hidden(body: Fields) -> dict[str, bool]:
     """Return whether to hide the values of each function. The name "" stands for all others."""
     announced = Fields(body.mapping("hide_values"), "hide_values")
     if len(announced.names) > FUNCTIONS_MAX + 1:
         raise BadRequest(f"hide_values may name {FUNCTIONS_MAX} functions")
     return {name: announced.flag(name) for name in announced.names if len(name) <= NAME_CHARACTERS_MAX}
-
-
-def _read_functions(body: Fields) -> Functions:
-    """Return the functions that a worker announces. One with a name that no start accepts is left out."""
-    announced = body.mapping("functions")
-    if len(announced) > FUNCTIONS_MAX:
-        raise BadRequest(f"a worker may have {FUNCTIONS_MAX} workflow functions")
-    functions = {}
-    for name, limits in announced.items():
-        if not (isinstance(limits, list) and len(limits) == 2):
-            raise BadRequest("functions must give at_once and per_minute for each name")
-        if len(name) <= NAME_CHARACTERS_MAX:
-            functions[name] = [
-                *read_limits(Fields({"at_once": limits[0], "per_minute": limits[1]}, "functions"))
-            ]
-    return functions

@@ -6,12 +6,11 @@ Also reads the fields that the protocols of workers have in common (`workers.py`
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import Final, Literal
+from typing import Final
 
 from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.answers import answer
-from coordinator.api.dtm import REASON_CHARACTERS_MAX
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
@@ -19,25 +18,25 @@ from coordinator.api.rules import Rule
 from coordinator.api.views import Json
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Forbidden, IdTaken
-from coordinator.scope import SERVICE_CHARACTERS_MAX
 from coordinator.storage import encoding, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
-from coordinator.storage.workflows import Run, Step
+from coordinator.storage.workflows import Step
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import Status
 from coordinator.workflows import Start, Taken, Worker
+from quorumlog._protocol.commands import (
+    json_text,
+    read_call,
+    read_data,
+    read_event_name,
+    read_message,
+    read_name,
+)
+from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog.trace_context import read_trace
 
-NAME_CHARACTERS_MAX: Final = SERVICE_CHARACTERS_MAX
-"""The same limit holds for the names of workers, functions and schedules."""
-EVENT_NAME_CHARACTERS_MAX: Final = 256
 PATIENCE_MS_MAX: Final = 3_600_000
-TIME_MAX: Final = 10**14
-LIMIT_MAX: Final = 1_000
-"""The largest concurrency or rate limit of a function. Each start writes the list of workflows that count."""
 _NO_WORKER: Final = "\n"
 """No worker can have this id, so a start with it claims nothing."""
-_ENDS: Final = {"succeed": Status.SUCCEED, "failed": Status.FAILED, "aborting": Status.ABORTING}
 
 
 class Workflows:
@@ -61,7 +60,7 @@ class Workflows:
         )
         start.transaction.trace = read_trace(request.headers)
         flows, gid = self._coordinator.workflows, start.transaction.gid
-        match parse(_json_text(body, "arguments"), "arguments"):
+        match parse(json_text(body, "arguments"), "arguments"):
             case [list(), dict()] as arguments:
                 with TRANSLATING_ERRORS:
                     found = await flows.start(client, start, request.scope)
@@ -73,16 +72,15 @@ class Workflows:
 
     async def send_message(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        name = read_name(body, "name", EVENT_NAME_CHARACTERS_MAX)
-        message_id = read_name(body, "message_id", EVENT_NAME_CHARACTERS_MAX)
+        name, data, message_id = read_message(body)
         await self._coordinator.workflows.send_message(
-            read_name(body, "service"), bodies.read_gid(body), name, _read_data(body), message_id
+            read_name(body, "service"), bodies.read_gid(body), name, data, message_id
         )
         return answer({})
 
     async def send(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        data, event = _read_data(body), read_event_name(body)
+        data, event = read_data(body), read_event_name(body)
         # The library names its own service here, and has always been able to send to another one.
         await self._coordinator.workflows.send(await self._own_gid(request, None), event, data)
         return answer({})
@@ -105,64 +103,12 @@ class Workflows:
         return gid
 
 
-def _json_text(body: Fields, field: str) -> str:
-    """`parse` ignores a byte order mark, but a worker would not."""
-    return body.text(field).lstrip("\ufeff")
-
-
-def _read_data(body: Fields) -> str:
-    data = _json_text(body, "data") or "null"
-    parse(data, "data")
-    return data
-
-
-def read_name(body: Fields, field: str, characters_max: int = NAME_CHARACTERS_MAX) -> str:
-    name = body.text(field)
-    if not 0 < len(name) <= characters_max or not name.isprintable():
-        raise BadRequest(f"{field} must have 1 to {characters_max} printable characters")
-    return name
-
-
-def read_event_name(body: Fields) -> str:
-    return read_name(body, "event", EVENT_NAME_CHARACTERS_MAX)
-
-
-def read_limits(body: Fields) -> tuple[int, int]:
-    """Return a function's concurrency limit, and its rate limit in starts per minute; 0 means unlimited."""
-    return body.number("at_once", LIMIT_MAX), body.number("per_minute", LIMIT_MAX)
-
-
 def read_start(body: Fields, service: str) -> Start:
-    function, arguments = read_name(body, "function"), _json_text(body, "arguments")
-    parse(arguments, "arguments")
-    at_once, per_minute = read_limits(body)
-    run = Run(
-        "",
-        0,
-        queue=function if at_once or per_minute else "",
-        at_once=at_once,
-        per_minute=per_minute,
-        function=function,
-    )
+    run, arguments = read_call(body)
     digest = ""
     if fingerprint := body.text("fingerprint"):
-        digest = sha256(encoding.encode([service, function, fingerprint])).hexdigest()[:DIGEST_CHARACTERS]
-    return Start(workflows.new(bodies.read_gid(body), service, function, arguments), run, digest)
-
-
-def read_end(body: Fields) -> tuple[Status, str]:
-    """Return a workflow's new status, with its result or the reason for its rollback."""
-    status, text = _ENDS.get(body.text("status")), body.text("data")
-    if status is None:
-        raise BadRequest(f"status must be one of {', '.join(_ENDS)}")
-    return status, text if status is Status.SUCCEED else text[:REASON_CHARACTERS_MAX]
-
-
-def read_halt(body: Fields, field: str) -> Literal["", "here", "everywhere"]:
-    match body.text(field):
-        case "" | "here" | "everywhere" as halt:
-            return halt
-    raise BadRequest(f"{field} must be here or everywhere")
+        digest = sha256(encoding.encode([service, run.function, fingerprint])).hexdigest()[:DIGEST_CHARACTERS]
+    return Start(workflows.new(bodies.read_gid(body), service, run.function, arguments), run, digest)
 
 
 def describe_step(step: Step) -> Json:

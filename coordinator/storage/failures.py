@@ -13,21 +13,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, prefix_end
 from coordinator.transaction import CallKey
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACTERS_MAX
 
 FIRST_KEPT: Final = 5
 LAST_KEPT: Final = 5
 """Of each step and of each compensation."""
-MESSAGE_CHARACTERS_MAX: Final = 1_000
-TRACEBACK_CHARACTERS_MAX: Final = 4_000
 KEYS_MAX: Final = 2_000
 """Beyond this many in one workflow, a step gets at most one more, for its last failure without traceback."""
-IN_COMMAND_MAX: Final = 10
-"""Each is a change in one write, and etcd allows 128."""
 
 FUNCTION: Final = CallKey("", "action")
 """Stands for the workflow's function, whose failure halts the workflow."""
@@ -84,7 +82,7 @@ async def read(kv: KV, gid: str, step: CallKey | None = None) -> list[Failure]:
     ]
 
 
-async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[dict[str, Any]]) -> dict[str, bytes]:
+async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) -> dict[str, bytes]:
     """Return the puts that store entries of the kind `error`. The write must be conditional on the workflow's
     state, as it was before this call."""
     counter = keys.group(gid) + "failures"
@@ -93,7 +91,7 @@ async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[dict[str, An
     puts: dict[str, bytes] = {}
     known: dict[CallKey, list[Failure]] = {}
     for entry in entries:
-        step = CallKey(entry["id"], "compensate" if entry.get("type") == "undo" else "action")
+        step = CallKey(entry.id, "compensate" if entry.type == "undo" else "action")
         if step not in known:
             known[step] = await read(kv, gid, step)
         failure = _next_failure(step, entry, worker, known[step])
@@ -107,22 +105,22 @@ async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[dict[str, An
     return puts | ({counter: encoding.encode(used)} if used != before else {})
 
 
-def _next_failure(step: CallKey, entry: dict[str, Any], worker: str, earlier: list[Failure]) -> Failure:
+def _next_failure(step: CallKey, entry: Entry, worker: str, earlier: list[Failure]) -> Failure:
     """An entry stands for `attempts` failures, and describes the last of them."""
-    traceback = entry.get("traceback", "")[-TRACEBACK_CHARACTERS_MAX:]
+    traceback = entry.traceback[-TRACEBACK_CHARACTERS_MAX:]
     same = (each.number for each in earlier if each.number <= FIRST_KEPT and each.traceback == traceback)
     first = next(same, 0) if traceback else 0
     return Failure(
         *step,
-        type=entry.get("type", ""),
-        name=entry.get("name", ""),
-        number=(earlier[-1].number if earlier else 0) + max(entry.get("attempts", 1), 1),
+        type=entry.type,
+        name=entry.name,
+        number=(earlier[-1].number if earlier else 0) + max(entry.attempts, 1),
         worker=worker,
-        began_unix_ms=entry.get("began", 0),
-        ended_unix_ms=entry.get("ended", 0),
-        retry_unix_ms=entry.get("deadline", 0),
-        error=entry.get("error", "")[:MESSAGE_CHARACTERS_MAX],
-        message=entry.get("data", "")[:MESSAGE_CHARACTERS_MAX],
+        began_unix_ms=entry.began,
+        ended_unix_ms=entry.ended,
+        retry_unix_ms=entry.deadline,
+        error=entry.error[:MESSAGE_CHARACTERS_MAX],
+        message=entry.data[:MESSAGE_CHARACTERS_MAX],
         traceback="" if first else traceback,
         same_traceback_as=first,
     )

@@ -15,15 +15,14 @@ from __future__ import annotations
 
 import json
 from hashlib import sha256
-from typing import Any, TypeAlias
+from typing import Any
 
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.kv import KV, prefix_end
-
-Entry: TypeAlias = dict[str, Any]
-"""A JSON object with a `kind`. Fields that are empty are left out."""
+from quorumlog._protocol.commands import canonical
+from quorumlog._protocol.entries import Entry
 
 
 def chunk_key(gid: str, position: int) -> str:
@@ -61,8 +60,7 @@ def event_key(gid: str, name: str) -> str:
 
 def event_digest(data: str) -> bytes:
     """Return a hash of a JSON value that does not depend on spaces or on the order of keys."""
-    canonical = json.dumps(json.loads(data.removeprefix("\ufeff")), sort_keys=True)
-    return sha256(canonical.encode()).hexdigest()[:DIGEST_CHARACTERS].encode()
+    return sha256(canonical(data).encode()).hexdigest()[:DIGEST_CHARACTERS].encode()
 
 
 async def digest_of_sent_event(kv: KV, service: str, gid: str, name: str) -> bytes | None:
@@ -81,12 +79,13 @@ async def digest_of_sent_event(kv: KV, service: str, gid: str, name: str) -> byt
     return None
 
 
-async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[list[Entry], int]:
+async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[list[dict[str, Any]], int]:
     """Return entries from the position `start`, where a write began, up to `end`, and their size.
 
+    They are as stored, so a worker also gets the fields that only a later release knows.
     It stops early once they have `bytes_max`. The caller must have read a `Run` whose length is `end`.
     """
-    entries: list[Entry] = []
+    entries: list[dict[str, Any]] = []
     size = 0
     while start + len(entries) < end and size < bytes_max:
         item = await kv.get(chunk_key(gid, start + len(entries)))
@@ -104,4 +103,4 @@ async def read_all(kv: KV, gid: str) -> list[Entry]:
     """Return the whole journal, also of a workflow that has ended."""
     prefix = f"{keys.group(gid)}journal/"
     chunks = await kv.range(prefix, prefix_end(prefix))
-    return [entry for chunk in chunks for entry in encoding.decode(chunk.value)]
+    return [Entry.from_json(entry) for chunk in chunks for entry in encoding.decode(chunk.value)]

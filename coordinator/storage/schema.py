@@ -10,12 +10,15 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from coordinator.cron import MISSED
 from coordinator.models import MODELS
 from coordinator.storage import encoding, keys
 from coordinator.transaction import CallStatus, Result, Status
+from quorumlog._protocol.entries import FIELDS, REQUIRED_FIELDS
+from quorumlog._protocol.state import Run
 
 UNKNOWN_KEY: Final = "this version knows no such key"
 NOT_JSON: Final = "its value is not JSON"
@@ -140,20 +143,8 @@ _OUTCOME: Final = _object(
     **_all(str, "process undo"),
     **_all(int, "attempts start"),
 )
-_ENTRY: Final = _object(
-    {"kind": str},
-    **_all(str, "id type name undo data error timer worker patches"),
-    **_all(_MS, "began ended at"),
-    **_all(int, "seen attempts start deadline"),
-)
-_NEEDED_BY_KIND: Final = {
-    **dict.fromkeys(
-        ("begun", "done", "refused", "failed", "undone", "timer", "fired", "granted"), frozenset(["id"])
-    ),
-    **dict.fromkeys(("wait", "lock", "message"), frozenset(["id", "name"])),
-    "event": frozenset(["name"]),
-    "complete": frozenset(["id", "type", "data"]),
-}
+_ENTRY: Final = _object({"kind": str}, **dict(FIELDS) | _all(_MS, "began ended at"))
+_NEEDED_BY_KIND: Final = {kind: frozenset(names) for kind, names in REQUIRED_FIELDS.items()}
 _RANGES: Final = _list(_pair(int, int))
 
 
@@ -164,14 +155,11 @@ def _is_entry(entry: Any) -> bool:
 
 
 _ENTRIES: Final = _list(_is_entry)
+_BY_TYPE: Final[Mapping[type, Shape]] = {tuple: _TEXTS, MappingProxyType: _map(int)}
+"""The shapes of the fields of `Run` that are not scalars, by the types of their defaults."""
 _RUN: Final = _object(
     {"process": str},
-    **_all(str, "queue parent function lock_wait rewinds_to"),
-    **_all(int, "starts at_once per_minute due length size appended expiries events event_bytes"),
-    **_all(int, "messages generation first"),
-    **_all(bool, "is_stopped is_flagged is_unread has_journal is_aborting is_suspended keeps_slot"),
-    **_all(_TEXTS, "tried children locks"),
-    timers=_map(int),
+    **{name: _BY_TYPE.get(type(default), type(default)) for name, default in Run._field_defaults.items()},
 )
 _FAILURE: Final = _object(
     _all(str, "id op type name worker error message traceback")

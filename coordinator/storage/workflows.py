@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
-from types import MappingProxyType
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from coordinator.cron import Missed
@@ -31,6 +31,7 @@ from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KV, Item, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.transaction import CallKey, CallStatus, Status, Transaction
+from quorumlog._protocol.state import Run
 
 SERVICES: Final = keys.PREFIX + "service/"
 SCHEDULES: Final = keys.PREFIX + "schedule/"
@@ -89,74 +90,6 @@ class RunState(StrEnum):
     """It could go on, but lacks a worker or a slot."""
     HALTED = "halted"
     """No worker can resume it until an operator retries it, or the code is corrected."""
-
-
-class Run(NamedTuple):
-    """The state of an unfinished workflow (`coordinator.workflows.machine`)."""
-
-    process: str
-    """The worker that owns it; "" if none does."""
-    starts: int = 1
-    """How many workers have owned it, this one included. With a journal, this is the owner's claim."""
-    tried: tuple[str, ...] = ()
-    """Workers that cannot resume it, because of nondeterminism or a bug in their code."""
-    is_stopped: bool = False
-    """Whether it waits for an operator."""
-    queue: str = ""
-    """The function, if it has limits."""
-    at_once: int = 0
-    """How many workflows of this function may run; 0 for any number."""
-    per_minute: int = 0
-    """How many may begin in a minute; 0 for any number."""
-    due: int = 0
-    """If a schedule has begun it: for which time, in Unix time."""
-    parent: str = ""
-    """The workflow that waits for it."""
-    function: str = ""
-    """The name of its function; "" if release 7a785aa has written this last."""
-    is_flagged: bool = False
-    """Whether the coordinator has found that it would wait forever (`coordinator.workflows.watchdog`)."""
-    is_unread: bool = False
-    """Whether the coordinator has added something that the owner may not know yet."""
-    has_journal: bool = False
-    """The fields from here on are stored only with a journal."""
-    length: int = 0
-    """The number of entries in the journal."""
-    size: int = 0
-    """About how many bytes the entries of workers have."""
-    appended: int = 0
-    """The number of the owner's last request."""
-    is_aborting: bool = False
-    timers: Mapping[str, int] = MappingProxyType({})
-    """The timers that have not fired, with their deadlines by `coordinator.steady_clock`."""
-    expiries: int = 0
-    """How many owners' leases have expired since it last made progress."""
-    events: int = 0
-    """The events and messages in the journal."""
-    event_bytes: int = 0
-    messages: int = 0
-    """The number of the last message."""
-    is_suspended: bool = False
-    """Whether it only waits, so that no worker should take it until its wait is over."""
-    children: tuple[str, ...] = ()
-    """While it is suspended: the workflows whose end wakes it."""
-    keeps_slot: bool = False
-    """Whether it has a slot without an owner: it is suspended, continues as new, or halted with a lock."""
-    locks: tuple[str, ...] = ()
-    """The keys for which it has tickets (`coordinator.workflows.locks`)."""
-    lock_wait: str = ""
-    """The id of the step that waits for these keys; "" once it has them."""
-    generation: int = 0
-    """How often it has continued as new."""
-    first: int = 0
-    """The number of entries that this has dropped. They still count in the keys of the journal."""
-    rewinds_to: str = ""
-    """The step from which an operator has asked to run it again, until the later steps are compensated."""
-
-    def encode(self) -> bytes:
-        names = self._fields if self.has_journal else self._fields[: self._fields.index("has_journal")]
-        fields = {name: value for name, value in zip(names, self, strict=False) if value}
-        return encoding.encode({"process": self.process, "starts": self.starts} | fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +186,13 @@ def queue_key(service: str, function: str) -> str:
 
 
 _RUN_FIELDS: Final = frozenset(Run._fields)
-_RUN_TUPLES: Final = frozenset(("tried", "children", "locks"))
+_RUN_TUPLES: Final = frozenset(name for name, default in Run._field_defaults.items() if default == ())
+_WITHOUT_JOURNAL: Final = Run._fields[: Run._fields.index("has_journal")]
+
+
+def encode_run(run: Run) -> bytes:
+    fields = compress(zip(Run._fields if run.has_journal else _WITHOUT_JOURNAL, run, strict=False), run)
+    return encoding.encode({"process": run.process, "starts": run.starts} | dict(fields))
 
 
 def run(value: bytes) -> Run:

@@ -1,6 +1,5 @@
 """The coordinator's side of workflows: their journals, and who owns them. Workers run the functions.
 
-    machine      the state machine of one workflow, as pure functions
     store        reads a state, and writes a decision on condition that the state is unchanged
     requests     starts, claims, appends, events and operators' actions
     heartbeats   renews leases, and tells workers what to ask about
@@ -10,7 +9,6 @@
     quotas       limits the number of services, workers and queues, and removes unused ones
     runs         the states in that index, with the timers of suspended workflows
     slots        gives out the slots of functions with limits, many with one write
-    locks        the queues of the keys that workflows lock
     watchdog     flags workflows that would wait forever; deadlocks finds those that wait in a circle
     story        turns a workflow's records into steps for people; timeline, into calls and attempts
     inspection   reads those records, and says whether their values are hidden
@@ -18,12 +16,12 @@
     legacy       the adapter for workers of release 7a785aa
     dtm          workflows that are run by DTM's clients
 
-docs/internals/workflows.md has the design.
+The state machine itself is in `quorumlog._protocol`. docs/internals/workflows.md has the design.
 """
 
-from coordinator.workflows.machine import Append, Restart
 from coordinator.workflows.requests import Start, Worker, Workflows
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
+from quorumlog._protocol.machine import Append, Restart
 
 __all__ = [
     "Append",

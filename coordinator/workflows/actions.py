@@ -12,15 +12,15 @@ from typing import Final, NoReturn
 from coordinator.errors import Conflict, NotFound, TooNew
 from coordinator.operators import Operator
 from coordinator.storage import failures, journals, workflows
-from coordinator.storage.journals import Entry
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Transaction
-from coordinator.workflows import machine
-from coordinator.workflows.machine import Decision
 from coordinator.workflows.requests import Workflows
-from coordinator.workflows.rewinds import Rewind, find_step, without_void
 from coordinator.workflows.store import NotRunning, Workflow
 from coordinator.workflows.story import Records, State, open_steps, tell
+from quorumlog._protocol import machine
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import Decision
+from quorumlog._protocol.rewinds import Rewind, find_step, without_void
 from quorumlog.redaction import redact
 
 NAMED_MAX: Final = 20
@@ -84,14 +84,14 @@ class Actions:
             journal = without_void(await workflow.journal())
             failing = await self._failing_steps(workflow, journal)
             try:
-                found = find_step((each for each in failing if each["op"] == step.op), step.branch_id)
+                found = find_step((each for each in failing if each.type == step.op), step.branch_id)
             except NotFound:
                 found = _completion(journal, step, result) or _refuse_to_complete(failing)
-            key, name = CallKey(found["id"], step.op), redact(found["name"])
+            key, name = CallKey(found.id, step.op), redact(found.name)
             if _completion(journal, key, result):
                 return Decision(workflow.run)
             workflow.action = f"done {key}"
-            return machine.complete(workflow.run, key, name, result, self._flows.now())
+            return machine.complete(workflow.run, *key, name, result, self._flows.now())
 
         try:
             await self._apply(decide, f"cannot complete {step}")
@@ -100,7 +100,7 @@ class Actions:
                 known = _completion(without_void(await journals.read_all(kv, self._gid)), step, result)
             if known is None:
                 raise Conflict(f"workflow {self._gid} has ended") from None
-            name = known.get("name", "")
+            name = known.name
         what = "compensation" if step.op == "compensate" else "step"
         return [
             f"The {what} {name} is not retried, and counts as done.",
@@ -108,7 +108,7 @@ class Actions:
         ]
 
     async def _failing_steps(self, workflow: Workflow, journal: Sequence[Entry]) -> list[Entry]:
-        """Return `id`, `op` and `name` of the steps or compensations that can be completed.
+        """Return an entry `complete`, without a result, for each step or compensation that is failing.
 
         In a workflow that has halted, those include the ones that it was about to execute.
         """
@@ -123,8 +123,8 @@ class Actions:
             if step.state in states and step.key.op == op and step.type != "order"
         }
         for entry in Rewind(journal, run.rewinds_to).to_undo() if is_halted and run.rewinds_to else ():
-            found[entry["id"]] = entry["undo"]
-        return [{"id": step_id, "op": op, "name": name} for step_id, name in found.items()]
+            found[entry.id] = entry.undo
+        return [Entry("complete", step_id, op, name) for step_id, name in found.items()]
 
     async def rerun(self, step: str) -> list[str]:
         """Have a step and all later ones compensated, and then run again. `step` is its id or its name."""
@@ -136,7 +136,7 @@ class Actions:
             effects[:] = _describe(rewind)
             decision = machine.begin_rewind(workflow.run, rewind, now)
             if decision.entries:
-                workflow.action = f"rerun from {rewind.step['id']}"
+                workflow.action = f"rerun from {rewind.step.id}"
             return machine.end_rewind(decision, journal, now, is_compensated=False)
 
         try:
@@ -164,14 +164,14 @@ class Actions:
 def _completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:
     """Return the latest request to complete a step, if it has this result."""
     for entry in reversed(journal):
-        is_of_step = step.branch_id in (entry.get("id"), entry.get("name")) and entry.get("type") == step.op
-        if entry["kind"] == "complete" and is_of_step:
-            return entry if entry["data"] == result else None
+        is_of_step = step.branch_id in (entry.id, entry.name) and entry.type == step.op
+        if entry.kind == "complete" and is_of_step:
+            return entry if entry.data == result else None
     return None
 
 
 def _refuse_to_complete(failing: Sequence[Entry]) -> NoReturn:
-    named = ", ".join(f"{each['id']}/{each['op']} ({redact(each['name'])})" for each in failing[:NAMED_MAX])
+    named = ", ".join(f"{each.id}/{each.type} ({redact(each.name)})" for each in failing[:NAMED_MAX])
     raise NotFound(f"what is failing is {named}" if failing else "none of its steps is failing")
 
 
@@ -186,11 +186,10 @@ def _describe(rewind: Rewind) -> Iterator[str]:
 
 
 def _named(steps: Sequence[Entry]) -> str:
-    named = ", ".join(f"{step['id']} ({redact(_name(step))})" for step in steps[:NAMED_MAX])
+    named = ", ".join(f"{step.id} ({redact(_name(step))})" for step in steps[:NAMED_MAX])
     return named + f", and {len(steps) - NAMED_MAX} more" * (len(steps) > NAMED_MAX)
 
 
 def _name(step: Entry) -> str:
     """The recorded name of a timer says nothing."""
-    name: str = step.get("type" if step["kind"] == "timer" else "name", "")
-    return name
+    return step.type if step.kind == "timer" else step.name

@@ -15,13 +15,13 @@ from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.storage import encoding, workflows
 from coordinator.storage.kv import Write
-from coordinator.workflows import machine
 from coordinator.workflows.index import Index, Service
-from coordinator.workflows.machine import Functions
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import News
 from coordinator.workflows.store import WorkflowStore
 from coordinator.workflows.watchdog import Watchdog
+from quorumlog._protocol import machine
+from quorumlog._protocol.machine import Functions
 
 Lists = TypeVar("Lists", bound=Iterable[Collection[object]])
 

@@ -18,12 +18,13 @@ from typing import Any, Final
 from coordinator.clock import Clock
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Change, Item
-from coordinator.storage.workflows import Queue, Run, RunState
-from coordinator.workflows import machine
+from coordinator.storage.workflows import Queue, RunState
 from coordinator.workflows.leases import Heartbeat, LeaseClock
-from coordinator.workflows.locks import Locks
-from coordinator.workflows.machine import Functions, Lease
 from coordinator.workflows.runs import Runs
+from quorumlog._protocol import machine
+from quorumlog._protocol.locks import Locks
+from quorumlog._protocol.machine import Functions, Lease
+from quorumlog._protocol.state import Run
 
 MINUTE_MS: Final = 60_000
 CLAIM_HINT_DELAY_S: Final = 0.5

@@ -9,12 +9,12 @@ from typing import NamedTuple
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
 from coordinator.storage.kv import KV
-from coordinator.storage.workflows import Run
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
 from coordinator.workflows.requests import Workflows
-from coordinator.workflows.rewinds import without_void
 from coordinator.workflows.story import Records, Story, tell
+from quorumlog._protocol.rewinds import without_void
+from quorumlog._protocol.state import Run
 from quorumlog.redaction import MASK
 
 

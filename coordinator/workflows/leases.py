@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from coordinator.workflows.machine import Functions, Lease
+from quorumlog._protocol.machine import Functions, Lease
 
 OUTAGE_S: Final = 1.25
 """While there are unfinished workflows, executors write every 0.4 s and workers every second. A longer

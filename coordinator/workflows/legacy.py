@@ -15,12 +15,12 @@ from coordinator.errors import Conflict, Replaced
 from coordinator.storage import encoding, workflows
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallKey, Status
-from coordinator.workflows import machine
 from coordinator.workflows.heartbeats import FREE_MAX
 from coordinator.workflows.index import Service
-from coordinator.workflows.machine import Append, Decision
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.store import NotRunning, Workflow
+from quorumlog._protocol import machine
+from quorumlog._protocol.machine import Append, Decision
 
 
 class Claim(NamedTuple):

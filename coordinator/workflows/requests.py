@@ -13,22 +13,23 @@ from coordinator.operators import Operator
 from coordinator.schedules import Schedules
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
-from coordinator.storage.journals import Entry
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.records import Stored
-from coordinator.storage.workflows import Run, RunState
+from coordinator.storage.workflows import RunState
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Status, Transaction
-from coordinator.workflows import machine
 from coordinator.workflows.census import Census, in_state
 from coordinator.workflows.dtm import DtmRequests
 from coordinator.workflows.heartbeats import Heartbeats
 from coordinator.workflows.index import Index, Service, free_slots
-from coordinator.workflows.machine import Append, Decision, Lease
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
 from coordinator.workflows.slots import NoSlot, Slots
 from coordinator.workflows.store import NOTHING, NotRunning, Workflow, WorkflowStore, update_transaction
+from quorumlog._protocol import machine
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import Append, Decision, Lease
+from quorumlog._protocol.state import Run
 
 MAILBOX_EVENTS_MAX: Final = 100
 """Events that a workflow without a journal has not received yet."""
@@ -488,7 +489,9 @@ class Workflows:
         update_transaction(transaction, decision)
         write = workflow.write_for(decision)
         if not (run.has_journal or write.operations):  # the revision is the claim, which must end in any case
-            return replace(write, puts={workflows.run_key(call.service, transaction.gid): run.encode()})
+            return replace(
+                write, puts={workflows.run_key(call.service, transaction.gid): workflows.encode_run(run)}
+            )
         return write
 
     # --- what operators see ---------------------------------------------------------------------------------

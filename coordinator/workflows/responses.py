@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from coordinator.storage.journals import Entry
-from coordinator.storage.workflows import Run, RunState
+from coordinator.storage.workflows import RunState
 from coordinator.transaction import Transaction
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.state import Run
 
 
 class Claimed(NamedTuple):

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Callable, Iterator, Mapping
 
 from coordinator.storage import encoding, workflows
-from coordinator.storage.workflows import Run
+from quorumlog._protocol.state import Run
 
 
 class Runs(Mapping[str, Run]):

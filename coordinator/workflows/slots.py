@@ -16,9 +16,10 @@ from coordinator.execution import bulk
 from coordinator.execution.calls import Tools
 from coordinator.storage import workflows
 from coordinator.storage.kv import Write, together
-from coordinator.storage.workflows import Queue, Run
-from coordinator.workflows import machine
+from coordinator.storage.workflows import Queue
 from coordinator.workflows.index import Index, free_slots, recent_starts
+from quorumlog._protocol import machine
+from quorumlog._protocol.state import Run
 
 
 class NoSlot(Exception):

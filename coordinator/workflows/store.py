@@ -13,15 +13,15 @@ from coordinator.execution.calls import Tools
 from coordinator.models.workflow import NEVER
 from coordinator.operators import Operator
 from coordinator.storage import encoding, failures, journals, keys, records, workflows
-from coordinator.storage.journals import Entry
 from coordinator.storage.kv import KV, Item, Write, together
 from coordinator.storage.records import Stored
-from coordinator.storage.workflows import Run
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Status, Transaction
-from coordinator.workflows.machine import Decision
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.slots import Slots
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import Decision
+from quorumlog._protocol.state import Run
 
 NOTHING: Final = Write()
 
@@ -72,7 +72,7 @@ class Workflow:
         entries, _ = await journals.read(self._kv, self.gid, first, first + length, sys.maxsize)
         if len(entries) < length:
             raise Conflict("its journal has just been replaced. Try again")
-        return entries
+        return [*map(Entry.from_json, entries)]
 
     def write_for(self, decision: Decision) -> Write:
         """Return the write of the state and the entries. It has no operations if nothing has changed."""
@@ -83,11 +83,15 @@ class Workflow:
             locks = ()
             if run.parent and run.has_journal:
                 puts[journals.parent_key(self.gid)] = run.parent.encode()
-        elif run != self.run and (run.has_journal or run.encode() != self.run.encode()):
-            puts[self._item.key] = run.encode()
+        elif run != self.run and (
+            run.has_journal or workflows.encode_run(run) != workflows.encode_run(self.run)
+        ):
+            puts[self._item.key] = workflows.encode_run(run)
         if decision.entries and run.has_journal:
             first = run.first + run.length - len(decision.entries)
-            puts[journals.chunk_key(self.gid, first)] = encoding.encode(decision.entries)
+            puts[journals.chunk_key(self.gid, first)] = encoding.encode(
+                [*map(Entry.to_json, decision.entries)]
+            )
         if locks != self.run.locks:  # it asks for all at once, and releases all at once
             puts |= {workflows.ticket_key(self.service, key, self.gid): b"" for key in locks}
             deletes += (workflows.ticket_key(self.service, key, self.gid) for key in self.run.locks)
@@ -161,7 +165,7 @@ class WorkflowStore:
         transaction.status, transaction.has_journal = Status.SUBMITTED, run.has_journal
         transaction.began, transaction.due = tools.clock.now(), NEVER
         transaction.created_unix_ms = transaction.updated_unix_ms = tools.unix_ms()
-        owner = Write(puts={workflows.run_key(service, transaction.gid): run.encode()})
+        owner = Write(puts={workflows.run_key(service, transaction.gid): workflows.encode_run(run)})
         revision = await self._write(together([Stored(transaction).update(), owner, also]))
         if revision is not None:
             tools.counts.begun[transaction.model] += 1

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 
 from coordinator.storage import workflows
 from coordinator.storage.failures import FUNCTION, Failure
-from coordinator.storage.journals import Entry
 from coordinator.transaction import CallKey, CallStatus
-from coordinator.workflows.rewinds import without_void
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.rewinds import without_void
 
 DEPTH_MAX: Final = 64
 """Branches that are nested deeper are not told apart."""
@@ -114,11 +114,11 @@ def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended:
     for outcome in records.outcomes:
         reader.read_outcome(outcome, now)
     for name, data in records.mailbox:
-        reader.read({"kind": "event", "name": name, "data": data})
+        reader.read(Entry("event", name=name, data=data))
     entries, closures = without_void(records.entries), defaultdict(list)
     for entry in entries:
-        if entry["kind"] == "closed":  # it is recorded later than it has happened
-            closures[entry.get("seen", 0)].append(entry.get("id", ""))
+        if entry.kind == "closed":  # it is recorded later than it has happened
+            closures[entry.seen].append(entry.id)
     for position, entry in enumerate(entries):
         for scope in closures.get(position, ()):
             reader.close(scope)
@@ -145,7 +145,7 @@ class _Reader:
         self.children: dict[str, None] = {}
         self.is_aborting = False
         self._deadlines = deadlines
-        self._claim: Entry = {}
+        self._claim = Entry("claim")
         self._child_at: dict[str, str] = {}
         self._open: dict[str, Step] = {}
         """The steps without an outcome, by id."""
@@ -167,9 +167,9 @@ class _Reader:
 
     def read(self, entry: Entry) -> None:
         self._position += 1
-        if "worker" in entry:  # a claim, or the first entry of the worker that has started the workflow
+        if entry.worker:  # a claim, or the first entry of the worker that has started the workflow
             self._claim = entry
-        match entry["kind"]:
+        match entry.kind:
             case "begun":
                 self._begin(entry, State.RUNNING)
             case "done" | "refused" | "failed" | "undone":
@@ -177,27 +177,27 @@ class _Reader:
             case "timer":
                 self._read_timer(entry)
             case "lock":
-                self._begin(entry, State.WAITING).name = ", ".join(json.loads(entry["name"]))
+                self._begin(entry, State.WAITING).name = ", ".join(json.loads(entry.name))
             case "wait":
-                timer, awaited = entry.get("timer", ""), (entry.get("type", ""), entry["name"])
+                timer, awaited = entry.timer, (entry.type, entry.name)
                 self._begin(entry, State.WAITING).until = self._timeouts.get(timer, 0)
-                self._waits[awaited][entry["id"]], self._wait_of_timer[timer] = timer, awaited
+                self._waits[awaited][entry.id], self._wait_of_timer[timer] = timer, awaited
                 self._end_waits(awaited)
             case "event" | "message":
                 self._deliver(entry)
             case "fired" | "granted":
-                self._end(entry["id"], State.DONE, entry.get("at", 0), entry.get("data"))
-                self._fired.setdefault(entry["id"], (self._position, entry.get("at", 0)))
-                if entry["id"] in self._wait_of_timer:
-                    self._end_waits(self._wait_of_timer[entry["id"]])
+                self._end(entry.id, State.DONE, entry.at, entry.data or None)
+                self._fired.setdefault(entry.id, (self._position, entry.at))
+                if entry.id in self._wait_of_timer:
+                    self._end_waits(self._wait_of_timer[entry.id])
             case "child":
-                self.children[entry.get("name", "")] = None
-                self._child_at[entry.get("id", "")] = entry.get("name", "")
+                self.children[entry.name] = None
+                self._child_at[entry.id] = entry.name
             case "cancel" | "rollback":
                 self.is_aborting = True
                 self._waits.clear()
             case "rewound":
-                self._rewound_at = entry.get("at", 0)
+                self._rewound_at = entry.at
 
     def read_outcome(self, stored: workflows.Step, now: int) -> None:
         """Read what release 7a785aa or a client of DTM has stored. A sleep is stored when it begins."""
@@ -264,21 +264,19 @@ class _Reader:
     def unreceived(self) -> list[Entry]:
         found = sorted((each for queue in self._inbox.values() for each in queue), key=lambda each: each[1])
         return [
-            entry
-            for *_, entry in found
-            if entry["kind"] == "message" or entry["name"] not in self._received_events
+            entry for *_, entry in found if entry.kind == "message" or entry.name not in self._received_events
         ]
 
     def _begin(self, entry: Entry, state: State, op: str = "action") -> Step:
         """Return the step of an entry, which is new unless an earlier entry has begun it."""
-        key = CallKey(entry["id"], op)
+        key = CallKey(entry.id, op)
         if key not in self.steps:
-            step = Step(key, entry.get("type", ""), entry.get("name", ""), state, entry.get("began", 0))
+            step = Step(key, entry.type, entry.name, state, entry.began)
             self.steps[key] = step
             self._keep_open(step)
         step = self.steps[key]
-        step.worker, step.claim = self._claim.get("worker", ""), self._claim.get("start", 1)
-        step.undo = entry.get("undo", "")
+        step.worker, step.claim = self._claim.worker, self._claim.start or 1
+        step.undo = entry.undo
         return step
 
     def _end(self, step_id: str, state: State, at: int, result: str | None = None) -> None:
@@ -287,36 +285,36 @@ class _Reader:
             self._waits.get((step.type, step.name), {}).pop(step_id, None)
 
     def _read_outcome_entry(self, entry: Entry) -> None:
-        kind, data = entry["kind"], entry.get("data", "")
+        kind, data = entry.kind, entry.data
         step = self._begin(entry, State.RUNNING, "compensate" if kind == "undone" else "action")
-        self._open.pop(entry["id"], None)
+        self._open.pop(entry.id, None)
         step.state = State.DONE if kind == "undone" else State(kind)
-        step.last_began, step.attempts = entry.get("began", 0), entry.get("attempts", 1)
-        step.ended = max(step.last_began, entry.get("ended", 0))
+        step.last_began, step.attempts = entry.began, entry.attempts or 1
+        step.ended = max(step.last_began, entry.ended)
         if kind == "done":
             step.result = data
         elif kind != "undone":
-            step.reason, step.error = data, entry.get("error", "") * (kind == "failed")
-        if entry.get("origin") == "workflow":
-            step.child = self._child_at.get(entry["id"], "")
+            step.reason, step.error = data, entry.error * (kind == "failed")
+        if entry.origin == "workflow":
+            step.child = self._child_at.get(entry.id, "")
 
     def _read_timer(self, entry: Entry) -> None:
         """The worker's clock tells only roughly when a timer that is no longer running was due."""
-        estimate = entry.get("deadline") or entry.get("began", 0) + entry.get("after_ms", 0)
-        deadline = self._deadlines.get(entry["id"], estimate)
-        if entry.get("type") == "timer":
-            self._timeouts[entry["id"]] = deadline
+        estimate = entry.deadline or entry.began + entry.after_ms
+        deadline = self._deadlines.get(entry.id, estimate)
+        if entry.type == "timer":
+            self._timeouts[entry.id] = deadline
         else:
             step = self._begin(entry, State.WAITING)
             step.name, step.until = "", deadline
 
     def _deliver(self, entry: Entry) -> None:
         """`continue_as_new` makes copies, which may be duplicates, or follow newer messages."""
-        is_event, awaited = entry["kind"] == "event", (entry["kind"], entry["name"])
-        identity = awaited if is_event else ("message", entry["id"])
+        is_event, awaited = entry.kind == "event", (entry.kind, entry.name)
+        identity = awaited if is_event else ("message", entry.id)
         if identity not in self._delivered:
             self._delivered.add(identity)
-            heappush(self._inbox[awaited], (0 if is_event else int(entry["id"]), self._position, entry))
+            heappush(self._inbox[awaited], (0 if is_event else int(entry.id), self._position, entry))
             self._end_waits(awaited)
 
     def _end_waits(self, awaited: tuple[str, str]) -> None:
@@ -326,9 +324,9 @@ class _Reader:
             fired = self._fired.get(timer)
             if queue and (fired is None or queue[0][1] < fired[0]):
                 *_, entry = queue[0] if awaited[0] == "event" else heappop(queue)
-                if entry["kind"] == "event":
-                    self._received_events.add(entry["name"])
-                self._end(step_id, State.DONE, entry.get("at", 1), entry.get("data", "null"))
+                if entry.kind == "event":
+                    self._received_events.add(entry.name)
+                self._end(step_id, State.DONE, entry.at or 1, entry.data or "null")
             elif fired is not None:
                 self._end(step_id, State.TIMED_OUT, fired[1])
 

@@ -13,11 +13,11 @@ from typing import Final
 
 from coordinator.errors import CoordinatorError, Unreadable
 from coordinator.execution.calls import Tools
-from coordinator.workflows import machine
 from coordinator.workflows.deadlocks import find_deadlocked
 from coordinator.workflows.index import Index
-from coordinator.workflows.machine import Decision
 from coordinator.workflows.store import NotRunning, Workflow, WorkflowStore
+from quorumlog._protocol import machine
+from quorumlog._protocol.machine import Decision
 
 INTERVAL_S: Final = 2.0
 UNSERVED_S: Final = 10.0

@@ -18,18 +18,20 @@ from coordinator.errors import NotFound, Unreadable
 from coordinator.storage import checked_kv, encoding, journals, keys, schema, workflows
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.queries import Query
-from coordinator.storage.workflows import Outcome, Run
+from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallKey, CallStatus, Result, Status
 from coordinator.workflows import Append, Worker
-from coordinator.workflows.machine import Restart
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import Restart
+from quorumlog._protocol.state import Run
 from tests.bench.virtual_loop import run_virtually
 from tests.coordinator.test_schedules import TENTH
 from tests.coordinator.test_workflows import DONE, append, begin, claim, order, poll, renew
 from tests.coordinator.world import Node, World, saga, tcc, tcc_branch, virtually
 
 P = keys.PREFIX
-LOCK = {"kind": "lock", "id": "02", "name": '["a"]'}
-ERROR = {"kind": "error", "id": "03", "name": "pay", "error": "builtins:KeyError"}
+LOCK = Entry("lock", id="02", name='["a"]')
+ERROR = Entry("error", id="03", name="pay", error="builtins:KeyError")
 VALUES = [
     b"30 3 * * *",
     b"[1]",

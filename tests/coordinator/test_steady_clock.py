@@ -9,9 +9,10 @@ import pytest
 from coordinator.execution import retention
 from coordinator.steady_clock import Reading, SteadyClock
 from coordinator.storage import records, workflows
-from coordinator.storage.workflows import Run
-from coordinator.workflows.machine import Append
 from coordinator.workflows.requests import Start, Worker
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import Append
+from quorumlog._protocol.state import Run
 from tests.coordinator import world as world_module
 from tests.coordinator.world import Node, World, message, saga, virtually
 
@@ -42,7 +43,7 @@ class Waits:
         flows = self._world.living.coordinator.workflows
         await flows.heartbeats.renew("shop", "w", 60_000)
         await flows.start(Worker("shop", "w"), Start(workflows.new("f", "shop", "nap", "[]"), Run("", 0)))
-        timer = {"kind": "timer", "id": "01", "after_ms": 20_000}
+        timer = Entry("timer", id="01", after_ms=20_000)
         await flows.append("shop", "f", Append("w", 1, 0, 1, [timer]))
         return self
 

@@ -9,14 +9,15 @@ import pytest
 from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
 from coordinator.storage import journals, keys, workflows
 from coordinator.storage.kv import Change
-from coordinator.storage.workflows import Run
 from coordinator.transaction import Branch, Options, Result, Status, Transaction
 from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Start, Taken, Whereabouts, Worker
 from coordinator.workflows.responses import News
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.state import Run
 from tests.coordinator.world import RETENTION_S, World, saga, virtually
 
 PATIENCE_MS = 5_000
-DONE = {"kind": "done", "id": "01", "type": "step", "name": "take", "data": "3"}
+DONE = Entry("done", id="01", type="step", name="take", data="3")
 UNLIMITED = Run("", 0)
 
 

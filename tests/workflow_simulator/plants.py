@@ -7,10 +7,11 @@ from itertools import count
 from unittest.mock import patch
 
 from coordinator.storage import journals
-from coordinator.workflows import leases, machine, slots, store, watchdog
+from coordinator.workflows import leases, slots, store, watchdog
 from coordinator.workflows.index import Index, Service
-from coordinator.workflows.locks import Locks
 from coordinator.workflows.requests import Workflows
+from quorumlog._protocol import machine
+from quorumlog._protocol.locks import Locks
 from quorumlog.outbox.table import AttemptResult
 from quorumlog.outbox.workflows import WorkflowRequests
 from quorumlog.workflows import attempts, execution, signals, suspension, transactional

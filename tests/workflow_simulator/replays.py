@@ -5,9 +5,9 @@ import json
 from types import SimpleNamespace
 
 from quorumlog import RolledBack
+from quorumlog._protocol.entries import ASKED_KINDS
 from quorumlog.workflows import Run
 from quorumlog.workflows.branches import Branch
-from quorumlog.workflows.entries import ASKED_KINDS
 from quorumlog.workflows.execution import STALL_S, Execution
 from quorumlog.workflows.signals import Continued, Gone
 from quorumlog.workflows.worker import _prefix

@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from coordinator.storage import keys
 from coordinator.testing.disk import Disk
-from coordinator.workflows.machine import EXPIRIES_MAX
+from quorumlog._protocol.machine import EXPIRIES_MAX
 from quorumlog.workflows import connection, suspension
 from quorumlog.workflows.worker import Worker
 from tests.workflow_simulator import checks, programs

@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 
 from coordinator import coordinator, payloads, runtime, schedules
-from coordinator.api import bodies, dtm, dtm_admin, server, workers, workflows
+from coordinator.api import bodies, dtm, dtm_admin, server
 from coordinator.participants import client
 from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
-from coordinator.workflows import heartbeats, machine, quotas, requests
+from coordinator.workflows import heartbeats, quotas, requests
+from quorumlog._protocol import limits, machine
 from quorumlog.workflows import execution
 from tests.style.rules import ROOT
 
@@ -20,7 +21,7 @@ LIMITS = {
     "requests that wait for a result at one node": [dtm.WAITS_MAX],
     "unfinished transactions and workflows that are not suspended": [runtime.UNFINISHED_MAX],
     "suspended workflows": [runtime.SUSPENDED_MAX],
-    "the id of a transaction": [bodies.GID_CHARACTERS_MAX],
+    "the id of a transaction": [limits.GID_CHARACTERS_MAX],
     "steps of one transaction": [bodies.STEPS_MAX],
     "branches of one TCC or XA transaction": [coordinator.BRANCHES_MAX, coordinator.PAYLOADS_CHARS_MAX],
     "a URL": [bodies.URL_CHARACTERS_MAX],
@@ -34,11 +35,11 @@ LIMITS = {
     "the name of a topic": [dtm_admin.TOPIC_CHARACTERS_MAX],
     "the remark of a subscriber": [dtm_admin.REMARK_CHARACTERS_MAX],
     "services with a worker, an unfinished workflow or a schedule": [quotas.SERVICES_MAX],
-    "the name of a service, a function or a schedule": [workflows.NAME_CHARACTERS_MAX],
+    "the name of a service, a function or a schedule": [limits.NAME_CHARACTERS_MAX],
     "running workers of one service": [quotas.WORKERS_MAX],
     "long polls of workers at one node": [heartbeats.LONG_POLLS_MAX],
     "functions with `at_once` or `per_minute` that one service is using": [quotas.QUEUES_MAX],
-    "`at_once`, `per_minute`": [workflows.LIMIT_MAX],
+    "`at_once`, `per_minute`": [limits.LIMIT_MAX],
     "steps of one workflow, until it continues as new": [
         execution.STEPS_MAX,
         execution.DATA_BYTES_MAX,
@@ -51,12 +52,12 @@ LIMITS = {
         machine.ALL_EVENTS_BYTES_MAX,
     ],
     "the name of an event or a message, the id of a message, the key of a lock": [
-        workflows.EVENT_NAME_CHARACTERS_MAX
+        limits.EVENT_NAME_CHARACTERS_MAX
     ],
     "ids of messages that a workflow remembers": [requests.MESSAGE_IDS_MAX],
-    "keys that one workflow locks": [workers.LOCK_KEYS_MAX],
-    "the progress of a workflow, as JSON": [workers.PROGRESS_BYTES_MAX],
-    "workflow functions of one worker": [workers.FUNCTIONS_MAX],
+    "keys that one workflow locks": [limits.LOCK_KEYS_MAX],
+    "the progress of a workflow, as JSON": [limits.PROGRESS_BYTES_MAX],
+    "workflow functions of one worker": [limits.FUNCTIONS_MAX],
     "schedules": [schedules.SCHEDULES_MAX, schedules.ALL_SCHEDULES_MAX],
     "the arguments of a schedule, as JSON": [schedules.ARGUMENTS_BYTES_MAX],
 }

@@ -6,9 +6,10 @@ import pytest
 
 from coordinator.storage import workflows
 from coordinator.storage.kv import Item
-from coordinator.storage.workflows import Queue, Run
+from coordinator.storage.workflows import Queue
 from coordinator.workflows.deadlocks import find_deadlocked
 from coordinator.workflows.index import Index
+from quorumlog._protocol.state import Run
 
 
 def index_of(text: str) -> Index:
@@ -25,7 +26,7 @@ def index_of(text: str) -> Index:
         run = Run(owner, queue=queue, at_once=int(queue[1:] or 0), parent=parent, has_journal=True)
         run = run._replace(locks=tuple(keys), lock_wait="01" if keys else "")
         items += [Item(workflows.ticket_key(queue or "shop", key, gid), b"", revision) for key in keys]
-        items.append(Item(workflows.run_key(queue or "shop", gid), run.encode(), 1))
+        items.append(Item(workflows.run_key(queue or "shop", gid), workflows.encode_run(run), 1))
         if owner and queue:
             holders.setdefault(queue, []).append(gid)
     items += [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.workflows.leases import Heartbeat, LeaseClock
-from coordinator.workflows.machine import Lease
+from quorumlog._protocol.machine import Lease
 
 HEARTBEAT = Heartbeat(revision=1, timeout_ms=3_000, seen_s=0.0)
 

@@ -6,14 +6,15 @@ import pytest
 
 from coordinator.errors import Conflict, Replaced
 from coordinator.storage import workflows
-from coordinator.storage.workflows import Run
 from coordinator.transaction import Status
-from coordinator.workflows import machine
-from coordinator.workflows.machine import Append, Decision, Lease, Now
+from quorumlog._protocol import machine
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import Append, Decision, Lease, Now
+from quorumlog._protocol.state import Run
 
 OWNED = Run("a", 1, has_journal=True)
 QUEUED = Run("", 0, queue="order", at_once=1, has_journal=True)
-DONE = {"kind": "done", "id": "01"}
+DONE = Entry("done", id="01")
 
 
 def claim(run: Run, owner: Lease, worker: str = "b", *, has_slot=False, takes_suspect=False) -> Decision:
@@ -29,18 +30,18 @@ def append(run: Run, now: int = 0, alive: str = "abc", **fields) -> Decision:
     return machine.append(run, request, at(now), alive.__contains__)
 
 
-def timer(timer_id: str, after_ms: int) -> dict:
-    return {"kind": "timer", "id": timer_id, "after_ms": after_ms}
+def timer(timer_id: str, after_ms: int) -> Entry:
+    return Entry("timer", id=timer_id, after_ms=after_ms)
 
 
 def kinds(decision: Decision) -> list[str]:
-    return [entry["kind"] for entry in decision.entries]
+    return [entry.kind for entry in decision.entries]
 
 
 @pytest.mark.parametrize(("owner", "expiries"), [(Lease.RELEASED, 0), (Lease.EXPIRED, 1)])
 def test_a_takeover_is_an_entry_and_fences_the_old_owner(owner: Lease, expiries: int) -> None:
     taken = claim(OWNED._replace(appended=7), owner)
-    assert taken.entries == [{"kind": "claim", "worker": "b", "start": 2}]
+    assert taken.entries == [Entry("claim", worker="b", start=2)]
     assert taken.run == Run("b", 2, has_journal=True, length=1, is_unread=True, expiries=expiries)
     again = claim(taken.run, owner, "a").run
     for run in taken.run, again:
@@ -107,9 +108,9 @@ def test_timers_fire_once_in_the_order_of_their_deadlines_unless_dropped() -> No
     run = append(OWNED, 100, entries=[timer("01", 30), timer("02", 10), timer("03", 20), timer("04", 31)]).run
     assert not append(run, 109, number=0).entries
     fired = append(run, 130, dropped_timers=["03"])
-    assert [entry["id"] for entry in fired.entries] == ["02", "01"]
+    assert [entry.id for entry in fired.entries] == ["02", "01"]
     assert (fired.run.timers, fired.run.length) == ({"04": 131}, 6)
-    assert workflows.run(fired.run.encode()) == fired.run
+    assert workflows.run(workflows.encode_run(fired.run)) == fired.run
 
 
 @pytest.mark.parametrize(("now", "expected"), [(9, ["event"]), (10, ["fired", "event"])])

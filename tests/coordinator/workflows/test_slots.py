@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from coordinator.errors import Unavailable
-from coordinator.storage.workflows import Run
 from coordinator.transaction import Status
 from coordinator.workflows import Claimed, Worker
+from quorumlog._protocol.state import Run
 from tests.coordinator.test_workflows import append, order, renew
 from tests.coordinator.world import World, virtually
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from coordinator.storage.workflows import Outcome, Step
 from coordinator.transaction import CallKey, CallStatus
 from coordinator.workflows.story import Records, tell
+from quorumlog._protocol.entries import Entry
 
 NOW = 5_000
 
@@ -38,9 +39,9 @@ def test_outcomes_of_release_7a785aa() -> None:
 
 
 def test_a_wait_goes_on_after_the_conversion() -> None:
-    timer = {"kind": "timer", "id": "01", "type": "timer", "deadline": 9_000}
-    wait = {"kind": "wait", "id": "02", "type": "event", "name": "paid", "timer": "01"}
-    records = Records([stored("01", "timer", "pause", "9000")], [], [{"kind": "converted"}, timer, wait])
+    timer = Entry("timer", id="01", type="timer", deadline=9_000)
+    wait = Entry("wait", id="02", type="event", name="paid", timer="01")
+    records = Records([stored("01", "timer", "pause", "9000")], [], [Entry("converted"), timer, wait])
     assert rows(records) == [("02/action", "waiting", "", 9_000)]
     assert rows(records._replace(mailbox=[("paid", "1")])) == [("02/action", "done", "1", 9_000)]
 
@@ -51,7 +52,7 @@ def test_steps_of_a_client_of_dtm() -> None:
 
 
 def test_steps_that_a_rewind_has_made_void_are_left_out() -> None:
-    entries = [{"kind": "done", "id": step, "data": "1"} for step in ("01", "02")]
-    assert rows(Records(entries=[*entries, {"kind": "rewound", "data": "[[1, 2]]"}])) == [
+    entries = [Entry("done", id=step, data="1") for step in ("01", "02")]
+    assert rows(Records(entries=[*entries, Entry("rewound", data="[[1, 2]]")])) == [
         ("01/action", "done", "1", 0)
     ]

@@ -47,8 +47,7 @@ class Both:
         for entry, own in zip(real.get("entries", ()), found.get("entries", ()), strict=True):
             if entry["kind"] == "granted":  # the real token is a revision
                 entry["data"] = own["data"]
-            for name in ("at",) if entry["kind"] == "claim" else ("at", "worker"):
-                entry.pop(name, None)  # only operators see these
+            assert abs(own.pop("at", -1000) - entry.pop("at", -1000)) < 500
         if real.get("status") == 404:
             real["error"] = found["error"]
         assert found == real
@@ -63,7 +62,7 @@ class Both:
     ):
         if entries or fields:
             number = self._numbers[gid, claim] = self._numbers.get((gid, claim), 0) + 1
-            fields |= {"number": number, "entries": entries}
+            fields |= {"number": number, "entries": [*entries]}
         return await self.command(worker, "append", gid, claim=claim, seen=seen, **fields)
 
     async def poll(self, worker: str) -> dict:

@@ -7,13 +7,13 @@ from contextlib import suppress
 
 import pytest
 
-from coordinator.workflows import machine
 from quorumlog import (
     NeedsAttention,
     RolledBack,
     Run,
     Workflows,
 )
+from quorumlog._protocol import machine
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import (
     Process,

@@ -9,7 +9,6 @@ from functools import partial
 
 import pytest
 
-from coordinator.workflows import machine
 from quorumlog import (
     NeedsAttention,
     Rejected,
@@ -17,6 +16,7 @@ from quorumlog import (
     Run,
     SyncRun,
 )
+from quorumlog._protocol import machine
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import (
     World,

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from coordinator.workflows import machine, requests
+from coordinator.workflows import requests
 from quorumlog import Refused, Rejected, RolledBack, Run, SyncRun
+from quorumlog._protocol import machine
 from quorumlog.databases import WrongUse
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.diary import Diary

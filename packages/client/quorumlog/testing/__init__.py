@@ -15,7 +15,7 @@ The modules of this package:
     simulation.py    one run with given faults, in one process after the other
     process.py       the real workers and clients of such a process
     relay.py         its relay, which delivers the messages of the test's outbox
-    coordinator.py   an in-memory stand-in for the coordinator; records.py has what it stores
+    coordinator.py   runs the coordinator's state machine in memory; records.py has what it stores
     world.py         runs blocking code and services for the worker
     clocks.py        detects reads of clocks and random numbers outside steps
     io_loop.py       the event loop of all runs, with virtual time and real I/O

@@ -1,26 +1,30 @@
-"""An in-memory stand-in for the coordinator, which speaks the protocol of workers and clients.
+"""A coordinator in memory. It runs the real one's state machine on a dictionary, with the same limits.
 
-It has no limits, queues or schedules, and a lease lasts until its worker leaves. Every append is answered
-exactly once, so it does not look for duplicates. It omits the fields that only operators see. A test sends
-the same requests to it and to the real coordinator, and compares the answers.
+It differs in what needs a cluster: a lease lasts until its worker leaves, every workflow gets a slot, and
+there are no schedules and no operators.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import count
 from math import inf
-from typing import Any, Final
 
+from .._protocol import commands, machine, responses
+from .._protocol.errors import HTTP_STATUSES, BadRequest, Conflict, CoordinatorError, IdTaken, NotFound
+from .._protocol.fields import Fields
+from .._protocol.limits import REASON_CHARACTERS_MAX
+from .._protocol.locks import Locks
+from .._protocol.machine import Decision, Functions, Lease, Now
+from .._protocol.state import Status
 from ..errors import Rejected
 from ..trace_context import read_trace, trace_fields
 from ..workflows.connection import Answer
 from .records import Record
-
-_BUSY: Final[Answer] = {"is": "busy", "trouble": ""}
 
 
 class Coordinator:
@@ -38,8 +42,10 @@ class Coordinator:
         self._unix_ms = unix_ms
         self._on_start = on_start
         self._rounds = rounds
-        self._functions: dict[str, Collection[str]] = {}
+        self._functions: dict[str, Functions] = {}
         """What each worker with a lease has announced."""
+        self._locks: defaultdict[str, Locks] = defaultdict(Locks)
+        """By service."""
         self._tickets = count(1)
         self._changed = asyncio.Event()
 
@@ -47,31 +53,39 @@ class Coordinator:
 
     def command(self, service: str, worker: str, command: Answer) -> Answer:
         """Answer one command of a batch."""
-        record, do = self.records.get(command["gid"]), command["do"]
-        if do == "cancel_child":
-            if record is None or record.ended or record.parent != command["parent"]:
-                return {"is": "over", "stopped": False}
-            self.cancel(record.gid, f"its parent {record.parent} is rolled back")
-            return _BUSY
+        try:
+            return self._command(service, worker, command)
+        except CoordinatorError as error:
+            return responses.error(HTTP_STATUSES[type(error)], str(error), is_retryable=error.is_retryable)
+
+    def _command(self, service: str, worker: str, command: Answer) -> Answer:
+        fields = Fields(command, "command")
+        gid, do = commands.read_gid(fields), fields.text("do")
         if do == "start":
             return self._start(service, worker, command)
+        if do == "cancel_child":
+            return self._cancel_child(gid, fields.text("parent"))
+        record = self.records.get(gid)
         if record is None or record.service != service:
-            return _error(404, f"{service} has no workflow {command['gid']}")
-        if do == "progress":
-            return {"is": "progress", "data": record.progress}
-        if do == "result":
-            return record.ended or _busy(record)
-        if do == "claim":
-            return self._claim(record, worker)
-        return record.ended or self._append(record, worker, command)
+            raise NotFound(f"{service} has no workflow {gid}")
+        match do:
+            case "claim":
+                return self._claim(record, worker)
+            case "append":
+                return self._append(record, worker, fields)
+            case "result":
+                return _result(record)
+            case "progress":
+                return {"is": "progress", "data": record.progress}
+        raise BadRequest(f"there is no command {do}")
 
     async def poll(self, service: str, worker: str, request: Answer) -> Answer:
         """Return the hints for a worker. Without any, wait for a change, however long that takes."""
         self._functions[worker] = request["functions"]
         if request["wait_ms"] and not any(self._hints(service, worker).values()):
-            suspended = (each for each in self._running() if each.suspended is not None)
+            suspended = (each.run for each in self._unfinished() if each.run.is_suspended)
             now = self._unix_ms()
-            later = [at - now for each in suspended for at in each.timers.values() if at > now]
+            later = [at - now for run in suspended for at in run.timers.values() if at > now]
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(later) / 1000 if later else None):
                     await self._changed.wait()
@@ -81,7 +95,7 @@ class Coordinator:
         """Return the awaited workflows that have ended or halted. Without any, wait for a change."""
 
         def ended() -> list[str]:
-            running = {each.gid for each in self._running()}
+            running = {each.gid for each in self._unfinished() if not _is_halted(each)}
             return [gid for gid in request["awaited"] if gid not in running]
 
         if request["wait_ms"] and not ended():
@@ -91,224 +105,207 @@ class Coordinator:
     def leave(self, worker: str) -> None:
         """End a worker's lease."""
         self._functions.pop(worker, None)
-        for record in self.records.values():
-            if record.owner == worker:
-                record.owner = ""
         self._announce()
 
     def start(self, request: Answer) -> None:
         """Accept a start from the relay of an outbox. Raises Rejected."""
-        gid, answer = request["gid"], self._start(request["service"], "relay", {**request, "parent": ""})
-        if answer["is"] == "error":
-            raise Rejected(gid, answer["error"])
+        gid = request["gid"]
+        with _rejecting(gid):
+            answer = self._start(request["service"], "relay", request)
         if answer["is"] == "taken" and json.loads(answer["arguments"]) != json.loads(request["arguments"]):
             raise Rejected(gid, f"there is another transaction with the id {gid}: other arguments")
 
     def send(self, gid: str, name: str, data: str) -> None:
         """Accept an event. Raises Rejected."""
-        record = self._existing(gid)
-        if record.events.get(name, data) != data:
-            raise Rejected(gid, f"workflow {gid} already has an event {name} with different data")
-        if name not in record.events:
-            self._deliver(record, {"kind": "event", "name": name, "data": data})
-            record.events[name] = data
+        with _rejecting(gid):
+            fields = Fields({"event": name, "data": data}, "")
+            name, data = commands.read_event_name(fields), commands.read_data(fields)
+            record, value = self._existing(gid), commands.canonical(data)
+            if record.events.get(name, value) != value:
+                raise Conflict(f"workflow {gid} already has an event {name} with different data")
+            if name not in record.events:
+                self._deliver(record, machine.send_event(record.run, name, data, self._now()))
+                record.events[name] = value
 
     def send_message(self, gid: str, name: str, message_id: str, data: str) -> None:
         """Accept a message. Raises Rejected."""
-        record = self._existing(gid)
-        if record.messages.get(message_id, (name, data)) != (name, data):
-            raise Rejected(gid, f"workflow {gid} already has a different message with this id")
-        if message_id not in record.messages:
-            number = str(len(record.messages) + 1)
-            self._deliver(record, {"kind": "message", "id": number, "name": name, "data": data})
-            record.messages[message_id] = name, data
+        with _rejecting(gid):
+            fields = Fields({"name": name, "message_id": message_id, "data": data}, "")
+            name, data, message_id = commands.read_message(fields)
+            record, message = self._existing(gid), (name, commands.canonical(data))
+            if record.messages.get(message_id, message) != message:
+                raise Conflict(f"workflow {gid} already has a different message with this id")
+            if message_id not in record.messages:
+                self._deliver(record, machine.send_message(record.run, name, data, self._now()))
+                record.messages[message_id] = message
 
     def cancel(self, gid: str, reason: str) -> None:
         """Begin the rollback of a workflow, unless it has begun. Raises Rejected."""
-        record = self._existing(gid)
-        if record.ended and record.ended["status"] == "succeed":
-            raise Rejected(gid, f"workflow {gid} has succeeded")
-        if record.reason is None and not record.ended:
-            reason = f"cancelled: {reason}" if reason else "cancelled"
-            record.begin_rollback(reason)
-            record.attention, record.is_halted = "", False
-            self._notify(record, {"kind": "cancel", "data": reason})
-            if not record.claim:  # there is nothing to compensate
-                record.end("failed", reason)
+        with _rejecting(gid):
+            record = self._existing(gid)
+            if record.status is Status.SUCCEED:
+                raise Conflict(f"workflow {gid} has succeeded")
+            if record.status is Status.SUBMITTED:
+                reason = f"cancelled: {reason[:REASON_CHARACTERS_MAX]}" if reason else "cancelled"
+                self._store(record, machine.cancel(record.run, reason))
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until a condition on the records holds."""
         while not condition():
             await self._changed.wait()
 
-    # --- ownership ------------------------------------------------------------------------------------------
+    # --- commands -------------------------------------------------------------------------------------------
 
     def _start(self, service: str, worker: str, command: Answer) -> Answer:
-        gid, parent = command["gid"], command["parent"]
+        fields = Fields(command, "command")
+        gid = commands.read_gid(fields)
+        (run, arguments), parent = commands.read_call(fields), commands.read_parent(fields, gid)
         record = self.records.get(gid)
         if record is None:
-            if parent and self.records[parent].reason is not None:
-                return _BUSY
-            record = self.records[gid] = Record(gid, service, command, command["arguments"], parent)
+            if parent and self.records[parent].status in (Status.ABORTING, Status.FAILED):
+                return responses.busy()
+            run = run._replace(has_journal=True, parent=parent)
             if worker in self._functions:
-                record.owner, record.claim = worker, 1
+                run = run._replace(process=worker, starts=1)
+            record = self.records[gid] = Record(gid, service, command, arguments, run)
             self._on_start(gid)
             self._announce()
-        if (record.service, record.function) != (service, command["function"]):
-            problem = f"there is another transaction with the id {gid}: another function, or other arguments"
-            return _error(409, problem)
+        if (record.service, record.run.function) != (service, run.function):
+            raise IdTaken(
+                f"there is another transaction with the id {gid}: another function, or other arguments"
+            )
         first = record.start
-        if first["fingerprint"] != command["fingerprint"] and first["arguments"] != command["arguments"]:
-            return {"is": "taken", "arguments": first["arguments"]}
-        record.parent = record.parent or parent
+        if first["fingerprint"] != command["fingerprint"] and first["arguments"] != arguments:
+            return responses.taken(first["arguments"])
+        record.run = record.run._replace(parent=record.run.parent or parent)
         return self._claim(record, worker)
 
     def _claim(self, record: Record, worker: str) -> Answer:
-        if record.ended:
-            return record.ended
         if self._is_free(record, worker):
-            record.owner, record.claim, record.appended = worker, record.claim + 1, 0
-            self._notify(record, {"kind": "claim", "worker": worker, "start": record.claim})
-            self._end_waits(record)
-        if record.owner != worker:
-            return _busy(record)
+            claimed = machine.claim(record.run, worker, Lease.RELEASED, gets_slot=True, takes_suspect=True)
+            self._store(record, machine.end_waits(claimed, self._now(), self._token(record)))
+        run = record.run
+        if record.has_ended or run.process != worker:
+            return _result(record)
         return {
-            "is": "claimed",
-            "claim": record.claim,
-            "appended": record.appended,
-            "expiries": 0,
-            "due": 0,
-            "function": record.function,
-            "arguments": record.arguments,
-            "generation": record.generation,
-            "attention": record.attention,
+            **responses.claimed(run, run.function, record.arguments, record.attention),
             **trace_fields(read_trace(record.start)),
             **self._journal(record, 0),
         }
 
+    def _append(self, record: Record, worker: str, fields: Fields) -> Answer:
+        request, progress, _ = commands.read_append(fields, worker)
+        if not record.has_ended:
+            is_new, now = request.number == record.run.appended + 1, self._now()
+            is_alive = self._functions.__contains__
+            self._store(record, machine.append(record.run, request, now, is_alive, self._token(record)))
+            if progress and is_new:
+                record.progress = progress
+            if record.run.process and (token := self._token(record)):  # it has just asked for a free lock
+                self._store(record, machine.end_waits(Decision(record.run), now, token))
+        if record.has_ended:
+            return _result(record)
+        if not record.run.process:
+            return {"is": "released"}
+        return {"is": "appended", **self._journal(record, request.seen)}
+
+    def _cancel_child(self, gid: str, parent: str) -> Answer:
+        child = self.records.get(gid)
+        if child is None or child.has_ended or child.run.parent != parent:
+            return {"is": "over", "stopped": child is not None and child.is_stopped}
+        self.cancel(gid, f"its parent {parent} is rolled back")
+        return responses.busy()
+
+    def _journal(self, record: Record, seen: int) -> Answer:
+        run, entries = record.run, [entry.to_json() for entry in record.entries[seen:]]
+        timer_ms = max(0, min(run.timers.values()) - self._unix_ms()) if run.timers else None
+        return responses.journal(run, entries, timer_ms)
+
+    # --- what the real coordinator has in its index ---------------------------------------------------------
+
     def _is_free(self, record: Record, worker: str) -> bool:
         """Return whether a worker can claim a workflow. A suspended one is free once its wait is over."""
-        if record.owner or record.is_halted or self.has_run_its_rounds(record):
+        run = record.run
+        if record.has_ended or run.process in self._functions or machine.is_barred(run, worker):
             return False
-        return record.function in self._functions.get(worker, ()) and (
-            record.suspended is None
-            or self._can_lock(record)
-            or any(at <= self._unix_ms() for at in record.timers.values())
-            or any(child not in self.records or self.records[child].ended for child in record.suspended)
+        if self.has_run_its_rounds(record) or run.function not in self._functions.get(worker, ()):
+            return False
+        return (
+            not run.is_suspended
+            or bool(self._token(record))
+            or any(at <= self._unix_ms() for at in run.timers.values())
+            or any(child not in self.records or self.records[child].has_ended for child in run.children)
         )
 
     def has_run_its_rounds(self, record: Record) -> bool:
-        return record.generation >= self._rounds and record.reason is None
+        return record.run.generation >= self._rounds and not record.run.is_aborting
 
     def _hints(self, service: str, worker: str) -> dict[str, list[str]]:
-        running = [each for each in self._running() if each.service == service]
-        own = (each for each in running if each.owner == worker)
+        unfinished = [each for each in self._unfinished() if each.service == service]
+        own = (each for each in unfinished if each.run.process == worker)
         return {
-            "free": [each.gid for each in running if self._is_free(each, worker)],
-            "changed": [each.gid for each in own if each.is_unread or self._can_lock(each)],
+            "free": [each.gid for each in unfinished if self._is_free(each, worker)],
+            "changed": [each.gid for each in own if each.run.is_unread or self._token(each)],
         }
 
-    # --- journals -------------------------------------------------------------------------------------------
-
-    def _append(self, record: Record, worker: str, command: Answer) -> Answer:
-        if (worker, command["claim"]) != (record.owner, record.claim):
-            return _error(410, "another worker has taken the workflow over")
-        self._store(record, command)
-        status = command.get("status")
-        if "halt" in command:
-            record.is_halted = True
-            return self._release(record)
-        if status == "aborting" and record.reason is None:
-            record.begin_rollback(command["data"])
-            self._announce()  # it may have left the queue of a lock
-        elif status == "failed" or (status == "succeed" and record.reason is None):
-            self._announce()
-            return record.end(status, record.reason or command["data"])
-        elif "restart" in command and record.reason is None:
-            record.restart(command["restart"]["entries"], command["data"])
-            return self._release(record)
-        self._end_waits(record)
-        if "suspend" in command and command["seen"] == len(record.entries) and record.reason is None:
-            record.suspended = command["suspend"]
-            return self._release(record)
-        return {"is": "appended", **self._journal(record, command["seen"])}
-
-    def _store(self, record: Record, command: Answer) -> None:
-        record.is_unread &= command["seen"] < len(record.entries)
-        record.appended = command.get("number", record.appended)
-        record.attention = command.get("attention", record.attention)
-        record.progress = command.get("progress", record.progress)
-        for entry in command.get("entries", ()):
-            if entry["kind"] != "error":  # a failed attempt, which is no part of the journal
-                record.entries.append(entry)
-            if entry["kind"] == "timer":
-                record.timers[entry["id"]] = self._unix_ms() + entry.get("after_ms", 0)
-            elif entry["kind"] == "lock" and record.reason is None:
-                record.locks, record.lock_wait = frozenset(json.loads(entry["name"])), entry["id"]
-                record.ticket = next(self._tickets)
-        for timer in command.get("dropped_timers", ()):
-            record.timers.pop(timer, None)
-
-    def _release(self, record: Record) -> Answer:
-        record.owner = ""
-        self._announce()
-        return {"is": "released"}
-
-    def _deliver(self, record: Record, entry: Answer) -> None:
-        if record.ended or record.reason is not None:
-            problem = f"did not get the {entry['kind']}: it has ended, or is being rolled back"
-            raise Rejected(record.gid, f"workflow {record.gid} {problem}")
-        self._fire_timers(record)
-        self._notify(record, entry)
-
-    def _end_waits(self, record: Record) -> None:
-        if self._can_lock(record):
-            self._notify(record, {"kind": "granted", "id": record.lock_wait, "data": str(record.ticket)})
-            record.lock_wait = ""
-        self._fire_timers(record)
-
-    def _fire_timers(self, record: Record) -> None:
-        now = self._unix_ms()
-        for _, timer in sorted((at, timer) for timer, at in record.timers.items() if at <= now):
-            del record.timers[timer]
-            self._notify(record, {"kind": "fired", "id": timer})
-
-    def _can_lock(self, record: Record) -> bool:
-        return bool(record.lock_wait) and not self.ahead_of(record)
+    def _token(self, record: Record) -> int:
+        """Return the fencing token if a workflow waits for a lock that it can have now; otherwise 0."""
+        return self._locks[record.service].token(record.gid, record.locks) if record.run.lock_wait else 0
 
     def ahead_of(self, record: Record) -> list[str]:
-        """Return the workflows that hold a key for which this one has asked, or have asked earlier."""
-        earlier = (each for each in self.records.values() if each.ticket < record.ticket)
-        return [each.gid for each in earlier if each.service == record.service and each.locks & record.locks]
+        """Return the other workflows that are first for the keys for which this one has asked."""
+        return self._locks[record.service].ahead_of(record.gid, record.locks)
 
-    def _journal(self, record: Record, seen: int) -> Answer:
-        journal: dict[str, Any] = {"entries": record.entries[seen:], "length": len(record.entries)}
-        if record.timers:
-            journal["timer_ms"] = max(0, min(record.timers.values()) - self._unix_ms())
-        return journal
+    # --- the store ------------------------------------------------------------------------------------------
+
+    def _store(self, record: Record, decision: Decision) -> None:
+        locks = record.locks
+        record.apply(decision)
+        if record.locks != locks:
+            tickets = dict.fromkeys(locks) | dict.fromkeys(record.locks, next(self._tickets))
+            for key, ticket in tickets.items():
+                self._locks[record.service].receive(key, record.gid, ticket)
+        if record.locks != locks or record.has_ended or record.run.is_unread or not record.run.process:
+            self._announce()
+
+    def _deliver(self, record: Record, decision: Decision) -> None:
+        if record.has_ended:
+            raise Conflict(f"workflow {record.gid} has ended")
+        self._store(record, decision)
 
     def _existing(self, gid: str) -> Record:
         if gid not in self.records:
-            raise Rejected(gid, f"there is no transaction {gid}")
+            raise NotFound(f"there is no transaction {gid}")
         return self.records[gid]
 
-    def _running(self) -> list[Record]:
-        return [each for each in self.records.values() if not (each.ended or each.is_halted)]
+    def _unfinished(self) -> list[Record]:
+        return [each for each in self.records.values() if not each.has_ended]
 
-    def _notify(self, record: Record, entry: Answer) -> None:
-        record.entries.append(entry)
-        record.is_unread, record.suspended = True, None
-        self._announce()
+    def _now(self) -> Now:
+        now = self._unix_ms()
+        return Now(now, now, now)
 
     def _announce(self) -> None:
         self._changed.set()
         self._changed.clear()
 
 
-def _busy(record: Record) -> Answer:
-    busy: Answer = {"is": "busy", "trouble": record.attention if record.is_halted else ""}
-    return {**busy, "needs_attention": True} if record.attention else busy
+def _result(record: Record) -> Answer:
+    if record.has_ended:
+        return responses.ended(record.status, record.text, is_stopped=record.is_stopped)
+    trouble = record.attention if _is_halted(record) else ""
+    return responses.busy(trouble, needs_attention=bool(record.attention))
 
 
-def _error(status: int, text: str) -> Answer:
-    return {"is": "error", "status": status, "error": text, "retry": False}
+def _is_halted(record: Record) -> bool:
+    """A service has one worker at a time here, so a workflow that one has given up has halted on all."""
+    return not record.run.process and (record.run.is_stopped or bool(record.run.tried))
+
+
+@contextmanager
+def _rejecting(gid: str) -> Iterator[None]:
+    """Raise the error that the library makes of a refusal."""
+    try:
+        yield
+    except CoordinatorError as error:
+        raise Rejected(gid, str(error)) from None

@@ -72,7 +72,7 @@ def everywhere(
         AssertionError: A run with faults failed. The message has the shortest trace that leads there. If the
             first run, which has no faults, fails, its own exception is raised with the trace as a note.
         TypeError: `what` is neither a workflow nor a saga, or `messages` or `workers` has another type.
-        ValueError: An argument, event or message is not JSON, or the saga uses `then` or `passes_results`.
+        ValueError: A value is not JSON or exceeds a limit, or the saga uses `then` or `passes_results`.
         RuntimeError: This was called inside a running event loop, or the first run waits forever.
     """
     if not isinstance(what, (Workflow, SyncWorkflow, Saga)):

@@ -10,6 +10,7 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from .._protocol.limits import REQUEST_BYTES_MAX
 from ..errors import Rejected, Unavailable
 from ..http import Reply
 from ..workflows import WorkflowClient, Workflows
@@ -117,6 +118,8 @@ class Process:
     # --- the transport --------------------------------------------------------------------------------------
 
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
+        if len(body) > REQUEST_BYTES_MAX:
+            return Reply(413, json.dumps({"error": f"a request may have {REQUEST_BYTES_MAX} bytes"}))
         with suppress(Gone):
             if not self.killed.done():
                 try:
@@ -137,13 +140,14 @@ class Process:
             return await coordinator.await_ends(request)
         if route == "batch":
             return {"answers": [self._command(service, worker, each) for each in request["commands"]]}
-        if route == "message" and request["gid"] in coordinator.records:
+        if request.get("gid") not in coordinator.records:  # it may be a workflow that the test does not run
+            return {}
+        if route == "message":
             coordinator.send_message(request["gid"], request["name"], request["message_id"], request["data"])
-        with suppress(Rejected):  # the other workflow may be one that the test does not run
-            if route == "send":
-                coordinator.send(request["gid"], request["event"], request["data"])
-            elif route == "cancel":
-                coordinator.cancel(request["gid"], request["data"])
+        elif route == "send" and request["event"] not in self.simulation.setup.events:  # those come first
+            coordinator.send(request["gid"], request["event"], request["data"])
+        elif route == "cancel":
+            coordinator.cancel(request["gid"], request["data"])
         return {}
 
     def _command(self, service: str, worker: str, command: Answer) -> Answer:
@@ -167,7 +171,8 @@ class Process:
 
     def _is_endless(self, gid: str) -> bool:
         return (
-            self.simulation.setup.rounds is None and self._coordinator.records[gid].generation >= ROUNDS_MAX
+            self.simulation.setup.rounds is None
+            and self._coordinator.records[gid].run.generation >= ROUNDS_MAX
         )
 
 

@@ -1,4 +1,4 @@
-"""What the in-memory coordinator knows about one workflow."""
+"""What the in-memory coordinator stores of one workflow."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from .._protocol.entries import Entry
+from .._protocol.machine import Decision
+from .._protocol.state import Run, Status
 from ..workflows.connection import Answer
 
 
@@ -17,59 +20,45 @@ class Record:
     """The command that has created it."""
     arguments: str
     """Those of its current run, which `continue_as_new` replaces."""
-    parent: str
-    owner: str = ""
-    claim: int = 0
-    appended: int = 0
-    generation: int = 0
-    """How often it has continued as new."""
-    entries: list[Answer] = field(default_factory=list)
-    is_unread: bool = False
-    """Whether the coordinator has added entries that the owner has not confirmed."""
-    timers: dict[str, int] = field(default_factory=dict)
+    run: Run
+    entries: list[Entry] = field(default_factory=list)
+    status: Status = Status.SUBMITTED
+    text: str = ""
+    """Its result as JSON, or the reason for its rollback."""
+    is_stopped: bool = False
+    attention: str = ""
+    progress: str = "null"
     events: dict[str, str] = field(default_factory=dict)
+    """The value of each, by its name."""
     messages: dict[str, tuple[str, str]] = field(default_factory=dict)
     """The name and the value of each, by its id."""
-    progress: str = "null"
-    locks: frozenset[str] = frozenset()
-    ticket: int = 0
-    """Its place in the queues of these keys, and its fencing token."""
-    lock_wait: str = ""
-    """The id of the step that waits for them."""
-    suspended: list[str] | None = None
-    """While it is suspended: the children that it waits for."""
-    attention: str = ""
-    is_halted: bool = False
-    reason: str | None = None
-    """The reason for its rollback, once that has begun."""
-    ended: Answer | None = None
 
     @property
-    def function(self) -> str:
-        return str(self.start["function"])
+    def has_ended(self) -> bool:
+        return self.status.is_final
 
-    def begin_rollback(self, reason: str) -> None:
-        """It keeps the lock that it has, and waits for none."""
-        self.reason = reason
-        if self.lock_wait:
-            self.locks, self.lock_wait = frozenset(), ""
+    @property
+    def locks(self) -> tuple[str, ...]:
+        """The keys for which it has tickets."""
+        return () if self.has_ended else self.run.locks
 
-    def restart(self, dropped: int, arguments: str) -> None:
-        """Continue as new, without the first `dropped` entries."""
-        del self.entries[:dropped]
-        self.generation, self.arguments, self.attention = self.generation + 1, arguments, ""
-        self.timers, self.locks, self.lock_wait = {}, frozenset(), ""
-
-    def end(self, status: str, text: str) -> Answer:
-        self.locks = frozenset()
-        self.ended = {"is": "ended", "status": status, "text": text, "stopped": False}
-        return self.ended
+    def apply(self, decision: Decision) -> None:
+        """Store a decision of the state machine."""
+        self.entries += decision.entries
+        del self.entries[: decision.run.first - self.run.first]
+        if decision.run.generation != self.run.generation:
+            self.arguments = decision.text
+        if decision.attention is not None:
+            self.attention = decision.attention
+        if decision.status is not None:
+            self.status, self.text = decision.status, self.text or decision.text
+        self.run, self.is_stopped = decision.run, self.is_stopped or decision.is_stopped
 
     def open_waits(self) -> Iterator[tuple[str, str]]:
-        """Yield the kind and the name of each event and message that it waits for without a timeout."""
-        left = Counter(entry["name"] for entry in self.entries if entry["kind"] == "message")
-        for wait in (entry for entry in self.entries if entry["kind"] == "wait"):
-            kind, name = wait["type"], wait["name"]
-            left[name] -= kind == "message"
-            if "timer" not in wait and (left[name] < 0 if kind == "message" else name not in self.events):
-                yield kind, name
+        """Yield the type and the name of each event and message that it waits for without a timeout."""
+        left = Counter(entry.name for entry in self.entries if entry.kind == "message")
+        for wait in (entry for entry in self.entries if entry.kind == "wait"):
+            left[wait.name] -= wait.type == "message"
+            is_missing = left[wait.name] < 0 if wait.type == "message" else wait.name not in self.events
+            if is_missing and not wait.timer:
+                yield wait.type, wait.name

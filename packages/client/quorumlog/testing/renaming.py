@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from .._protocol.entries import Entry
 from ..errors import Refused
 from ..workflows import refusals
-from ..workflows.connection import Answer
 from ..workflows.identity import look_up
 
 
@@ -40,17 +40,15 @@ class Renaming(NamedTuple):
             return name
         return self.new + name.removeprefix(self.old)
 
-    def entry(self, entry: Answer) -> Answer:
+    def entry(self, entry: Entry) -> Entry:
         """Return an entry of a journal as the new modules would have written it."""
-        renamed = dict(entry)
-        if "origin" in entry:
-            renamed["origin"] = self._origin(entry["origin"])
-        if "error" in entry and entry["kind"] == "failed":
-            renamed["error"] = self._origin(entry["error"])
-        elif "error" in entry:
-            module, *rest = json.loads(entry["error"])
-            renamed["error"] = json.dumps([self.module(module), *rest])
-        return renamed
+        error = entry.error
+        if entry.kind == "failed":
+            error = self._origin(error)
+        elif error:
+            module, *rest = json.loads(error)
+            error = json.dumps([self.module(module), *rest])
+        return entry._replace(origin=self._origin(entry.origin), error=error)
 
     def _origin(self, origin: str) -> str:
         module, colon, name = origin.partition(":")

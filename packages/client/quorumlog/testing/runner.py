@@ -10,6 +10,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from .._protocol import commands, machine
+from .._protocol.errors import CoordinatorError
+from .._protocol.fields import Fields
+from .._protocol.state import Run, Status
 from ..databases import Source, check_source
 from ..errors import NeedsAttention
 from ..values import to_json
@@ -32,7 +36,7 @@ class Outcome:
 
     Attributes:
         result: The workflow's result as a JSON value; None after a rollback, and for a saga.
-        rolled_back: The reason for the rollback; "" if it succeeded.
+        rolled_back: The reason for the rollback, which is never empty; "" if it succeeded.
         progress: The last value of `run.set_progress` that was stored, as a JSON value; None without one.
         is_running: Whether the test has left the workflow unfinished, which only `rounds` allows.
     """
@@ -82,7 +86,7 @@ def set_up(
     if start is not None and (arguments or not callable(start)):
         raise TypeError("`start` is a function that starts the workflow, and also gives it its arguments")
     workflow = asynchronous(what)
-    return Setup(
+    setup = Setup(
         workflow,
         start or workflow._call(GID, arguments, {}),
         services or {},
@@ -93,6 +97,20 @@ def set_up(
         outbox,
         is_saga=False,
     )
+    _check_deliveries(setup)
+    return setup
+
+
+def _check_deliveries(setup: Setup) -> None:
+    """Raise ValueError if a coordinator would refuse the events and messages of a test."""
+    run, now = Run(""), machine.Now(0, 0, 0)
+    for send, sent in (machine.send_event, setup.events.items()), (machine.send_message, setup.messages):
+        for name, data in sent:
+            try:
+                commands.read_event_name(Fields({"event": name}, ""))
+                run = send(run, name, data, now).run
+            except CoordinatorError as error:
+                raise ValueError(f"the coordinator would not deliver {name!r}: {error}") from None
 
 
 class Runner:
@@ -165,11 +183,11 @@ class Runner:
 
 def _outcome_of(record: Record) -> Outcome:
     progress = json.loads(record.progress)
-    if record.ended is None:
+    if not record.has_ended:
         return Outcome(progress=progress, is_running=True)
-    if record.ended["status"] == "succeed":
-        return Outcome(json.loads(record.ended["text"]), progress=progress)
-    return Outcome(None, record.ended["text"], progress)
+    if record.status is Status.SUCCEED:
+        return Outcome(json.loads(record.text), progress=progress)
+    return Outcome(None, record.text or "no reason was given", progress)
 
 
 def _from_the_first_fault(trace: Sequence[str]) -> Sequence[str]:

@@ -164,7 +164,10 @@ class Simulation:
     def _on_start(self, gid: str) -> None:
         """Recognize the workflow under test, and give each new one the events and messages of the test."""
         record, workflow = self.coordinator.records[gid], self.setup.workflow
-        is_tested = (record.service, record.function) == (workflow._flows._settings.service, workflow.name)
+        is_tested = (record.service, record.run.function) == (
+            workflow._flows._settings.service,
+            workflow.name,
+        )
         if not self.gid and (is_tested if callable(self.setup.start) else gid == GID):
             self.gid = gid
         self._process.wake_relay()
@@ -209,14 +212,14 @@ class Simulation:
             record
             for record in self.coordinator.records.values()
             if record.service in services
-            and not (record.ended or self.coordinator.has_run_its_rounds(record))
+            and not (record.has_ended or self.coordinator.has_run_its_rounds(record))
         ]
 
     def _is_idle(self) -> bool:
         """Return whether the test is of endless workflows, and they only wait for further messages."""
         is_endless = self.setup.rounds is not None and not self._process.steps
         return is_endless and all(
-            any(record.open_waits()) and not record.attention and record.reason is None
+            any(record.open_waits()) and not record.attention and not record.run.is_aborting
             for record in self._unfinished()
         )
 
@@ -225,7 +228,7 @@ class Simulation:
         defined = {
             (flows._settings.service, name) for flows in self._process.workers for name in flows._functions
         }
-        for record in (each for each in self.coordinator.records.values() if not each.ended):
+        for record in (each for each in self.coordinator.records.values() if not each.has_ended):
             subject = "It" if record.gid == self.gid else f"Workflow {record.gid}"
             for kind, name in dict.fromkeys(record.open_waits()):
                 if kind == "event":
@@ -235,12 +238,12 @@ class Simulation:
                         f"{subject} waits for a message {name}, and `messages` has no further one. If it"
                         " never ends, pass `rounds`."
                     )
-            if record.lock_wait:
+            if record.run.lock_wait:
                 yield f"{subject} waits for the lock of {' and '.join(self.coordinator.ahead_of(record))}."
-            if (record.service, record.function) not in defined:
+            if (record.service, record.run.function) not in defined:
                 yield (
-                    f"No worker of {record.service} has a workflow called {record.function}. Other services"
-                    " run only if they are in `workers`."
+                    f"No worker of {record.service} has a workflow called {record.run.function}. Other"
+                    " services run only if they are in `workers`."
                 )
             if record.attention:
                 yield f"{subject} needs attention: {record.attention}."

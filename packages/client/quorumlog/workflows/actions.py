@@ -5,14 +5,11 @@ docs/internals/workflows.md has the design. `Execution` carries the requests out
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
-from typing import Final
 
-from .entries import OUTCOME_KINDS, Entry
+from .._protocol.entries import OUTCOME_KINDS, Entry
+from .._protocol.rewinds import split_void
 from .identity import is_same_step
-
-_VOID: Final = Entry("void")
 
 
 class Actions:
@@ -30,14 +27,9 @@ class Actions:
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:
         """Read a whole journal. Return it with its void entries blanked, so that positions stay."""
-        entries = [*journal]
-        for rewound in (entry for entry in journal if entry.kind == "rewound"):
-            runs: dict[str, Entry] = {}
-            for start, end in json.loads(rewound.data):
-                for entry in entries[start:end]:
-                    if entry.kind == "begun" or entry.kind in OUTCOME_KINDS:
-                        runs[entry.id] = entry
-                entries[start:end] = [_VOID] * (end - start)
+        entries, by_rewind = split_void(journal)
+        for void in by_rewind:
+            runs = {entry.id: entry for entry in void if entry.kind == "begun" or entry.kind in OUTCOME_KINDS}
             for entry in runs.values():
                 self._earlier_runs.setdefault(entry.id, []).append(entry)
         self.receive(entries)

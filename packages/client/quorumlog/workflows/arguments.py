@@ -8,15 +8,13 @@ from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from itertools import chain, repeat
-from typing import Any, Final
+from typing import Any
 
+from .._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
 from ..values import from_json, has_model, parameter_types, result_type, signature_of, to_json
 
-NAME_CHARACTERS_MAX: Final = 256
-PROGRESS_BYTES_MAX: Final = 65_536
 
-
-def check_name(name: object, what: str, characters_max: int = NAME_CHARACTERS_MAX) -> None:
+def check_name(name: object, what: str, characters_max: int = EVENT_NAME_CHARACTERS_MAX) -> None:
     """Raise ValueError unless the coordinator accepts a name. `what` is its meaning, for the message."""
     if not (isinstance(name, str) and 0 < len(name) <= characters_max and name.isprintable()):
         raise ValueError(f"{what} must be a string of 1 to {characters_max} printable characters")

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from .._protocol.entries import Entry
 from ..databases import WrongUse
 from ..errors import Refused, RolledBack
 from ..hints import tx_command
@@ -16,7 +17,6 @@ from ..redaction import redact
 from ..tracing import has_tracer, span
 from ..values import NotStorable
 from .children import CALLER
-from .entries import Entry
 from .failures import FailureReports, failure_entry
 from .identity import CHILD
 from .options import SECONDS_MAX

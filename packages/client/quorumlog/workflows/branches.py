@@ -9,8 +9,8 @@ from contextvars import ContextVar
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
+from .._protocol.entries import ELSEWHERE, Entry
 from .children import CALLER
-from .entries import ELSEWHERE, Entry
 from .execution import Execution
 from .scopes import Place, Scope
 from .signals import Continued, Halted

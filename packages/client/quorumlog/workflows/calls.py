@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from .._protocol.entries import Entry
 from ..answers import verdict
 from ..barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
 from ..databases import Source, use
@@ -19,7 +20,6 @@ from ..nodes import content_of, message_of
 from ..redaction import redact, redact_url, secrets_of
 from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
 from .arguments import decode_result, step_result_type, undo_result_type
-from .entries import Entry
 from .execution import Execution
 from .identity import NAMED, identify
 from .options import StepOptions

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 if TYPE_CHECKING:
-    from .entries import Entry
+    from .._protocol.entries import Entry
     from .execution import Execution
 
 Result = TypeVar("Result")

@@ -12,6 +12,7 @@ from contextvars import Context
 from math import ceil
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
+from .._protocol.limits import COMMANDS_MAX
 from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, WorkflowNotFound
 from ..http import Reply
 from ..initiator import TIMEOUT_S, nodes_at
@@ -24,7 +25,6 @@ Answer: TypeAlias = Mapping[str, Any]
 
 BATCHES_MAX: Final = 2
 """Batches in flight. Commands that come meanwhile wait for the next one, which makes it larger."""
-COMMANDS_MAX: Final = 500
 SPLIT_FROM: Final = 64
 """A batch with this many writes takes no more than its share of those that are outstanding. Otherwise all
 workflows would move in step, and this process and the coordinator would each be idle while the other works.

@@ -24,6 +24,7 @@ from math import inf
 from typing import Any, Final, NoReturn, TypeVar
 from weakref import proxy
 
+from .._protocol.entries import Entry
 from ..errors import NeedsAttention
 from ..redaction import redact
 from ..values import InvalidValue, NotStorable, from_json_strict, to_json
@@ -31,7 +32,6 @@ from .actions import Actions
 from .attempts import Attempts, uncancelled
 from .children import CALLER
 from .connection import Answer, Connection
-from .entries import Entry
 from .failures import failure_entry
 from .health import Health
 from .journal import Ended, Journal

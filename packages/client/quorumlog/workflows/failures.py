@@ -11,17 +11,15 @@ from pathlib import Path
 from traceback import TracebackException
 from typing import Final
 
+from .._protocol.entries import Entry
+from .._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACTERS_MAX
 from ..redaction import redact
-from .entries import Entry
 from .journal import Journal
 from .refusals import text_of
 
 UNTHROTTLED_MAX: Final = 5
 INTERVAL_S: Final = 1.0
 """After its first failures, a step makes at most one report in this time, however short its backoff is."""
-MESSAGE_CHARACTERS_MAX: Final = 1_000
-TRACEBACK_CHARACTERS_MAX: Final = 4_000
-"""The coordinator stores no more than this of a traceback."""
 
 _LIBRARY: Final = Path(__file__).parent.parent
 

@@ -10,9 +10,9 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from .._protocol.entries import Entry
 from ..values import NotStorable, to_json
 from .arguments import workflow_of
-from .entries import Entry
 
 NAMED: Final = "named"
 """The origin of a step that was given a name. Only that identifies it."""

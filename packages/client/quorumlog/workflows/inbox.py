@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from heapq import heappop, heappush
 
-from .entries import Entry
+from .._protocol.entries import Entry
 
 
 class Inbox:

@@ -11,11 +11,12 @@ from contextvars import Context
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
+from .._protocol.entries import Entry
+from .._protocol.limits import FAILURES_MAX
 from ..backoff import backoff_s
 from ..errors import TransactionError
 from . import legacy
 from .connection import Answer, Connection
-from .entries import Entry
 from .inbox import Inbox
 from .legacy import Legacy
 from .signals import Gone, Halted
@@ -23,8 +24,6 @@ from .signals import Gone, Halted
 ENTRIES_MAX: Final = 500
 BYTES_MAX: Final = 400_000
 """The most in one command, unless a single entry has more. Escaping may double it."""
-FAILURES_MAX: Final = 10
-"""The coordinator accepts no more reports of failed attempts in one command."""
 TIMER_S_MAX: Final = 3_600
 """A long timer is checked this often, since this machine's clock may drift from the coordinator's."""
 
@@ -245,7 +244,7 @@ class Journal:
             size += _size_of(self._entries[0])
             if entries and size > BYTES_MAX:
                 break
-            entries.append(self._entries.popleft().to_json())
+            entries.append(self._entries.popleft().to_request())
         if entries:
             command["entries"] = entries
         if "progress" in self._fields:  # a replay that has a later entry does not publish it again

@@ -12,7 +12,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from .entries import Entry
+from .._protocol.entries import Entry
 
 _EARLY_MS: Final = 50
 """A sleep may end this much before its deadline by the wall clock."""

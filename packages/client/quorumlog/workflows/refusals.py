@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
+from .._protocol.entries import Entry
 from ..errors import Refused, RolledBack, StepFailed
 from ..redaction import redact
 from ..values import NotStorable, to_json
-from .entries import Entry
 from .identity import look_up
 from .signals import Cancelled, Halted
 

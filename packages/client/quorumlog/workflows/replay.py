@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
-from .entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
+from .._protocol.entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
 from .identity import describe, is_same_step
 from .inbox import Inbox
 from .legacy import Frontier, Legacy

@@ -12,6 +12,8 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple, overload
 
+from .._protocol.entries import Entry
+from .._protocol.limits import LOCK_KEYS_MAX
 from ..barrier import Json
 from ..databases import Source, WrongUse, check_source
 from ..http import split_url
@@ -22,7 +24,6 @@ from .attempts import Attempts
 from .branches import Branch
 from .calls import Step, check_call
 from .children import CALLER
-from .entries import Entry
 from .execution import DATA_BYTES_MAX, Execution
 from .forks import Fork, Race
 from .identity import digest_of
@@ -39,7 +40,6 @@ Third = TypeVar("Third")
 Arguments = TypeVarTuple("Arguments")
 
 POST_TIMEOUT_S: Final = 8.0
-LOCK_KEYS_MAX: Final = 100
 STEP_IN_STEP: Final = (
     "a step must not execute steps, since a replay would skip them. Call that function directly, as in"
     " `await pay(run)`, and not through run.step"

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextvars import Context, copy_context
 from typing import Any, NamedTuple, TypeVar
 
-from .entries import Entry
+from .._protocol.entries import Entry
 from .options import FOREVER, Retry
 from .signals import Cancelled
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, overload
 
+from .._protocol.limits import LIMIT_MAX
 from ..acks import Ack
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
@@ -26,7 +27,6 @@ from .world import RealWorld, World
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
-LIMIT_MAX: Final = 1_000
 PATIENCE_S: Final = 5.0
 ATTEMPTS_MAX: Final = 6
 """With their backoff, these attempts take 8 to 16 seconds."""

@@ -2,7 +2,7 @@
 
 Whatever can race is decided here, once: who owns the workflow, whether an event or its deadline came first,
 and whether a cancel came before the end. `coordinator.workflows.store` writes a decision on condition that
-the state is unchanged, and otherwise has it decided again.
+the state is unchanged, and otherwise has it decided again. `quorumlog.testing` applies it in memory.
 """
 
 from __future__ import annotations
@@ -12,11 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from coordinator.errors import Conflict, Replaced
-from coordinator.storage.journals import Entry
-from coordinator.storage.workflows import Run
-from coordinator.transaction import CallKey, Status
-from coordinator.workflows.rewinds import Rewind
+from .entries import Entry
+from .errors import Conflict, Replaced
+from .rewinds import Rewind
+from .state import Run, Status
 
 SUSPECT_FROM: Final = 3
 """A workflow that has lost this many workers in a row may be what kills them. A worker runs only one such
@@ -172,7 +171,7 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
     run = run._replace(
         process=worker, starts=run.starts + 1, appended=0, expiries=lost, is_flagged=False, keeps_slot=False
     )
-    entry = {"kind": "claim", "worker": worker, "start": run.starts}
+    entry = Entry("claim", worker=worker, start=run.starts)
     return _notify(run, [entry])._replace(attention=cleared)
 
 
@@ -183,9 +182,9 @@ def convert(claimed: Decision, reason: str, unix_ms: int) -> Decision:
     is that of its rollback, if one has begun.
     """
     run = claimed.run._replace(has_journal=True, length=0)
-    entries: list[Entry] = [{"kind": "converted", "at": unix_ms, "start": run.starts - 1}]
+    entries = [Entry("converted", at=unix_ms, start=run.starts - 1)]
     if run.is_aborting:
-        entries.append({"kind": "cancel", "data": reason})
+        entries.append(Entry("cancel", data=reason))
     return _notify(run, [*entries, *claimed.entries])._replace(attention=claimed.attention)
 
 
@@ -218,7 +217,7 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool],
     if request.number != run.appended + 1:
         return end_waits(Decision(run), now, token)
     if run.rewinds_to:  # the owner may not know yet, and the operator was first
-        entries = [entry for entry in request.entries if entry["kind"] != "rollback"]
+        entries = [entry for entry in request.entries if entry.kind != "rollback"]
         request = request._replace(entries=entries, status=None, restart=None, suspend=None)
     decision = _record(run, request, now)
     run = decision.run
@@ -280,14 +279,14 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     """Append the owner's entries, start and drop its timers, and queue it for its lock."""
     timers, size = dict(run.timers), run.size
     for entry in request.entries:
-        size += _ENTRY_BYTES + sum(len(field) for field in entry.values() if isinstance(field, str))
-        if entry["kind"] == "timer":
-            after_ms = entry["deadline"] - now.unix_ms if entry.get("deadline") else entry.get("after_ms", 0)
-            timers[entry["id"]] = now.steady_ms + after_ms
-        elif entry["kind"] == "lock" and not run.is_aborting:
+        size += _ENTRY_BYTES + sum(len(field) for field in filter(None, entry) if isinstance(field, str))
+        if entry.kind == "timer":
+            after_ms = entry.deadline - now.unix_ms if entry.deadline else entry.after_ms
+            timers[entry.id] = now.steady_ms + after_ms
+        elif entry.kind == "lock" and not run.is_aborting:
             if run.locks:
                 raise Conflict("a workflow locks all its keys at once")
-            run = run._replace(locks=tuple(json.loads(entry["name"])), lock_wait=entry["id"])
+            run = run._replace(locks=tuple(json.loads(entry.name)), lock_wait=entry.id)
     for timer in request.dropped_timers:
         timers.pop(timer, None)
     is_rollback = run.is_aborting or request.status is Status.ABORTING
@@ -295,7 +294,7 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
         raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB. Split the workflow")
     entries = [*request.entries]
     if entries and run.starts == 1 and not run.size:  # a worker that has started it has no entry `claim`
-        entries[0] = entries[0] | {"worker": run.process}
+        entries[0] = entries[0]._replace(worker=run.process)
     run = run._replace(
         length=run.length + len(request.entries),
         size=size,
@@ -312,7 +311,7 @@ def end_waits(decision: Decision, now: Now, token: int) -> Decision:
     """Grant the lock if `token` is not 0, and fire the timers that are due."""
     run = decision.run
     if token and run.lock_wait:
-        entry = {"kind": "granted", "id": run.lock_wait, "data": str(token), "at": now.unix_ms}
+        entry = Entry("granted", id=run.lock_wait, data=str(token), at=now.unix_ms)
         granted = _notify(run._replace(lock_wait=""), [entry])
         decision = decision._replace(run=granted.run, entries=[*decision.entries, entry])
     return _fire_timers(decision, now)
@@ -324,7 +323,7 @@ def _fire_timers(decision: Decision, now: Now) -> Decision:
     if not due:
         return decision
     left = {timer: deadline for timer, deadline in run.timers.items() if deadline > now.reached_ms}
-    entries = [{"kind": "fired", "id": timer, "at": now.unix_ms} for _, timer in due]
+    entries = [Entry("fired", id=timer, at=now.unix_ms) for _, timer in due]
     fired = _notify(run._replace(timers=left), entries)
     return decision._replace(run=fired.run, entries=[*decision.entries, *fired.entries])
 
@@ -343,18 +342,18 @@ def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
 
 def send_event(run: Run, name: str, data: str, now: Now) -> Decision:
     """Accept an event whose name is new. Raises Conflict."""
-    return _deliver(run, {"kind": "event", "name": name, "data": data}, now)
+    return _deliver(run, Entry("event", name=name, data=data), now)
 
 
 def send_message(run: Run, name: str, data: str, now: Now) -> Decision:
     """Accept a message whose id is new, and give it the next number. Raises Conflict."""
     run = run._replace(messages=run.messages + 1)
-    return _deliver(run, {"kind": "message", "id": str(run.messages), "name": name, "data": data}, now)
+    return _deliver(run, Entry("message", id=str(run.messages), name=name, data=data), now)
 
 
 def _deliver(run: Run, entry: Entry, now: Now) -> Decision:
     """Timers that are due fire first."""
-    kind, size = entry["kind"], len(entry["data"].encode())
+    kind, size = entry.kind, len(entry.data.encode())
     if run.is_aborting:
         raise Conflict(f"it is being rolled back, and receives no more {kind}s")
     if size > EVENT_BYTES_MAX:
@@ -366,7 +365,7 @@ def _deliver(run: Run, entry: Entry, now: Now) -> Decision:
         )
     before = _fire_timers(Decision(run), now)
     run = before.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
-    sent = _notify(run, [entry | {"at": now.unix_ms}])
+    sent = _notify(run, [entry._replace(at=now.unix_ms)])
     return Decision(sent.run, [*before.entries, *sent.entries])
 
 
@@ -376,34 +375,34 @@ def cancel(run: Run, reason: str) -> Decision:
         return Decision(run, status=Status.FAILED, text=reason, attention="")
     queue = run.queue if has_slot(run) else ""  # a rollback does not wait for a slot
     run = _aborting(_unbarred(run))._replace(queue=queue, is_flagged=False)
-    cancelled = _notify(run, [{"kind": "cancel", "data": reason}])
+    cancelled = _notify(run, [Entry("cancel", data=reason)])
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
 
 
 def retry(run: Run) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff."""
-    return _ask_owner(run, {"kind": "retry"})
+    return _ask_owner(run, Entry("retry"))
 
 
-def complete(run: Run, step: CallKey, name: str, result: str, now: Now) -> Decision:
+def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> Decision:
     """Have the owner end a step or a compensation with a result. Raises Conflict."""
     if (size := len(result.encode())) > EVENT_BYTES_MAX:
         raise Conflict(f"a result may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
-    entry = {"kind": "complete", "id": step.branch_id, "type": step.op, "name": name, "data": result}
-    return _ask_owner(_grown(run, size), entry | {"at": now.unix_ms})
+    entry = Entry("complete", id=step, type=op, name=name, data=result, at=now.unix_ms)
+    return _ask_owner(_grown(run, size), entry)
 
 
 def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
     """Have the owner compensate a step and all later ones. Raises Conflict."""
     if run.is_aborting:
         raise Conflict("it is being rolled back")
-    step = rewind.step["id"]
+    step = rewind.step.id
     if run.rewinds_to == step:
         return Decision(run)
     if run.rewinds_to:
         raise Conflict(f"it is going back to step {run.rewinds_to}. Try again when that is done")
     rewind.check()
-    entry = {"kind": "rewind", "id": step, "seen": rewind.position, "at": now.unix_ms}
+    entry = Entry("rewind", id=step, seen=rewind.position, at=now.unix_ms)
     return _ask_owner(_grown(run, 0)._replace(rewinds_to=step), entry)
 
 
@@ -422,7 +421,7 @@ def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_com
     run = (_released(run) if run.process else run)._replace(rewinds_to="", timers=timers)
     if not rewound.keeps_lock:
         run = run._replace(locks=(), lock_wait="")
-    ended = _ask_owner(run, {"kind": "rewound", "data": rewound.void, "at": now.unix_ms})
+    ended = _ask_owner(run, Entry("rewound", data=rewound.void, at=now.unix_ms))
     return ended._replace(entries=[*decision.entries, *ended.entries], is_rewound=True)
 
 

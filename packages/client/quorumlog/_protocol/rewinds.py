@@ -10,13 +10,11 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from coordinator.errors import Conflict, NotFound
-from coordinator.storage.journals import Entry
+from .entries import ASKED_KINDS, OUTCOME_KINDS, Entry, kinds
+from .errors import Conflict, NotFound
 
-_OUTCOMES: Final = frozenset(("done", "refused", "failed"))
-_ASKED: Final = _OUTCOMES | {"begun", "timer", "wait", "lock"}
-"""The kinds that record that the function has asked for a step."""
-_OF_A_STEP: Final = _ASKED | {"attempt", "undone", "fired", "granted", "complete", "child"}
+_OF_A_STEP: Final = ASKED_KINDS | kinds("attempt", "undone", "fired", "granted", "complete", "child")
+_VOID: Final = Entry("void")
 _WITH_EFFECTS: Final = ("step", "transaction", "post")
 _OF_A_WORKFLOW: Final = "workflow"
 """The origin of a step that is a method of another workflow, such as `pack.start`."""
@@ -34,13 +32,24 @@ class Rewound(NamedTuple):
     """The earlier timers that the owner may have dropped because of a void entry, in Unix time."""
 
 
+def split_void(journal: Sequence[Entry]) -> tuple[list[Entry], list[list[Entry]]]:
+    """Return a journal without its void entries, and the entries that each rewind has made void.
+
+    Entries of the kind `void` take their places, so that positions stay.
+    """
+    entries, by_rewind = [*journal], []
+    for rewound in (entry for entry in journal if entry.kind == "rewound"):
+        void: list[Entry] = []
+        for start, end in json.loads(rewound.data):
+            void += entries[start:end]
+            entries[start:end] = [_VOID] * len(entries[start:end])
+        by_rewind.append(void)
+    return entries, by_rewind
+
+
 def without_void(journal: Sequence[Entry]) -> list[Entry]:
     """Return a journal in which entries of the kind `void` stand for those that rewinds have made void."""
-    entries = [*journal]
-    for entry in journal:
-        for start, end in json.loads(entry["data"]) if entry["kind"] == "rewound" else ():
-            entries[start:end] = [{"kind": "void"}] * len(entries[start:end])
-    return entries
+    return split_void(journal)[0]
 
 
 class Rewind:
@@ -52,71 +61,69 @@ class Rewind:
         self._first: dict[str, Entry] = {}
         """The first entry of each step."""
         for entry in self._entries:
-            if entry["kind"] == "converted":
+            if entry.kind == "converted":
                 raise Conflict("it began under a release that kept no journal")
-            if entry["kind"] in _ASKED:
-                self._first.setdefault(entry["id"], entry)
+            if entry.kind in ASKED_KINDS:
+                self._first.setdefault(entry.id, entry)
         self.step = find_step(self._first.values(), step)
-        timeout = self._first.get(self.step.get("timer", ""), self.step)  # a wait begins with its timer
-        self.position: int = timeout.get("seen", 0)
+        timeout = self._first.get(self.step.timer, self.step)  # a wait begins with its timer
+        self.position = timeout.seen
         self._kept = frozenset(
-            step_id for step_id, entry in self._first.items() if entry.get("seen", 0) < self.position
+            step_id for step_id, entry in self._first.items() if entry.seen < self.position
         )
 
     def check(self) -> None:
         """Raise Conflict if the rewind would not be safe."""
         for position, entry in enumerate(self._entries):
-            kind = entry["kind"]
+            kind = entry.kind
             if kind == "rollback":
                 raise Conflict("it is being rolled back")
             if kind == "child" and self._is_void(position, entry):
                 raise Conflict(
-                    f"it has run the workflow {entry.get('name')} since, whose id cannot be used again."
+                    f"it has run the workflow {entry.name} since, whose id cannot be used again."
                     " Choose a later step, or roll the workflow back"
                 )
         for entry in self._later():
-            if entry.get("origin") == _OF_A_WORKFLOW:
+            if entry.origin == _OF_A_WORKFLOW:
                 raise Conflict(
-                    f"step {entry['id']}, {entry.get('name')}, is a request to another workflow, which would"
+                    f"step {entry.id}, {entry.name}, is a request to another workflow, which would"
                     " take it for a duplicate. Choose a later step, or roll the workflow back"
                 )
 
     def to_undo(self) -> list[Entry]:
         """Return the later steps that are still to be compensated, in that order."""
         undone = {
-            entry["id"]
+            entry.id
             for entry in self._entries
-            if entry["kind"] == "undone" or (entry["kind"], entry.get("type")) == ("complete", "compensate")
+            if entry.kind == "undone" or (entry.kind == "complete" and entry.type == "compensate")
         }
-        due = [entry for entry in self._later() if entry.get("undo") and entry["id"] not in undone]
-        return sorted(due, key=lambda entry: entry["kind"] not in _OUTCOMES)[::-1]
+        due = [entry for entry in self._later() if entry.undo and entry.id not in undone]
+        return sorted(due, key=lambda entry: entry.kind not in OUTCOME_KINDS)[::-1]
 
     def without_undo(self) -> list[Entry]:
         """Return the later steps whose effects stay."""
         return [
             entry
             for entry in self._later()
-            if entry.get("type") in _WITH_EFFECTS
-            and not entry.get("undo")
-            and (entry["kind"] != "refused" or entry.get("unsure"))
+            if entry.type in _WITH_EFFECTS and not entry.undo and (entry.kind != "refused" or entry.unsure)
         ]
 
     @property
     def releases_lock(self) -> bool:
-        return any(entry["kind"] == "lock" for entry in self._later())
+        return any(entry.kind == "lock" for entry in self._later())
 
     def end(self) -> Rewound:
         """Return what changes once the later steps are compensated."""
         void = [*self._void_positions()]
         may_have_dropped = any(
-            entry["kind"] == "closed" or entry.get("timer") in self._kept
+            entry.kind == "closed" or entry.timer in self._kept
             for entry in map(self._entries.__getitem__, void)
         )
-        unfired = self._kept - {entry["id"] for entry in self._entries if entry["kind"] == "fired"}
+        unfired = self._kept - {entry.id for entry in self._entries if entry.kind == "fired"}
         deadlines = {
-            step_id: entry.get("began", 0) + entry.get("after_ms", 0)
+            step_id: entry.began + entry.after_ms
             for step_id, entry in self._first.items()
-            if may_have_dropped and entry["kind"] == "timer" and step_id in unfired
+            if may_have_dropped and entry.kind == "timer" and step_id in unfired
         }
         return Rewound(json.dumps(_ranges(void)), self._kept, not self.releases_lock, deadlines)
 
@@ -124,42 +131,42 @@ class Rewind:
         """Return the last entry of each later step, which is its outcome if it has one, in their order."""
         last: dict[str, Entry] = {}
         for entry in self._entries:
-            if entry["kind"] in _ASKED and entry["id"] not in self._kept:
-                last.pop(entry["id"], None)
-                last[entry["id"]] = entry
+            if entry.kind in ASKED_KINDS and entry.id not in self._kept:
+                last.pop(entry.id, None)
+                last[entry.id] = entry
         return [*last.values()]
 
     def _void_positions(self) -> Iterator[int]:
         """A closure at the very position has led to the step, if it was recorded before all later steps."""
         is_past = False
         for position, entry in enumerate(self._entries):
-            if entry["kind"] == "closed":
-                step_id, seen = entry.get("id", ""), entry.get("seen", 0)
+            if entry.kind == "closed":
+                step_id, seen = entry.id, entry.seen
                 is_of_later_step = step_id in self._first and step_id not in self._kept
                 is_void = seen > self.position or (seen == self.position and (is_past or is_of_later_step))
             else:
                 is_void = self._is_void(position, entry)
             if is_void:
-                is_past |= entry["kind"] == "closed" or entry["kind"] in _ASKED
+                is_past |= entry.kind == "closed" or entry.kind in ASKED_KINDS
                 yield position
 
     def _is_void(self, position: int, entry: Entry) -> bool:
         """Which branch of `as_finished` is the next to finish depends on the later steps in it."""
-        if position < self.position or entry["kind"] not in _OF_A_STEP:
+        if position < self.position or entry.kind not in _OF_A_STEP:
             return False
-        return entry.get("id") not in self._kept or (entry["kind"], entry.get("type")) == ("done", "order")
+        return entry.id not in self._kept or (entry.kind == "done" and entry.type == "order")
 
 
 def find_step(steps: Iterable[Entry], wanted: str) -> Entry:
     """Return the step with an id, or else the only one with this name. Raises NotFound and Conflict."""
     named = []
     for step in steps:
-        if step["id"] == wanted:
+        if step.id == wanted:
             return step
-        if step.get("name") == wanted:
+        if step.name == wanted:
             named.append(step)
     if len(named) > 1:
-        raise Conflict(f"{len(named)} steps are called {wanted}. Give an id, such as {named[-1]['id']}")
+        raise Conflict(f"{len(named)} steps are called {wanted}. Give an id, such as {named[-1].id}")
     if not named:
         raise NotFound(f"it has recorded no step {wanted}")
     return named[0]

@@ -1,0 +1,16 @@
+"""What the library and the coordinator must agree on. It is private, and needs only the standard library.
+
+The protocol of workflows, without I/O. The coordinator runs it on its store, and `quorumlog.testing` on a
+dictionary:
+
+    entries      the entries of a journal, and their kinds
+    state        the stored state of a workflow
+    machine      its state machine, as pure functions
+    rewinds      what a rewind undoes, and which entries it makes void
+    locks        the queues of the keys that workflows lock
+    commands     reads and checks the requests of workers and clients
+    responses    builds the answers to their commands
+    limits       the limits of those requests
+    errors       why a request is refused
+    fields       reads the fields of untrusted JSON, which strict_json parses
+"""

@@ -1,0 +1,206 @@
+"""Reads the requests of workers and clients of workflows. Whatever is invalid raises BadRequest."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any, Final, Literal
+
+from .entries import DELIVERED_KINDS, OWNER_FIELDS, OWNER_KINDS, REQUIRED_FIELDS, Entry
+from .errors import BadRequest
+from .fields import Fields, parse
+from .limits import (
+    ENTRIES_MAX,
+    EVENT_NAME_CHARACTERS_MAX,
+    FAILURES_MAX,
+    FUNCTIONS_MAX,
+    GID_CHARACTERS_MAX,
+    LIMIT_MAX,
+    LOCK_KEYS_MAX,
+    NAME_CHARACTERS_MAX,
+    PROGRESS_BYTES_MAX,
+    REASON_CHARACTERS_MAX,
+    TIME_MAX,
+    WATCHED_MAX,
+)
+from .machine import Append, Functions, Restart
+from .state import Run, Status
+
+_SENT_KINDS: Final = OWNER_KINDS | DELIVERED_KINDS
+_ENDS: Final = {"succeed": Status.SUCCEED, "failed": Status.FAILED, "aborting": Status.ABORTING}
+
+
+def read_gid(body: Fields) -> str:
+    gid = body.text("gid")
+    if not gid:
+        raise BadRequest("gid is missing: /api/dtmsvr/newGid generates one, or choose your own")
+    if len(gid) > GID_CHARACTERS_MAX or " " in gid or not gid.isprintable():
+        raise BadRequest(f"gid must be 1 to {GID_CHARACTERS_MAX} printable characters without white space")
+    if gid in (".", ".."):  # browsers resolve them in every path
+        raise BadRequest("gid must not be . or ..")
+    return gid
+
+
+def read_name(body: Fields, field: str, characters_max: int = NAME_CHARACTERS_MAX) -> str:
+    name = body.text(field)
+    if not 0 < len(name) <= characters_max or not name.isprintable():
+        raise BadRequest(f"{field} must have 1 to {characters_max} printable characters")
+    return name
+
+
+def read_event_name(body: Fields) -> str:
+    return read_name(body, "event", EVENT_NAME_CHARACTERS_MAX)
+
+
+def read_limits(body: Fields) -> tuple[int, int]:
+    """Return a function's concurrency limit, and its rate limit in starts per minute; 0 means unlimited."""
+    return body.number("at_once", LIMIT_MAX), body.number("per_minute", LIMIT_MAX)
+
+
+def json_text(body: Fields, field: str) -> str:
+    """`parse` ignores a byte order mark, but a worker would not."""
+    return body.text(field).lstrip("\ufeff")
+
+
+def read_data(body: Fields) -> str:
+    data = json_text(body, "data") or "null"
+    parse(data, "data")
+    return data
+
+
+def read_end(body: Fields) -> tuple[Status, str]:
+    """Return a workflow's new status, with its result or the reason for its rollback."""
+    status, text = _ENDS.get(body.text("status")), body.text("data")
+    if status is None:
+        raise BadRequest(f"status must be one of {', '.join(_ENDS)}")
+    return status, text if status is Status.SUCCEED else text[:REASON_CHARACTERS_MAX]
+
+
+def read_halt(body: Fields, field: str) -> Literal["", "here", "everywhere"]:
+    match body.text(field):
+        case "" | "here" | "everywhere" as halt:
+            return halt
+    raise BadRequest(f"{field} must be here or everywhere")
+
+
+def read_ids(fields: Fields, name: str) -> list[str]:
+    if len(ids := fields.texts(name)) > WATCHED_MAX:
+        raise BadRequest(f"{name} may have {WATCHED_MAX} ids")
+    return ids
+
+
+def read_functions(body: Fields) -> Functions:
+    """Return the functions that a worker announces. One with a name that no start accepts is left out."""
+    announced = body.mapping("functions")
+    if len(announced) > FUNCTIONS_MAX:
+        raise BadRequest(f"a worker may have {FUNCTIONS_MAX} workflow functions")
+    functions = {}
+    for name, limits in announced.items():
+        if not (isinstance(limits, list) and len(limits) == 2):
+            raise BadRequest("functions must give at_once and per_minute for each name")
+        if len(name) <= NAME_CHARACTERS_MAX:
+            functions[name] = [
+                *read_limits(Fields({"at_once": limits[0], "per_minute": limits[1]}, "functions"))
+            ]
+    return functions
+
+
+def read_message(body: Fields) -> tuple[str, str, str]:
+    """Return the name of a message, its value as JSON, and its id."""
+    name = read_name(body, "name", EVENT_NAME_CHARACTERS_MAX)
+    message_id = read_name(body, "message_id", EVENT_NAME_CHARACTERS_MAX)
+    return name, read_data(body), message_id
+
+
+def read_call(body: Fields) -> tuple[Run, str]:
+    """Return the first state of the workflow that a request starts, and its arguments as JSON."""
+    function, arguments = read_name(body, "function"), json_text(body, "arguments")
+    parse(arguments, "arguments")
+    at_once, per_minute = read_limits(body)
+    queue = function if at_once or per_minute else ""
+    return Run("", 0, queue=queue, at_once=at_once, per_minute=per_minute, function=function), arguments
+
+
+def read_parent(fields: Fields, gid: str) -> str:
+    """Return the workflow that starts the workflow `gid`; "" if none does."""
+    parent = fields.text("parent")
+    return "" if parent in ("", gid) else read_gid(Fields({"gid": parent}, "parent"))
+
+
+def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
+    """Return the request of a workflow's owner, the progress that it publishes, and its failed attempts."""
+    entries = fields.items("entries")
+    if len(entries) > ENTRIES_MAX:
+        raise BadRequest(f"a command may have {ENTRIES_MAX} entries")
+    status, text = read_end(fields) if fields.text("status") else (None, "")
+    restart, progress = None, fields.text("progress")
+    if "restart" in fields.names:
+        dropped = Fields(fields.mapping("restart"), "restart")
+        restart = Restart(*(dropped.number(name, TIME_MAX) for name in ("entries", "messages", "bytes")))
+        text = fields.text("data")
+        if not isinstance(parse(text, "data"), list):
+            raise BadRequest("data must have the arguments of the next run")
+    if progress:
+        parse(progress, "progress")
+    if len(progress) > PROGRESS_BYTES_MAX:
+        raise BadRequest(f"progress may have {PROGRESS_BYTES_MAX} bytes")
+    journaled, errors = _read_entries(entries)
+    if errors and restart is not None:
+        raise BadRequest("a command that continues a workflow as new must report no failed attempts")
+    request = Append(
+        worker,
+        claim=fields.number("claim", TIME_MAX),
+        seen=fields.number("seen", TIME_MAX),
+        number=fields.number("number", TIME_MAX),
+        entries=journaled,
+        dropped_timers=fields.texts("dropped_timers"),
+        is_healthy=fields.flag("healthy"),
+        attention=fields.text("attention")[:REASON_CHARACTERS_MAX] if "attention" in fields.names else None,
+        halt=read_halt(fields, "halt"),
+        status=status,
+        text=text,
+        suspend=read_ids(fields, "suspend") if "suspend" in fields.names else None,
+        restart=restart,
+        is_stopped=fields.flag("stopped"),
+        is_compensated=fields.flag("rewound"),
+    )
+    return request, progress, errors
+
+
+def _read_entries(values: Iterable[object]) -> tuple[list[Entry], list[Entry]]:
+    """Return the entries for the journal, and the reports of failed attempts."""
+    entries: list[Entry] = []
+    errors: list[Entry] = []
+    for entry in map(_read_entry, values):
+        (errors if entry.kind == "error" else entries).append(entry)
+    if len(errors) > FAILURES_MAX:
+        raise BadRequest(f"a command may report {FAILURES_MAX} failed attempts")
+    return entries, errors
+
+
+def _read_entry(value: object) -> Entry:
+    fields = Fields(value, "entry")
+    known: dict[str, Any] = {
+        name: fields.text(name) if OWNER_FIELDS[name] is str else fields.number(name, TIME_MAX)
+        for name in fields.names
+        if name in OWNER_FIELDS
+    }
+    if known.get("kind") not in _SENT_KINDS or "id" not in known:
+        raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_SENT_KINDS))}")
+    entry = Entry(**known)
+    if not entry.name and "name" in REQUIRED_FIELDS.get(entry.kind, ()):
+        raise BadRequest(f"an entry of the kind {entry.kind} needs a name")
+    if entry.kind == "message" and not (entry.id.isascii() and entry.id.isdigit()):
+        raise BadRequest("the id of a message is its number")
+    if entry.kind == "lock":
+        locked = Fields({"keys": parse(entry.name, "name")}, "lock").texts("keys")
+        if not 0 < len({*locked}) == len(locked) <= LOCK_KEYS_MAX:
+            raise BadRequest(f"a lock has 1 to {LOCK_KEYS_MAX} different keys")
+        for key in locked:
+            read_name(Fields({"key": key}, "lock"), "key", EVENT_NAME_CHARACTERS_MAX)
+    return entry
+
+
+def canonical(data: str) -> str:
+    """Return JSON in a form that does not depend on spaces or on the order of keys, to detect duplicates."""
+    return json.dumps(json.loads(data.removeprefix("\ufeff")), sort_keys=True)

@@ -1,0 +1,130 @@
+"""The entries of a workflow's journal. docs/internals/workflows.md lists their kinds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import compress
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
+
+OwnerKind: TypeAlias = Literal[
+    "begun",
+    "attempt",
+    "done",
+    "refused",
+    "failed",
+    "undone",
+    "timer",
+    "wait",
+    "lock",
+    "closed",
+    "child",
+    "rollback",
+    "error",
+]
+"""What the owner of a workflow sends. An `error` reports a failed attempt, and stays out of the journal."""
+DeliveredKind: TypeAlias = Literal["event", "message"]
+"""The coordinator appends these. The owner copies them for the next run when it continues as new."""
+CoordinatorKind: TypeAlias = Literal[
+    "claim", "fired", "granted", "cancel", "retry", "complete", "rewind", "rewound", "converted"
+]
+Kind: TypeAlias = Literal[OwnerKind, DeliveredKind, CoordinatorKind, "void"]
+"""`void` is never stored. In memory, it stands for an entry that a rewind has made void."""
+
+
+class Entry(NamedTuple):
+    """One entry. Each kind uses only some of the fields."""
+
+    kind: Kind
+    id: str = ""
+    """The id of the step, such as 02, or 03.01 in a concurrent branch. For a message: its number."""
+    type: str = ""
+    """The type of the step, usually the method of `Run` that asked for it."""
+    name: str = ""
+    """The name of the step's function, its URL, or the name of an event."""
+    origin: str = ""
+    """Where the function is defined, which tells apart two of the same name (`identity.py`)."""
+    undo: str = ""
+    """The name of the step's compensation, if it has one."""
+    seen: int = 0
+    """How many entries the function had been given when it asked for the step, or closed the scope."""
+    data: str = ""
+    """A result or an event as JSON, or the reason for a refusal or a rollback. In the beginning of a task's
+    first step: a digest of the arguments."""
+    error: str = ""
+    """The class and attributes of a refusal, if it is a subclass of `Refused`, or the class of the error
+    with which a step has failed (`refusals.py`)."""
+    unsure: int = 0
+    """1 if the step did not succeed, but an attempt may have had an effect."""
+    timer: str = ""
+    """For a wait with a timeout: the id of its timer."""
+    after_ms: int = 0
+    """For a timer: its duration, from which the coordinator computes the deadline."""
+    deadline: int = 0
+    """Instead of that, for a timer from before the workflow had a journal: the deadline in Unix time."""
+    began: int = 0
+    """For operators, like `ended` and `attempts`: when the last attempt began, in Unix time."""
+    ended: int = 0
+    attempts: int = 0
+    patches: str = ""
+    """The names for which `Run.patched` was true in the step's branch, separated by spaces. Those for which
+    it was true only in other branches follow, each behind `ELSEWHERE`."""
+    traceback: str = ""
+    """In the report of a failed attempt (`failures.py`)."""
+    at: int = 0
+    """When the coordinator has added the entry, in Unix time."""
+    worker: str = ""
+    """The new owner: in a claim, and in the first entry of the worker that has started the workflow."""
+    start: int = 0
+    """In a claim: its number. In `converted`: how many workers have had the workflow before."""
+
+    def to_request(self) -> dict[str, Any]:
+        """Return the entry as an owner sends it."""
+        fields = compress(zip(self._fields, self, strict=True), self)
+        return {"id": self.id} | {name: value for name, value in fields if name in OWNER_FIELDS}
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the entry as it is stored. Empty fields are left out, unless its kind requires them."""
+        if self.kind in OWNER_KINDS:
+            return {"id": self.id} | dict(compress(zip(self._fields, self, strict=True), self))
+        required = REQUIRED_FIELDS.get(self.kind, ())
+        fields = zip(self._fields, self, strict=True)
+        return {name: value for name, value in fields if value or name in required}
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> Entry:
+        """Ignores the fields that only a later release knows."""
+        return cls(**{name: value for name, value in fields.items() if name in FIELDS})
+
+
+FIELDS: Final[Mapping[str, type]] = {"kind": str} | {
+    name: type(default) for name, default in Entry._field_defaults.items()
+}
+"""The type of each field in JSON."""
+OWNER_FIELDS: Final = {name: kind for name, kind in FIELDS.items() if name not in ("at", "worker", "start")}
+"""Those that an owner may set."""
+
+ELSEWHERE: Final = "~"
+"""In `Entry.patches`, marks a patch whose new path only other branches have taken."""
+
+
+def kinds(*members: Kind) -> frozenset[Kind]:
+    """Return a set of kinds. mypy checks these members, but not those of a tuple after `in`."""
+    return frozenset(members)
+
+
+OWNER_KINDS: Final[frozenset[Kind]] = frozenset(get_args(OwnerKind))
+DELIVERED_KINDS: Final[frozenset[Kind]] = frozenset(get_args(DeliveredKind))
+OUTCOME_KINDS: Final = kinds("done", "refused", "failed")
+ASKED_KINDS: Final = OUTCOME_KINDS | kinds("begun", "timer", "wait", "lock")
+"""The kinds that record that the function has asked for a step."""
+
+REQUIRED_FIELDS: Final[Mapping[Kind, tuple[str, ...]]] = {
+    **dict.fromkeys(OUTCOME_KINDS | kinds("begun", "undone", "timer", "fired", "granted"), ("id",)),
+    **dict.fromkeys(kinds("wait", "lock", "message"), ("id", "name")),
+    "event": ("name",),
+    "cancel": ("data",),
+    "complete": ("id", "type", "data"),
+    "rewind": ("id", "seen"),
+    "converted": ("at", "start"),
+}
+"""The fields that a stored entry of a kind always has."""

@@ -1,0 +1,33 @@
+"""The limits of the requests of workers and clients. Those of a journal are in `machine.py`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+REQUEST_BYTES_MAX: Final = 1 << 20
+"""This also limits a stored transaction, which is JSON as well. The store accepts 1.5 MiB per write."""
+COMMANDS_MAX: Final = 500
+ENTRIES_MAX: Final = 1_000
+"""In one command."""
+FAILURES_MAX: Final = 10
+"""Reports of failed attempts in one command. Each is a change in one write, and etcd allows 128."""
+WATCHED_MAX: Final = 2_000
+"""Workflows that one long poll names."""
+FUNCTIONS_MAX: Final = 1_000
+"""Workflow functions of one worker."""
+LOCK_KEYS_MAX: Final = 100
+"""The write that ends a workflow deletes them all, and etcd allows 128 changes."""
+PROGRESS_BYTES_MAX: Final = 65_536
+LIMIT_MAX: Final = 1_000
+"""The largest concurrency or rate limit of a function. Each start writes the list of workflows that count."""
+TIME_MAX: Final = 10**14
+
+GID_CHARACTERS_MAX: Final = 128
+NAME_CHARACTERS_MAX: Final = 64
+"""The name of a service, a worker, a function or a schedule."""
+EVENT_NAME_CHARACTERS_MAX: Final = 256
+"""The name of an event or a message, the id of a message, and the key of a lock."""
+REASON_CHARACTERS_MAX: Final = 1_000
+MESSAGE_CHARACTERS_MAX: Final = 1_000
+TRACEBACK_CHARACTERS_MAX: Final = 4_000
+"""Longer reasons, messages and tracebacks are truncated."""

@@ -1,0 +1,54 @@
+"""Builds the answers to the commands of a batch. The field `is` says what kind of answer it is."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+from .state import Run, Status
+
+Json: TypeAlias = dict[str, Any]
+
+
+def claimed(run: Run, function: str, arguments: str, attention: str) -> Json:
+    """The worker owns the workflow. The fields of `journal` and those of a trace context complete this."""
+    return {
+        "is": "claimed",
+        "claim": run.starts,
+        "appended": run.appended,
+        "expiries": run.expiries,
+        "due": run.due,
+        "function": function,
+        "arguments": arguments,
+        "generation": run.generation,
+        "attention": attention,
+    }
+
+
+def journal(run: Run, entries: Sequence[Json], timer_ms: int | None) -> Json:
+    """The fields that give an owner stored entries, and the time until its next timer is due."""
+    fields: Json = {"entries": entries, "length": run.length}
+    if timer_ms is not None:
+        fields["timer_ms"] = timer_ms
+    return fields
+
+
+def busy(trouble: str = "", *, needs_attention: bool = False) -> Json:
+    """The workflow goes on elsewhere, or later. `trouble` says why the caller should stop waiting."""
+    answer: Json = {"is": "busy", "trouble": trouble}
+    return {**answer, "needs_attention": True} if needs_attention else answer
+
+
+def taken(arguments: str) -> Json:
+    """The id belongs to a workflow of the same function, whose arguments have another text."""
+    return {"is": "taken", "arguments": arguments}
+
+
+def ended(status: Status, text: str, *, is_stopped: bool) -> Json:
+    """`text` is the result as JSON, or the reason for the rollback."""
+    return {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
+
+
+def error(status: int, text: str, *, is_retryable: bool) -> Json:
+    """The command is refused. `status` is as in HTTP."""
+    return {"is": "error", "status": status, "error": text, "retry": is_retryable}

@@ -1,0 +1,89 @@
+"""The stored state of a workflow. The names of its fields are also their keys in the store."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from types import MappingProxyType
+from typing import NamedTuple
+
+
+class Status(StrEnum):
+    """The status of a transaction, with DTM's names."""
+
+    PREPARED = "prepared"
+    """Begun but undecided: the initiator will submit or abort it."""
+    SUBMITTED = "submitted"
+    """The initiator has submitted it, and it is being executed."""
+    ABORTING = "aborting"
+    """It is being rolled back."""
+    SUCCEED = "succeed"
+    FAILED = "failed"
+
+    is_final: bool
+
+    def __init__(self, name: str) -> None:
+        self.is_final = name in ("succeed", "failed")
+
+
+class Run(NamedTuple):
+    """The state of an unfinished workflow (`machine.py`)."""
+
+    process: str
+    """The worker that owns it; "" if none does."""
+    starts: int = 1
+    """How many workers have owned it, this one included. With a journal, this is the owner's claim."""
+    tried: tuple[str, ...] = ()
+    """Workers that cannot resume it, because of nondeterminism or a bug in their code."""
+    is_stopped: bool = False
+    """Whether it waits for an operator."""
+    queue: str = ""
+    """The function, if it has limits."""
+    at_once: int = 0
+    """How many workflows of this function may run; 0 for any number."""
+    per_minute: int = 0
+    """How many may begin in a minute; 0 for any number."""
+    due: int = 0
+    """If a schedule has begun it: for which time, in Unix time."""
+    parent: str = ""
+    """The workflow that waits for it."""
+    function: str = ""
+    """The name of its function; "" if release 7a785aa has written this last."""
+    is_flagged: bool = False
+    """Whether the coordinator has found that it would wait forever (`coordinator.workflows.watchdog`)."""
+    is_unread: bool = False
+    """Whether the coordinator has added something that the owner may not know yet."""
+    has_journal: bool = False
+    """The fields from here on are stored only with a journal."""
+    length: int = 0
+    """The number of entries in the journal."""
+    size: int = 0
+    """About how many bytes the entries of workers have."""
+    appended: int = 0
+    """The number of the owner's last request."""
+    is_aborting: bool = False
+    timers: Mapping[str, int] = MappingProxyType({})
+    """The timers that have not fired, with their deadlines by `coordinator.steady_clock`."""
+    expiries: int = 0
+    """How many owners' leases have expired since it last made progress."""
+    events: int = 0
+    """The events and messages in the journal."""
+    event_bytes: int = 0
+    messages: int = 0
+    """The number of the last message."""
+    is_suspended: bool = False
+    """Whether it only waits, so that no worker should take it until its wait is over."""
+    children: tuple[str, ...] = ()
+    """While it is suspended: the workflows whose end wakes it."""
+    keeps_slot: bool = False
+    """Whether it has a slot without an owner: it is suspended, continues as new, or halted with a lock."""
+    locks: tuple[str, ...] = ()
+    """The keys for which it has tickets (`locks.py`)."""
+    lock_wait: str = ""
+    """The id of the step that waits for these keys; "" once it has them."""
+    generation: int = 0
+    """How often it has continued as new."""
+    first: int = 0
+    """The number of entries that this has dropped. They still count in the keys of the journal."""
+    rewinds_to: str = ""
+    """The step from which an operator has asked to run it again, until the later steps are compensated."""
