@@ -18,11 +18,10 @@ from coordinator.errors import (
     NotFound,
     Paused,
 )
-from coordinator.execution.calls import Tools
 from coordinator.execution.executor import Executor
-from coordinator.execution.index_repair import IndexRepair, estimated_clock
 from coordinator.execution.membership import Leadership, Membership
 from coordinator.execution.timer_queue import TimerQueue
+from coordinator.index_repair import IndexRepair, estimated_clock
 from coordinator.participants import Participant, Reports, report
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.checked_kv import CheckedKV
@@ -32,6 +31,7 @@ from coordinator.storage.unfinished import Unfinished
 from coordinator.storage.workflows import LOCKS, SCHEDULES, SERVICES
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.timeouts import Timeouts
+from coordinator.tools import Tools
 from coordinator.transaction import (
     Status,
     Transaction,

@@ -36,12 +36,12 @@ from coordinator.errors import (
     Unavailable,
     Unreadable,
 )
-from coordinator.execution.calls import Tools
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, records, workflows
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
 from coordinator.storage.workflows import Schedule, schedule_key
 from coordinator.store_errors import TRANSLATING_ERRORS
+from coordinator.tools import Tools
 from coordinator.transaction import Transaction
 from quorumlog._protocol.state import Run
 

@@ -18,8 +18,8 @@ from coordinator.errors import BadRequest
 from coordinator.storage import workflows
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallKey, CallStatus
-from coordinator.workflows import Busy, Claimed, Ended, Taken, Worker
-from coordinator.workflows.legacy import Claim, LegacyRequests
+from coordinator.workflows import Busy, Claimed, Ended, Worker
+from coordinator.workflows.legacy.requests import Claim, LegacyRequests
 from quorumlog._protocol.commands import read_end, read_event_name, read_halt, read_name
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX, TIME_MAX
 
@@ -54,15 +54,11 @@ class LegacyWorkers:
     async def begin(self, request: Request) -> Response:
         body = bodies.read_body(request)
         worker = _worker(body)
-        return await self._found(
-            await self._coordinator.workflows.start(worker, read_start(body, worker.service))
-        )
+        return await self._found(await self._requests.start(worker, read_start(body, worker.service)))
 
     async def claim(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        return await self._found(
-            await self._coordinator.workflows.claim(_worker(body), bodies.read_gid(body))
-        )
+        return await self._found(await self._requests.claim(_worker(body), bodies.read_gid(body)))
 
     async def step(self, request: Request) -> Response:
         body = bodies.read_body(request)
@@ -116,9 +112,8 @@ class LegacyWorkers:
         )
         return answer(news._asdict())
 
-    async def _found(self, found: Claimed | Ended | Busy | Taken) -> Response:
+    async def _found(self, found: Claimed | Ended | Busy) -> Response:
         """Return the response to a worker that wants to run a workflow."""
-        assert not isinstance(found, Taken)
         if isinstance(found, Busy):
             return answer({"status": "busy", "trouble": found.trouble})
         transaction = found.transaction
@@ -142,7 +137,7 @@ class LegacyWorkers:
 
 
 def _worker(body: Fields) -> Worker:
-    return Worker(read_name(body, "service"), read_name(body, "process"), reads_journals=False)
+    return Worker(read_name(body, "service"), read_name(body, "process"))
 
 
 def _claim(body: Fields) -> Claim:

@@ -7,19 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
-from random import Random
 from typing import Final, NamedTuple, Protocol
 
-from coordinator.acks import AckBarrier, no_policy
-from coordinator.clock import Clock
-from coordinator.counts import Counts
-from coordinator.execution.executor_registry import HEARTBEAT_TIMEOUT_S
-from coordinator.participants import Admission, Answer, Request, Slot, address_of
+from coordinator.participants import Answer, Request, Slot, address_of
 from coordinator.participants.target import parse_url
 from coordinator.payloads import MissingResult, fill_in_results
-from coordinator.storage.kv import KV
+from coordinator.tools import Tools
 from coordinator.transaction import CallKey, Result, Transaction
 from quorumlog.answers import NEVER_CAME
 from quorumlog.trace_context import with_trace
@@ -65,35 +60,6 @@ class Epoch(Protocol):
     def is_ending(self) -> bool:
         """Whether this member is shutting down: calls in flight may finish, but no new ones begin."""
         ...
-
-
-class Participants(Protocol):
-    async def call(self, request: Request) -> Answer: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Tools:
-    """The dependencies that all transactions of a node share. Tests and simulations substitute their own."""
-
-    kv: KV
-    clock: Clock
-    participants: Participants
-    admission: Admission
-    random: Random
-    unix_ms: Callable[[], int]
-    node: str
-    """The name of this member, for the timeline."""
-    counts: Counts = field(default_factory=Counts)
-    ack_barrier: AckBarrier = no_policy
-    outdated_members: Callable[[], Sequence[str]] = tuple
-    """Returns the names of the members whose release cannot read the journals of workflows."""
-    heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
-    """After how long without a heartbeat this node fences another executor."""
-
-    def set_finish_time(self, transaction: Transaction) -> None:
-        """Record that a transaction has finished now."""
-        transaction.finished_unix_ms = self.unix_ms()
-        transaction.finished_steady_ms = self.clock.steady.now()
 
 
 class EndedAttempt(NamedTuple):

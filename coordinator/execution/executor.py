@@ -12,7 +12,7 @@ from typing import Final
 
 from coordinator.errors import Unreadable
 from coordinator.execution import model_index
-from coordinator.execution.calls import EpochLost, Tools
+from coordinator.execution.calls import EpochLost
 from coordinator.execution.membership import HeldEpoch, Membership
 from coordinator.execution.retention import remove_old
 from coordinator.execution.runner import Runner
@@ -20,6 +20,7 @@ from coordinator.execution.timer_queue import TimerQueue
 from coordinator.storage import encoding
 from coordinator.storage.kv import KVUnavailable
 from coordinator.storage.records import Stored
+from coordinator.tools import Tools
 from coordinator.transaction import Transaction, TransactionOutcome
 
 logger = logging.getLogger(__name__)

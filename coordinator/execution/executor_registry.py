@@ -28,8 +28,6 @@ from zlib import crc32
 from coordinator.storage import encoding
 from coordinator.storage.kv import Change, Item
 
-HEARTBEAT_TIMEOUT_S: Final = 1.0
-"""An executor is fenced after this long without a heartbeat, unless the store needs more time."""
 HEARTBEATS_MISSED: Final = 2
 """An executor fences another only if the store has accepted this many of its own heartbeats in that time.
 Otherwise an outage of the store, during which no heartbeat gets through, would fence everybody."""

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from coordinator.execution import model_index
-from coordinator.execution.calls import Tools
 from coordinator.execution.executor_registry import HEARTBEATS_MISSED, ExecutorRegistry
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.steady_clock import TOLERANCE_MS, Reading
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write
+from coordinator.tools import Tools
 
 logger = logging.getLogger(__name__)
 

@@ -20,11 +20,12 @@ from typing import Final
 
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import write_all
-from coordinator.execution.calls import Epoch, Tools
+from coordinator.execution.calls import Epoch
 from coordinator.models import MODELS
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.index_cursors import IntersectionCursor, UnionCursor
 from coordinator.storage.kv import KV, KVUnavailable, Write
+from coordinator.tools import Tools
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)

@@ -21,10 +21,11 @@ from typing import Final
 
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import write_all
-from coordinator.execution.calls import Epoch, Tools
+from coordinator.execution.calls import Epoch
 from coordinator.storage import encoding, keys, records, workflows
 from coordinator.storage.kv import Item, KVUnavailable, Write
 from coordinator.storage.removal import forgetting_write, removal_write
+from coordinator.tools import Tools
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)

@@ -15,11 +15,11 @@ from typing import Final, Self
 from coordinator.acks import Ack
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
-from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, Answer, Request
 from coordinator.runtime import RETENTION_S
 from coordinator.storage.kv import Item, KVUnavailable, Receiver, Write
 from coordinator.testing.disk import Disk
+from coordinator.tools import Tools
 
 WRITE_S: Final = 0.002
 UNIX_MS: Final = 1_700_000_000_000

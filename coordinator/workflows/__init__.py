@@ -1,5 +1,6 @@
 """The coordinator's side of workflows: their journals, and who owns them. Workers run the functions.
 
+    workflow     one workflow as it was read, and the write of a decision about it
     store        reads a state, and writes a decision on condition that the state is unchanged
     requests     starts, claims, appends, events and operators' actions
     heartbeats   renews leases, and tells workers what to ask about
@@ -13,7 +14,7 @@
     story        turns a workflow's records into steps for people; timeline, into calls and attempts
     inspection   reads those records, and says whether their values are hidden
     responses    what workers are answered
-    legacy       the adapter for workers of release 7a785aa
+    legacy       workflows without a journal, and the workers of release 7a785aa
     dtm          workflows that are run by DTM's clients
 
 The state machine itself is in `quorumlog._protocol`. docs/internals/workflows.md has the design.

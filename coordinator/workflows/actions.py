@@ -15,8 +15,8 @@ from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Transaction
 from coordinator.workflows.requests import Workflows
-from coordinator.workflows.store import NotRunning, Workflow
 from coordinator.workflows.story import Records, State, open_steps, tell
+from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import machine
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Decision

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 
 from coordinator.errors import Conflict, Denied
-from coordinator.execution.calls import Tools
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Write
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Outcome, Step
+from coordinator.tools import Tools
 from coordinator.transaction import CallKey, Status, Transaction
 
 

@@ -11,10 +11,10 @@ from typing import Final, TypeVar
 from zlib import crc32
 
 from coordinator.errors import TooMany
-from coordinator.execution.calls import Tools
 from coordinator.schedules import Schedules
 from coordinator.storage import encoding, workflows
 from coordinator.storage.kv import Write
+from coordinator.tools import Tools
 from coordinator.workflows.index import Index, Service
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import News

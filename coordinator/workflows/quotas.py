@@ -11,9 +11,9 @@ from itertools import islice
 from typing import Final
 
 from coordinator.errors import TooMany
-from coordinator.execution.calls import Tools
 from coordinator.storage import workflows
 from coordinator.storage.kv import Write
+from coordinator.tools import Tools
 from coordinator.workflows.index import Index, Service, recent_starts
 
 SERVICES_MAX: Final = 1_000

@@ -8,15 +8,15 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from coordinator.errors import Conflict, Denied, Forbidden, IdTaken, NotFound, Replaced, TooNew
-from coordinator.execution.calls import Tools
 from coordinator.operators import Operator
 from coordinator.schedules import Schedules
 from coordinator.scope import UNBOUND, Scope
-from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
+from coordinator.storage import failures, hidden, journals, keys, records, workflows
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import RunState
 from coordinator.store_errors import TRANSLATING_ERRORS
+from coordinator.tools import Tools
 from coordinator.transaction import Status, Transaction
 from coordinator.workflows.census import Census, in_state
 from coordinator.workflows.dtm import DtmRequests
@@ -25,14 +25,13 @@ from coordinator.workflows.index import Index, Service, free_slots
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
 from coordinator.workflows.slots import NoSlot, Slots
-from coordinator.workflows.store import NOTHING, NotRunning, Workflow, WorkflowStore, update_transaction
+from coordinator.workflows.store import NOTHING, Applied, WorkflowStore, update_transaction
+from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import machine
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Append, Decision, Lease
 from quorumlog._protocol.state import Run
 
-MAILBOX_EVENTS_MAX: Final = 100
-"""Events that a workflow without a journal has not received yet."""
 MESSAGE_IDS_MAX: Final = 10_000
 """A workflow remembers the ids of this many messages, also when it continues as new."""
 BLOCKED_SHOWN_MAX: Final = 5
@@ -47,8 +46,6 @@ class Worker(NamedTuple):
 
     service: str
     id: str
-    reads_journals: bool = True
-    """False for the library of release 7a785aa."""
 
 
 class Start(NamedTuple):
@@ -85,7 +82,9 @@ class Workflows:
         self._is_loaded = is_loaded
         self.index = Index(tools.clock.monotonic_s, unreadable)
         quotas = Quotas(tools, self.index, scheduled=lambda: self.schedules.services(), write=write)
-        self.store = WorkflowStore(tools, write, why_full, quotas, Slots(tools, self.index, write))
+        self.store = WorkflowStore(
+            tools, self.index, write, why_full, quotas, Slots(tools, self.index, write)
+        )
         self.schedules: Schedules = Schedules(
             tools, write=write, create=self.store.create, check_service=quotas.check_service
         )
@@ -114,12 +113,11 @@ class Workflows:
 
         A client has no lease, and so claims nothing.
         """
-        transaction, gid = request.transaction, request.transaction.gid
-        has_journal = worker.reads_journals and not self.tools.outdated_members()
-        run = request.run._replace(has_journal=has_journal)
-        if not run.queue and has_journal == worker.reads_journals and self._has_lease(worker):
-            run = run._replace(process=worker.id, starts=1)
-        new = replace(transaction, digest=request.digest) if has_journal and request.digest else transaction
+        new, run, gid = request.transaction, request.run, request.transaction.gid
+        if not self.tools.outdated_members():  # otherwise it waits, without a journal, until all can read one
+            new, run = replace(new, digest=request.digest or new.digest), run._replace(has_journal=True)
+            if not run.queue and self._has_lease(worker):
+                run = run._replace(process=worker.id, starts=1)
         while await self.tools.kv.get(keys.state_key(gid)) is None:
             condition = await self._while_running(run.parent, scope)
             if condition is None:  # the parent waits until its journal tells it of the rollback
@@ -128,10 +126,17 @@ class Workflows:
             if revision is not None and run.process:
                 return Claimed(run, new, revision)
             if revision is not None:
-                may_claim = self._has_lease(worker) and not self._must_queue(worker.service, run)
+                may_claim = self._has_lease(worker) and not self.must_queue(worker.service, run)
                 return await self.claim(worker, gid) if may_claim else Busy()
             await self.store.catch_up()
-        stored = await self._existing(gid)
+        found = await self.match_start(worker, request)
+        return await self.claim(worker, gid, parent=run.parent) if found is None else found
+
+    async def match_start(self, worker: Worker, request: Start) -> Ended | Taken | None:
+        """Compare a start with the transaction that has its id. Return None if that is the same workflow, and
+        is unfinished. Raises IdTaken."""
+        transaction = request.transaction
+        stored = await self._existing(transaction.gid)
         known = stored.transaction
         is_same = known.digest in (transaction.digest, request.digest or None)
         is_own = stored.was_removed or (known.service == worker.service and workflows.call_of(known))
@@ -139,17 +144,11 @@ class Workflows:
             # A tombstone of release 7a785aa has no service, but the digest covers it.
             return Ended(known, await workflows.result(self.tools.kv, stored))
         if known.model == "workflow" and (is_same or known.custom_data == transaction.custom_data):
-            return await self.claim(worker, gid, parent=run.parent)
+            return None
         call, wanted = workflows.call_of(known), workflows.call_of(transaction)
-        if (
-            worker.reads_journals
-            and call
-            and wanted
-            and call[:2] == wanted[:2]
-            and known.service == call.service
-        ):
+        if call and wanted and call[:2] == wanted[:2] and known.service == call.service:
             return Taken(call.arguments)
-        raise IdTaken(f"there is another transaction with the id {gid}: another function, or other arguments")
+        raise IdTaken.of(transaction.gid)
 
     async def _while_running(self, parent: str, scope: Scope) -> Write | None:
         """Return the condition for creating a child; None once a rollback has begun, which would miss it."""
@@ -171,38 +170,35 @@ class Workflows:
         self, worker: Worker, gid: str, *, takes_suspect: bool = False, parent: str = ""
     ) -> Claimed | Ended | Busy:
         """Give a workflow to a worker if it is free. This is idempotent. `parent` waits for it."""
-        try:
-            return await self._claim(worker, gid, parent, takes_suspect=takes_suspect, gets_slot=True)
-        except NoSlot:
-            return await self._claim(worker, gid, parent, takes_suspect=takes_suspect, gets_slot=False)
 
-    async def _claim(
-        self, worker: Worker, gid: str, parent: str, *, takes_suspect: bool, gets_slot: bool
-    ) -> Claimed | Ended | Busy:
-        async def decide(workflow: Workflow) -> Decision:
-            run, transaction = workflow.run, (await workflow.stored()).transaction
-            if parent and not run.parent and (run.has_journal or not run.process):
-                run = run._replace(parent=parent)
-            converts = worker.reads_journals and not run.has_journal
-            if (converts and self.tools.outdated_members()) or (
-                run.has_journal and not worker.reads_journals
-            ):
+        async def decide(workflow: Workflow, gets_slot: bool) -> Decision:
+            run = workflow.with_parent(parent)
+            if not (workflow.is_claimable and self._has_lease(worker)):
                 return Decision(run)
-            if run.process != worker.id and not self._has_lease(worker):
-                return Decision(run)
-            if run.process == worker.id and not run.has_journal:
-                return Decision(run._replace(is_unread=False))
-            decision = await self._decide_claim(
+            decision = await self.decide_claim(
                 worker, workflow, run, takes_suspect=takes_suspect, gets_slot=gets_slot
             )
-            if decision.run.starts == run.starts:
-                return decision
-            if converts:
-                return machine.convert(decision, transaction.rollback_reason, self.tools.unix_ms())
-            return decision._replace(run=decision.run._replace(is_unread=run.has_journal))
+            return decision if decision.run.starts == run.starts else await workflow.after_claim(decision)
+
+        return await self.apply_claim(worker, gid, decide)
+
+    async def apply_claim(
+        self, worker: Worker, gid: str, decide: Callable[[Workflow, bool], Awaitable[Decision]]
+    ) -> Claimed | Ended | Busy:
+        """Store a claim. `decide` is told whether the workflow gets a slot, and is asked again if not."""
+
+        async def apply(*, gets_slot: bool) -> Applied:
+            async def read_and_decide(workflow: Workflow) -> Decision:
+                await workflow.stored()  # the answer needs it, as of the same state
+                return await decide(workflow, gets_slot)
+
+            return await self.store.apply(worker.service, gid, read_and_decide)
 
         try:
-            before, decision, revision = await self.store.apply(worker.service, gid, decide)
+            try:
+                before, decision, revision = await apply(gets_slot=True)
+            except NoSlot:
+                before, decision, revision = await apply(gets_slot=False)
         except NotRunning:
             return await self._outcome(worker, gid)
         transaction = (await before.stored()).transaction
@@ -210,7 +206,7 @@ class Workflows:
             return Claimed(decision.run, transaction, revision or before.revision)
         return self._busy(worker, decision.run, transaction)
 
-    async def _decide_claim(
+    async def decide_claim(
         self, worker: Worker, workflow: Workflow, run: Run, *, takes_suspect: bool, gets_slot: bool
     ) -> Decision:
         """Decide for a worker that has a lease, and can read the workflow. `run` may have a new parent."""
@@ -234,11 +230,11 @@ class Workflows:
             return Decision(run)
         if machine.needs_slot(limited) and decision.run.process:
             workflow.limits = limited
-        if run.has_journal and decision.run.process:
+        if decision.run.process:
             return machine.end_waits(decision, self.now(), self._token(workflow))
         return decision
 
-    def _must_queue(self, service: str, run: Run) -> bool:
+    def must_queue(self, service: str, run: Run) -> bool:
         """Return whether a workflow needs a slot, and none seems to be free."""
         if not machine.needs_slot(run):
             return False
@@ -256,7 +252,7 @@ class Workflows:
 
     def _has_lease(self, worker: Worker) -> bool:
         """Without one, a worker would lose a new workflow at once. Its next heartbeat gets it as a hint."""
-        return not worker.reads_journals or self.index.service(worker.service).is_alive(worker.id)
+        return self.index.service(worker.service).is_alive(worker.id)
 
     async def _lease_of_owner(self, workflow: Workflow) -> Lease:
         """A takeover is conditional on the owner's heartbeat, so one that arrives meanwhile prevents it."""
@@ -418,8 +414,8 @@ class Workflows:
         digest = journals.event_digest(data)
 
         async def decide(workflow: Workflow) -> Decision:
-            mailbox_key = workflows.event_key(workflow.service, gid, name)
-            await workflow.get(mailbox_key)  # an event in a mailbox does not change `run`
+            # An event in a mailbox does not change `run`.
+            await workflow.get(workflows.event_key(workflow.service, gid, name))
             if await self._was_sent(workflow.service, gid, name, digest):
                 return Decision(workflow.run)
             try:
@@ -427,16 +423,7 @@ class Workflows:
             except Conflict as error:
                 raise Conflict(f"workflow {gid} did not get the event: {error}") from None
             workflow.action = f"send event {name}"
-            if workflow.run.has_journal:
-                workflow.puts[journals.event_key(gid, name)] = digest
-                return decision
-            mailbox = self.index.service(workflow.service).mailboxes.get(gid, {})
-            if [*mailbox.values()].count(False) >= MAILBOX_EVENTS_MAX:
-                raise Conflict(
-                    f"workflow {gid} has reached the limit of {MAILBOX_EVENTS_MAX} unreceived events"
-                )
-            workflow.puts[mailbox_key] = encoding.encode({"data": data})
-            return Decision(workflow.run)
+            return workflow.keep_event(decision, name, data, digest)
 
         transaction = (await self._existing(gid)).transaction
         call = workflows.call_of(transaction)
@@ -484,15 +471,8 @@ class Workflows:
             decision = machine.cancel(run, transaction.rollback_reason)
         else:
             decision = machine.retry(run)
-        if not run.has_journal and self.tools.outdated_members():  # those would not tell the owner
-            decision = decision._replace(run=decision.run._replace(process="", is_unread=False))
         update_transaction(transaction, decision)
-        write = workflow.write_for(decision)
-        if not (run.has_journal or write.operations):  # the revision is the claim, which must end in any case
-            return replace(
-                write, puts={workflows.run_key(call.service, transaction.gid): workflows.encode_run(run)}
-            )
-        return write
+        return workflow.write_for_operator(decision)
 
     # --- what operators see ---------------------------------------------------------------------------------
 
@@ -540,6 +520,6 @@ class Workflows:
             return where._replace(waits_for="lock")
         if run.is_suspended and not service.is_ready(gid):
             return where._replace(waits_for="wait")
-        if self._must_queue(name, limited):
+        if self.must_queue(name, limited):
             return where._replace(waits_for="turn")
         return where

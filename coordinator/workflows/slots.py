@@ -13,10 +13,10 @@ from weakref import WeakValueDictionary
 
 from coordinator.errors import CoordinatorError, Unreadable
 from coordinator.execution import bulk
-from coordinator.execution.calls import Tools
 from coordinator.storage import workflows
 from coordinator.storage.kv import Write, together
 from coordinator.storage.workflows import Queue
+from coordinator.tools import Tools
 from coordinator.workflows.index import Index, free_slots, recent_starts
 from quorumlog._protocol import machine
 from quorumlog._protocol.state import Run

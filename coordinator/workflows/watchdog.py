@@ -12,10 +12,11 @@ from itertools import islice
 from typing import Final
 
 from coordinator.errors import CoordinatorError, Unreadable
-from coordinator.execution.calls import Tools
+from coordinator.tools import Tools
 from coordinator.workflows.deadlocks import find_deadlocked
 from coordinator.workflows.index import Index
-from coordinator.workflows.store import NotRunning, Workflow, WorkflowStore
+from coordinator.workflows.store import WorkflowStore
+from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import machine
 from quorumlog._protocol.machine import Decision
 

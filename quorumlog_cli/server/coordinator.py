@@ -23,11 +23,10 @@ from coordinator.api.server import HANDSHAKE_S_MAX, HANDSHAKES_MAX, Server, plai
 from coordinator.clock import Clock
 from coordinator.cluster import Observer
 from coordinator.coordinator import Coordinator
-from coordinator.execution.calls import Tools
-from coordinator.execution.executor_registry import HEARTBEAT_TIMEOUT_S
 from coordinator.execution.membership import Leadership
 from coordinator.participants import Admission, AllowList, Participants
 from coordinator.storage.kv import KV
+from coordinator.tools import HEARTBEAT_TIMEOUT_S, Tools
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
 from ngrpc.tls import server_credentials

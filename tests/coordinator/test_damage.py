@@ -21,6 +21,7 @@ from coordinator.storage.queries import Query
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallKey, CallStatus, Result, Status
 from coordinator.workflows import Append, Worker
+from coordinator.workflows.legacy.requests import LegacyRequests
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Restart
 from quorumlog._protocol.state import Run
@@ -87,7 +88,7 @@ async def populate(world: World) -> None:
     await flows.hide_values("shop", {"other": True})
     world.disk.write(Write(puts={journals.parent_key("flow"): b"legacy"}))
     await flows.send("flow", "paid", "1")
-    await flows.start(Worker("shop", "old", reads_journals=False), order("legacy"))
+    await LegacyRequests(flows).start(Worker("shop", "old"), order("legacy"))
     await flows.send("legacy", "paid", "1")
     outcome = Outcome("step", "take", CallStatus.SUCCEED, "1", 1, 2)
     puts = await workflows.outcome_puts(world.living, "legacy", CallKey("01", "action"), outcome)

@@ -15,8 +15,8 @@ from unittest import mock
 import ngrpc
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
-from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, Answer
+from coordinator.tools import Tools
 from coordinator.transaction import Result
 from kvstore import (
     ApiContext,

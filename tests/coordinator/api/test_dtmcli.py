@@ -24,10 +24,10 @@ from dtmcli import msg, saga, tcc, utils
 from coordinator.api import read_tokens
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
-from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, AllowList, Participants
 from coordinator.storage.kv import KV
 from coordinator.storage.store_kv import StoreKV
+from coordinator.tools import Tools
 from kvstore import Store
 from kvstore.client import Client
 from tests.coordinator.api.conftest import SETTINGS

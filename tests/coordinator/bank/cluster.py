@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
-from coordinator.execution.calls import Tools
 from coordinator.participants import Admission, Answer, Request
 from coordinator.storage.keys import REGISTRY, STATE_END
 from coordinator.storage.kv import Change, Item, KVUnavailable, Receiver, Write
+from coordinator.tools import Tools
 
 from .network import Network
 

@@ -35,6 +35,11 @@ class Replaced(CoordinatorError):
 class IdTaken(Conflict):
     """Another transaction with different content has this id."""
 
+    @classmethod
+    def of(cls, gid: str) -> IdTaken:
+        """Return the error for the start of a workflow."""
+        return cls(f"there is another transaction with the id {gid}: another function, or other arguments")
+
 
 HTTP_STATUSES: Final[dict[type[CoordinatorError], int]] = {
     BadRequest: 400,

@@ -171,9 +171,7 @@ class Coordinator:
             self._on_start(gid)
             self._announce()
         if (record.service, record.run.function) != (service, run.function):
-            raise IdTaken(
-                f"there is another transaction with the id {gid}: another function, or other arguments"
-            )
+            raise IdTaken.of(gid)
         first = record.start
         if first["fingerprint"] != command["fingerprint"] and first["arguments"] != arguments:
             return responses.taken(first["arguments"])

@@ -11,14 +11,15 @@ from collections.abc import Collection, Iterable
 from itertools import islice
 from typing import Literal, NamedTuple
 
-from coordinator.errors import Conflict, Replaced
-from coordinator.storage import encoding, workflows
+from coordinator.errors import Conflict, IdTaken, Replaced
+from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallKey, Status
 from coordinator.workflows.heartbeats import FREE_MAX
 from coordinator.workflows.index import Service
-from coordinator.workflows.requests import Workflows
-from coordinator.workflows.store import NotRunning, Workflow
+from coordinator.workflows.requests import Start, Worker, Workflows
+from coordinator.workflows.responses import Busy, Claimed, Ended, Taken
+from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import machine
 from quorumlog._protocol.machine import Append, Decision
 
@@ -48,6 +49,38 @@ class LegacyRequests:
     def __init__(self, workflows: Workflows) -> None:
         self._workflows = workflows
         self._kv = workflows.tools.kv
+
+    async def start(self, worker: Worker, request: Start) -> Claimed | Ended | Busy:
+        """Create a workflow unless it exists, and claim it if it is free. Raises IdTaken."""
+        flows, new = self._workflows, request.transaction
+        run = request.run if request.run.queue else request.run._replace(process=worker.id, starts=1)
+        while await self._kv.get(keys.state_key(new.gid)) is None:
+            revision = await flows.store.create(new, worker.service, run)
+            if revision is not None and run.process:
+                return Claimed(run, new, revision)
+            if revision is not None:
+                return Busy() if flows.must_queue(worker.service, run) else await self.claim(worker, new.gid)
+            await flows.store.catch_up()
+        found = await flows.match_start(worker, request)
+        if isinstance(found, Taken):
+            raise IdTaken.of(new.gid)
+        return await self.claim(worker, new.gid) if found is None else found
+
+    async def claim(self, worker: Worker, gid: str) -> Claimed | Ended | Busy:
+        """Give a workflow to a worker if it is free. Its owner thereby confirms that it has the news."""
+
+        async def decide(workflow: Workflow, gets_slot: bool) -> Decision:
+            run = workflow.run
+            if run.has_journal:
+                return Decision(run)
+            decision = await self._workflows.decide_claim(
+                worker, workflow, run, takes_suspect=False, gets_slot=gets_slot
+            )
+            if decision.run.process != worker.id:
+                return decision
+            return decision._replace(run=decision.run._replace(is_unread=False))
+
+        return await self._workflows.apply_claim(worker, gid, decide)
 
     async def store(self, claim: Claim, key: CallKey, outcome: Outcome) -> int:
         """Store the outcome of a step, and return its revision. Raises Replaced."""

@@ -1,0 +1,47 @@
+"""The dependencies of a node's coordinator: its store, its clocks, and its client for participants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final, Protocol
+
+from coordinator.acks import AckBarrier, no_policy
+from coordinator.clock import Clock
+from coordinator.counts import Counts
+from coordinator.participants import Admission, Answer, Request
+from coordinator.storage.kv import KV
+from coordinator.transaction import Transaction
+
+HEARTBEAT_TIMEOUT_S: Final = 1.0
+"""An executor is fenced after this long without a heartbeat, unless the store needs more time."""
+
+
+class Participants(Protocol):
+    async def call(self, request: Request) -> Answer: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Tools:
+    """The dependencies that all transactions of a node share. Tests and simulations substitute their own."""
+
+    kv: KV
+    clock: Clock
+    participants: Participants
+    admission: Admission
+    random: Random
+    unix_ms: Callable[[], int]
+    node: str
+    """The name of this member, for the timeline."""
+    counts: Counts = field(default_factory=Counts)
+    ack_barrier: AckBarrier = no_policy
+    outdated_members: Callable[[], Sequence[str]] = tuple
+    """Returns the names of the members whose release cannot read the journals of workflows."""
+    heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
+    """After how long without a heartbeat this node fences another executor."""
+
+    def set_finish_time(self, transaction: Transaction) -> None:
+        """Record that a transaction has finished now."""
+        transaction.finished_unix_ms = self.unix_ms()
+        transaction.finished_steady_ms = self.clock.steady.now()
