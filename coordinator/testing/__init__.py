@@ -2,4 +2,5 @@
 
 disk       the store, in memory
 cluster    nodes that share it, and run the real coordinator
+replicated nodes that each have a replica of it, and the faults of replication
 """

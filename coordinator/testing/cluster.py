@@ -61,7 +61,9 @@ class Node(ABC):
         *,
         retention_s: int = RETENTION_S,
         has_space: Callable[[], bool] = lambda: True,
+        random: Random | None = None,
     ) -> None:
+        """Without `random`, retries have no jitter."""
         self._cluster = cluster
         self.name = name
         self.is_dead = False
@@ -73,12 +75,13 @@ class Node(ABC):
         def now_unix_ms() -> int:
             return UNIX_MS + round(loop.time() * 1000) + self.wall_clock_ahead_ms
 
+        jitter = random.random if random else lambda: 0.0
         self.tools = Tools(
             kv=self,
             clock=Clock(lambda: loop.time() + self.clock_ahead_s),
             participants=self,
-            admission=Admission(now=loop.time, unix_ms=now_unix_ms, jitter=lambda: 0.0, slots=512),
-            random=Random(1),
+            admission=Admission(now=loop.time, unix_ms=now_unix_ms, jitter=jitter, slots=512),
+            random=random or Random(1),
             unix_ms=now_unix_ms,
             node=name,
             ack_barrier=self.ack_barrier,
@@ -90,6 +93,7 @@ class Node(ABC):
             retention_s=retention_s,
             has_space=has_space,
         )
+        self.has_started = asyncio.Event()
         self._life: asyncio.Task[None] | None = None
 
     @abstractmethod
@@ -102,16 +106,19 @@ class Node(ABC):
         if self.is_dead:
             await asyncio.Event().wait()
 
-    async def start(self) -> Self:
-        has_started = asyncio.Event()
+    def launch(self) -> None:
+        """Start the coordinator, without waiting until it has loaded its state."""
 
         async def live() -> None:
             async with self.coordinator.running():
-                has_started.set()
+                self.has_started.set()
                 await asyncio.Event().wait()
 
         self._life = asyncio.create_task(live())
-        await has_started.wait()
+
+    async def start(self) -> Self:
+        self.launch()
+        await self.has_started.wait()
         return self
 
     async def stop(self) -> None:

@@ -16,7 +16,8 @@ class Faults:
         """Return the faults of a run. They are of a few kinds, and at most one sets code or data back."""
         random = self._random
         kinds = [self.crash, self.pause, self.cut_off, self.lose_messages, self.deploy, self.retry]
-        kinds = random.sample([*kinds, self.stale_node, self.crash_node, self.outage], random.randint(1, 3))
+        kinds += [self.stale_node, self.cut_off_node, self.crash_node, self.outage, self.congestion]
+        kinds = random.sample(kinds, random.randint(1, 3))
         faults = random.choices(kinds, k=random.randint(1, 5))
         faults += [] if self._simulation.is_patched else [self.upgrade]
         return faults + random.choices(([], [self.change_code], [self.restore]), (6, 1, 1))[0]
@@ -105,18 +106,32 @@ class Faults:
     def _node(self):
         return self._random.choice([*self._simulation.cluster.nodes.values()])
 
+    async def _lasts(self, text, seconds):
+        self._note(f"{text} until {now() + seconds:.3f}")
+        await asyncio.sleep(seconds)
+
     async def stale_node(self):
         node = self._node()
-        node.stale_until = now() + self._seconds()
-        self._note(f"{node.name} is stale until {node.stale_until:.3f}")
+        node.is_stale = True
+        await self._lasts(f"{node.name} is stale", self._seconds())
+        node.is_stale = False
+        node.recover()
+
+    async def cut_off_node(self):
+        """Cut a node off from the other members. Workers still reach it."""
+        node = self._node()
+        node.is_cut_off = True
+        await self._lasts(f"{node.name} is cut off", 1.5 * self._seconds())
+        node.is_cut_off = False
+        node.recover()
 
     async def crash_node(self):
         cluster, node = self._simulation.cluster, self._node()
         if not node.process.died.done():
             self._kill(node)
             await asyncio.sleep(self._seconds())
-            if cluster is self._simulation.cluster:
-                await self._simulation.start_node(cluster, node.name)
+            if not cluster.is_replaced:
+                self._simulation.start_node(cluster, node.name)
 
     def _kill(self, node):
         self._note(f"{node.name} crashes")
@@ -127,8 +142,16 @@ class Faults:
 
     async def outage(self):
         cluster = self._simulation.cluster
-        cluster.down_until = max(cluster.down_until, now() + 1.5 * self._seconds())
-        self._note(f"there is no majority until {cluster.down_until:.3f}")
+        cluster.is_down = True
+        await self._lasts("there is no majority", 1.5 * self._seconds())
+        cluster.is_down = False
+
+    async def congestion(self):
+        """Delay some messages between the members, so that writes are committed after their timeout."""
+        cluster = self._simulation.cluster
+        cluster.congestion = 0.1
+        await self._lasts("the store is congested", self._seconds())
+        cluster.congestion = 0.0
 
     async def restore(self):
         simulation = self._simulation
@@ -138,7 +161,7 @@ class Faults:
         simulation.cluster.is_replaced = True
         for node in simulation.cluster.nodes.values():
             self._kill(node)
-        await simulation.restore(backup, taken_s)
+        simulation.restore(backup, taken_s)
         await asyncio.sleep(self._random.random())
         while await simulation.operate("/v1/resume") != 200:  # noqa: ASYNC110
             await asyncio.sleep(0.5)

@@ -122,7 +122,7 @@ class Simulation(logging.Handler):
         history = self.history
         self.shop = Shop(history, self.random)
         try:
-            await self._start_cluster(Cluster("first", self.random))
+            self._start_cluster(Cluster("first", self.random, context=history.context))
             self._start_processes()
             self._plan()
             await self._wait_for_the_end()
@@ -210,14 +210,16 @@ class Simulation(logging.Handler):
 
     # --- the processes --------------------------------------------------------------------------------------
 
-    async def _start_cluster(self, cluster):
+    def _start_cluster(self, cluster):
+        cluster.counts = self.counts
         cluster.disk.followers.append((keys.PREFIX, partial(self._receive, cluster), ()))
         for name in self.node_names:
-            await self.start_node(cluster, name)
+            self.start_node(cluster, name)
         self.cluster = cluster
 
     def _receive(self, cluster, changes):
-        if self.history.is_closed:  # dead nodes run again while their tasks are cancelled
+        # Dead nodes run again while their tasks are cancelled, and their writes may arrive late.
+        if self.history.is_closed or cluster.is_replaced:
             return
         self.history.clock_lag_s = max(self.history.clock_lag_s, cluster.clock_lag_s())
         for gid, before in self.history.receive(changes).items():
@@ -225,11 +227,11 @@ class Simulation(logging.Handler):
             run = self.history.records[gid].run
             self.counts["suspended"] += bool(run and run.is_suspended and before.process)
 
-    async def start_node(self, cluster, name):
+    def start_node(self, cluster, name):
         self.history.note(f"{name} starts")
         if len(cluster.nodes) == len(self.node_names):
             self.history.restarts.append(now())
-        self._processes.append((await cluster.start_node(name)).process)
+        self._processes.append(cluster.start_node(name).process)
 
     def _start_processes(self):
         self.web = ClientProcess(self, "web")
@@ -258,9 +260,10 @@ class Simulation(logging.Handler):
         worker.spawn(worker.open())
         return worker
 
-    async def restore(self, backup, taken_s):
+    def restore(self, backup, taken_s):
         """Start a new cluster from a backup. What was acknowledged after that was taken does not count."""
-        history, cluster = self.history, Cluster("restored", self.random, backup)
+        history = self.history
+        cluster = Cluster("restored", self.random, backup, history.context)
         known = [gid for gid, record in history.records.items() if record.status]
         history.note("the backup is restored")
         history.records.clear()
@@ -277,7 +280,7 @@ class Simulation(logging.Handler):
         history.outcomes = {gid: each for gid, each in history.outcomes.items() if gid not in history.rewound}
         for worker in self.workers:
             worker.may_lose_claims = True
-        await self._start_cluster(cluster)
+        self._start_cluster(cluster)
         self.outbox.gids.clear()  # a message there would hold up a new start of a workflow that was lost
         self._clients.plan()
 

@@ -33,6 +33,7 @@ FAULTS_S = 60.0
 PEACE_S_MAX = 3600
 """A transaction that is not finished after this time is stuck. The backoff reaches five minutes."""
 ANSWER_S_MAX = 8.0
+CONGESTION = 0.02
 INDEXES = (keys.MODEL, keys.STATUS, keys.LATE, keys.TAG, keys.ATTENTION)
 
 
@@ -47,12 +48,12 @@ class Simulation:
     async def run(self) -> list[str]:
         """Run the simulation, and return all errors."""
         async with self.cluster:
-            self.cluster.is_disturbed = self.network.is_disturbed = True
+            self.cluster.congestion, self.network.is_disturbed = CONGESTION, True
             async with asyncio.TaskGroup() as tasks:
                 for number in range(TRANSACTIONS):
                     tasks.create_task(self._initiate(f"t{number:02}", tasks))
                 tasks.create_task(self._disturb())
-            self.cluster.is_disturbed = self.network.is_disturbed = False
+            self.cluster.congestion, self.network.is_disturbed = 0.0, False
             self.cluster.elect()
             await self._peace()
             problems = [problem async for problem in self._audit()]
@@ -130,7 +131,7 @@ class Simulation:
     async def _tell(self, ask: Callable[[Coordinator], Awaitable[None]]) -> bool:
         """Retry a request at any node until the answer is clear. Return whether it was yes."""
         while True:
-            node = self.random.choice(self.cluster.nodes)
+            node = self.cluster.any_node()
             try:
                 async with asyncio.timeout(ANSWER_S_MAX):
                     await ask(node.coordinator)
@@ -147,7 +148,7 @@ class Simulation:
 
     async def _disturb(self) -> None:
         faults = (self._kill, self._freeze, self._cut_off, self._mislead, self._set_clock, self._close_bank)
-        faults += (self._freeze_before_write,) * 2
+        faults += (self._stall_replica, self._freeze_before_write, self._freeze_before_write)
         now = asyncio.get_running_loop().time
         async with asyncio.TaskGroup() as tasks:
             while now() < FAULTS_S:
@@ -157,10 +158,10 @@ class Simulation:
     async def _strike(self, fault: Callable[[Node], Awaitable[None]]) -> None:
         """Inject a fault into a working node, if there is one. Elections follow at the beginning and the
         end."""
-        well = [node for node in self.cluster.nodes if node.is_well]
-        if well:
+        healthy = [node for node in self.cluster.nodes.values() if node.is_healthy]
+        if healthy:
             asyncio.get_running_loop().call_later(1.0, self.cluster.elect)
-            await fault(self.random.choice(well))
+            await fault(self.random.choice(healthy))
             await asyncio.sleep(0.3)
             self.cluster.elect()
 
@@ -168,15 +169,14 @@ class Simulation:
         await asyncio.sleep(self.random.choice((0.5, 3, 10)))
 
     async def _kill(self, node: Node) -> None:
-        await node.end()
+        await node.stop()
         await self._pass()
-        self.cluster.revive(node)
+        Node(self.cluster, node.name).launch()
 
     async def _freeze(self, node: Node) -> None:
         node.awake.clear()
         await self._pass()
-        node.awake.set()
-        node.learn()
+        node.thaw()
 
     async def _freeze_before_write(self, node: Node) -> None:
         """Stall the node just before a write, and let it go on as soon as it has been fenced."""
@@ -185,24 +185,29 @@ class Simulation:
             await asyncio.wait_for(frozen, 10)
         except TimeoutError:
             return
-        self.cluster.roll_written.clear()
+        self.cluster.registry_changed.clear()
         with suppress(TimeoutError):
-            await asyncio.wait_for(self.cluster.roll_written.wait(), 10)
-        node.awake.set()
-        node.learn()
+            await asyncio.wait_for(self.cluster.registry_changed.wait(), 10)
+        node.thaw()
 
     async def _cut_off(self, node: Node) -> None:
-        node.is_connected = False
+        node.is_cut_off = True
         await self._pass()
-        node.is_connected = True
-        self.random.choice((node.learn, node.install))()
+        node.is_cut_off = False
+        node.recover()
+
+    async def _stall_replica(self, node: Node) -> None:
+        node.is_stale = True
+        await self._pass()
+        node.is_stale = False
+        node.recover()
 
     async def _mislead(self, node: Node) -> None:
         """Let the node believe that it leads."""
         node.believes_to_lead = True
 
     async def _set_clock(self, node: Node) -> None:
-        node.clock_error_ms = self.random.randint(-10_000_000, 10_000_000)
+        node.wall_clock_ahead_ms = self.random.randint(-10_000_000, 10_000_000)
 
     async def _close_bank(self, _: Node) -> None:
         bank = self.random.choice(self.banks)
@@ -215,17 +220,17 @@ class Simulation:
     async def _peace(self) -> None:
         """Wait until all transactions are finished."""
         for _ in range(PEACE_S_MAX):
-            is_over = not any(node.coordinator.state().unfinished for node in self.cluster.nodes)
+            is_over = not any(node.coordinator.state().unfinished for node in self.cluster.nodes.values())
             if is_over or self._spins():
                 return
             await asyncio.sleep(1)
 
     def _spins(self) -> bool:
         """Whether executors repeatedly read and write transactions that they cannot change."""
-        return self.cluster.reads > 5 * len(self.cluster.log)
+        return self.cluster.reads > 5 * self.cluster.writes
 
     async def _audit(self) -> AsyncIterator[str]:
-        coordinator = self.random.choice(self.cluster.nodes).coordinator
+        coordinator = self.cluster.any_node().coordinator
         found = [transaction for gid in self.orders if (transaction := await coordinator.get(gid))]
         outcomes = {one.gid: _outcome(one, await coordinator.timeline(one.gid)) for one in found}
         in_turn = {one.gid for one in found if not one.options.concurrent}
@@ -235,19 +240,19 @@ class Simulation:
             *audit.check_calls(self.network.calls),
             *audit.check_order(self.network.calls),
             *audit.check_steps(self.network.calls, self.network.done_at, in_turn),
-            *audit.check_writes(self.cluster.writes(), self.cluster.unheard, set(self.network.calls)),
+            *audit.check_writes(self.cluster.log, self.cluster.unheard, set(self.network.calls)),
         ):
             yield problem
         if missing := ledger.missing(self.network.banks.values()):
             yield f"{missing} is missing in the accounts"
         if self._spins():
-            yield f"there were {self.cluster.reads} reads and only {len(self.cluster.log)} writes"
+            yield f"there were {self.cluster.reads} reads and only {self.cluster.writes} writes"
         indexes = {key for transaction in found for key in keys.indexes(transaction)}
-        for node in self.cluster.nodes:
+        for node in self.cluster.nodes.values():
             state = node.coordinator.state()
             if state.unfinished or state.attention:
                 yield f"{node.name} still counts {state.unfinished} unfinished transactions"
-            if wrong := indexes ^ {key for key in node.copy.keys if key.startswith(INDEXES)}:
+            if wrong := indexes ^ {key for key in node.replica.items if key.startswith(INDEXES)}:
                 yield f"indexes of {node.name} are wrong: {sorted(wrong)}"
 
 
