@@ -19,6 +19,7 @@ One workflow:
     journal.py     appends and fetches entries; entries.py defines them
     scopes.py      what the function has asked for
     branches.py    the ids of its steps; forks.py runs concurrent branches
+    finishing.py   the order in which they finish
     calls.py       what a step does that calls a function, a database or a service
     attempts.py    executes and retries a step; timeouts.py limits an attempt
     inbox.py       its events and messages
@@ -39,6 +40,8 @@ One worker:
     world.py       the clock, threads and other services
     steps.py       the thread pool for steps that block
     threads.py     runs blocking workflow functions in threads
+    frameworks.py  gives those threads what Django and Flask give a request
+    reloaders.py   recognizes the process of a reloader, whose worker would keep old code
     shutdown.py    the signals that end `serve`
     places.py      limits how many workflows run concurrently
 """

@@ -6,11 +6,15 @@ import asyncio
 import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import nullcontext
 from threading import Lock
 from typing import Any, Final, TypeVar
 from weakref import WeakMethod
 
 from ..loops import start_loop
+from .finishing import CLOCK
+from .steps import may_wait_for
+from .threads import current_waiting
 
 Result = TypeVar("Result")
 
@@ -60,6 +64,27 @@ _LOOP: Final = _Loop()
 def begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
     """Schedule a coroutine on the workers' event loop."""
     return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
+
+
+def call(request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False) -> Result:
+    """Run a request on the event loop, and block until its result is there.
+
+    That of a workflow function is awaited by the function's own task, like that of an async function.
+    """
+    if waiting := current_waiting():
+        return waiting.wait(request)
+    return result(submit(request) if awaits_workflow else begin(request))
+
+
+def submit(request: Coroutine[Any, Any, Result]) -> Future[Result]:
+    """Schedule a request that awaits a workflow. A step or a branch may then block on the future."""
+    return may_wait_for(begin(_as_foreign_wait(request) if current_waiting() else request))
+
+
+async def _as_foreign_wait(request: Coroutine[Any, Any, Result]) -> Result:
+    clock = CLOCK.get()
+    with clock.foreign_wait() if clock else nullcontext():
+        return await request
 
 
 def check_no_loop() -> None:

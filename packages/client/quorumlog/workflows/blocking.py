@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import atexit
 import inspect
+import logging
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial, wraps
 from queue import SimpleQueue
-from threading import Lock, RLock, current_thread
+from threading import Lock, RLock, Thread, current_thread
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -33,13 +35,15 @@ from ..acks import Ack
 from ..databases import WrongUse
 from . import background
 from .arguments import HasFunction, encode_progress
+from .finishing import CLOCK
 from .forks import Race
+from .frameworks import APPLICATIONS, Applications, close_connections, current_application, like_a_request
 from .options import FOREVER, Retry
+from .reloaders import until_reloader_runs
 from .run import STEP_IN_STEP, Run
 from .service import Workflow, Workflows
 from .shutdown import on_stop_signal
-from .steps import may_wait_for
-from .threads import Waiting, in_thread
+from .threads import Said, Waiting, in_thread
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -57,6 +61,8 @@ Arguments = TypeVarTuple("Arguments")
 
 THREADS_MAX: Final = 1_000
 """Concurrent workflows in one worker (`places.py`). Each holds a thread, until it ends or is suspended."""
+
+logger = logging.getLogger("quorumlog.workflows")
 
 
 def _blocking(method: Any, call: Callable[..., Any]) -> Any:
@@ -212,20 +218,16 @@ class SyncRun:
         async def start() -> Race[Result]:
             return cast("Race[Result]", self._run.as_finished(*map(_as_coroutine, functions)))
 
-        async def following() -> tuple[int, Result] | None:
-            return await anext(race, None)
-
         async def leave() -> None:
             race.leave()
 
         race = self._wait(start())
         try:
-            while found := self._wait(following()):
-                yield found
+            with suppress(StopAsyncIteration):
+                while True:
+                    yield self._wait(race.asend(None))  # `anext` would hide the wait from `foreign.py`
         finally:
-            if (
-                current_thread() is self._thread
-            ):  # otherwise the garbage collector has come to an ended workflow
+            if current_thread() is self._thread:  # or the garbage collector has come to an ended workflow
                 self._wait(leave())
 
 
@@ -252,9 +254,19 @@ def _as_coroutine(
 
     @wraps(function)
     async def called(run: Run, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        return await in_thread(
-            lambda waiting: function(SyncRun(run, waiting), *args, **kwargs), run._execution.listen
-        )
+        def compute(waiting: Waiting) -> Result:
+            try:
+                with like_a_request():
+                    return function(SyncRun(run, waiting), *args, **kwargs)
+            finally:
+                close_connections()
+
+        async def listen(thread: Future[Said]) -> Said:
+            clock = CLOCK.get()
+            with clock.computing() if clock else nullcontext():
+                return await run._execution.listen(thread)
+
+        return await in_thread(compute, listen)
 
     return called
 
@@ -290,6 +302,12 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
         """Internal: the asynchronous `Workflow` behind this one, for the worker's event loop."""
         return self._workflow.of(self._flows.opened())
 
+    def _starting(self, gid: str) -> Workflow[Parameters, Result]:
+        """Return `workflow`, for a request that starts the workflow `gid`."""
+        workflow = self.workflow
+        self._flows.applications.note(gid)
+        return workflow
+
     def submit(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Future[Result]:
         """Like `run`, but return a `concurrent.futures.Future` of the result instead of waiting.
 
@@ -300,7 +318,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
         """
-        return may_wait_for(background.begin(self.workflow.run(gid, *args, **kwargs)))
+        return background.submit(self._starting(gid).run(gid, *args, **kwargs))
 
     def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
@@ -318,7 +336,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
             Unavailable, OutcomeUnknown: The coordinator did not answer. Retry with the same id.
             Exception: Whatever the workflow function itself raises, if it runs in this process.
         """
-        return background.result(self.submit(gid, *args, **kwargs))
+        return background.call(self._starting(gid).run(gid, *args, **kwargs), awaits_workflow=True)
 
     if TYPE_CHECKING:
         name: str
@@ -340,8 +358,9 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
 
         def __getattr__(self, name: str) -> Any:
             def call(method: Any, /, *args: Any, **kwargs: Any) -> Any:
-                begun = background.begin(getattr(self.workflow, name)(*args, **kwargs))
-                return background.result(may_wait_for(begun) if name == "result" else begun)
+                workflow = self._starting(args[0]) if name == "start" and args else self.workflow
+                request = getattr(workflow, name)(*args, **kwargs)
+                return background.call(request, awaits_workflow=name == "result")
 
             return _blocking(getattr(self._workflow, name), call)
 
@@ -392,11 +411,15 @@ class SyncWorkflows:
         """Holds the registered functions, and is never started: each process runs a copy."""
         self._opened: Workflows | None = None
         self._lock, self._closing = Lock(), RLock()
-        self._is_closing = False
+        self._is_closing = self._is_in_reloader = False
+        self._watching: Future[None] | None = None
+        self.applications = Applications()
+        """Internal: the Flask applications that have used this worker."""
         background.after_fork(self._forget)
 
     def _forget(self) -> None:
         self._opened, self._lock, self._closing, self._is_closing = None, Lock(), RLock(), False
+        self._watching, self.applications = None, Applications()
 
     if TYPE_CHECKING:
 
@@ -462,15 +485,30 @@ class SyncWorkflows:
         """Internal: return this process's running `Workflows`, after starting it if necessary.
 
         Its workflows get `context`. By default they get an empty one, and not that of the first request.
+        Of a request to Flask they get only the application (`frameworks.py`).
         """
         background.check_no_loop()
+        self.applications.note()
         with self._lock:
             if self._opened is None:
-                opened = self._flows.anew(THREADS_MAX)
-                background.result((context or Context()).run(background.begin, opened.__aenter__()))
+                opened, context = self._flows.anew(THREADS_MAX), context or Context()
+                if context.run(current_application) is None:
+                    context.run(APPLICATIONS.set, self.applications)
+                background.result(context.run(background.begin, opened.__aenter__()))
                 self._opened = opened
                 atexit.register(self.close)
+                if not self._is_in_reloader:  # or the program itself uses the worker there
+                    self._watching = Context().run(background.begin, self._close_in_reloader())
             return self._opened
+
+    async def _close_in_reloader(self) -> None:
+        await until_reloader_runs()
+        self._is_in_reloader = True
+        logger.warning(
+            "this process only runs the reloader of a development server, so its worker stops: it would keep"
+            " the old code after an edit. The process that serves requests has its own worker"
+        )
+        Thread(target=self.close, daemon=True, name="close").start()
 
     def close(self) -> None:
         """Stop the worker, and leave its unfinished workflows to other workers or to the next start.
@@ -482,11 +520,13 @@ class SyncWorkflows:
                 return
             self._is_closing = True
             atexit.unregister(self.close)
+            if self._watching is not None:
+                self._watching.cancel()
             try:
                 background.result(background.begin(self._opened.__aexit__()))
             finally:
                 # Not earlier, or a step that is still running could start the worker again.
-                self._opened, self._is_closing = None, False
+                self._opened, self._is_closing, self.applications = None, False, Applications()
 
     def __enter__(self) -> Self:
         return self.open()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
@@ -12,7 +11,6 @@ from ..tls import File
 from . import background
 from .client import Typed, WorkflowClient
 from .service_client import Status
-from .steps import may_wait_for
 from .transactional import Transactional
 
 Parameters = ParamSpec("Parameters")
@@ -84,9 +82,7 @@ class SyncWorkflowClient(Transactional):
     ) -> Result: ...
     def run(self, workflow: Any, gid: str, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, but also wait for the workflow, and return its result."""
-        return background.result(
-            may_wait_for(_begin(lambda: self._client.run(workflow, gid, *args, **kwargs)))
-        )
+        return _call(lambda: self._client.run(workflow, gid, *args, **kwargs), awaits_workflow=True)
 
     @overload
     def result(self, gid: str, *, returns: type[Result], timeout_s: float | None = None) -> Result: ...
@@ -97,9 +93,12 @@ class SyncWorkflowClient(Transactional):
 
         Raises TimeoutError after `timeout_s`, if that is given. The workflow then goes on.
         """
-        if timeout_s is not None and not timeout_s > 0:
+        if timeout_s is None:
+            return _call(lambda: self._client.result(gid, returns=returns), awaits_workflow=True)
+        if not timeout_s > 0:
             raise ValueError("timeout_s must be a positive number of seconds. `status` asks without waiting")
-        begun = may_wait_for(_begin(lambda: self._client.result(gid, returns=returns)))
+        background.check_no_loop()
+        begun = background.submit(self._client.result(gid, returns=returns))
         try:
             return background.result(begun, timeout_s)
         except TimeoutError:
@@ -126,10 +125,6 @@ class SyncWorkflowClient(Transactional):
         return _call(lambda: self._client.cancel(gid, reason))
 
 
-def _begin(request: Callable[[], Coroutine[Any, Any, Result]]) -> Future[Result]:
+def _call(request: Callable[[], Coroutine[Any, Any, Result]], *, awaits_workflow: bool = False) -> Result:
     background.check_no_loop()
-    return background.begin(request())
-
-
-def _call(request: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-    return background.result(_begin(request))
+    return background.call(request(), awaits_workflow=awaits_workflow)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Generic, TypeVar
 
 from .branches import Branch
+from .finishing import CLOCK, Finished
 from .refusals import reason_to_roll_back
 from .scopes import Scope
 from .signals import Cancelled, Halted
@@ -27,7 +28,7 @@ class Fork(Generic[Result]):
         except Halted as error:
             execution.fail(error)
         self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{each}." for each in ids))
-        self.finished: asyncio.Queue[int] = asyncio.Queue(len(functions))
+        self.finished = Finished(len(functions))
         """The indexes of the branches in the order in which they have ended."""
         self.tasks = [
             execution.spawn(
@@ -39,6 +40,7 @@ class Fork(Generic[Result]):
     async def _run(
         self, index: int, function: Callable[[Branch], Awaitable[Result]], branch: Branch
     ) -> Result:
+        self.finished.clocks[index].start()
         try:
             return await branch.run(lambda: function(branch))
         except (Exception, BaseExceptionGroup):
@@ -46,7 +48,7 @@ class Fork(Generic[Result]):
                 self._execution.replay.close(self._scope, index)
             raise
         finally:
-            self.finished.put_nowait(index)
+            self.finished.put(index)
 
     def leave(self) -> None:
         """Let the branches execute no further step. Steps that are running finish."""
@@ -54,15 +56,16 @@ class Fork(Generic[Result]):
             self._scope.is_left = True
             self._execution.replay.close(self._scope)
 
-    async def join(self) -> tuple[Result, ...]:
+    async def join(self, failed: int = -1) -> tuple[Result, ...]:
         """Wait for all branches, and return their results.
 
         Raises the error of the branch that failed first, unless that is a refusal and another one has a bug.
+        A race has its own order, and gives the index of that branch as `failed`.
         """
         await self.wait()
         errors = [asyncio.CancelledError() if task.cancelled() else task.exception() for task in self.tasks]
-        first = errors[self._scope.cause] if 0 <= self._scope.cause < len(errors) else None
-        if found := [error for error in (first, *errors) if error is not None]:
+        first = [errors[index] for index in (failed, self._scope.cause) if 0 <= index < len(errors)]
+        if found := [error for error in (*first, *errors) if error is not None]:
             raise min(
                 found,
                 key=lambda error: (isinstance(error, Cancelled), reason_to_roll_back(error) is not None),
@@ -70,8 +73,10 @@ class Fork(Generic[Result]):
         return tuple(task.result() for task in self.tasks)
 
     async def wait(self) -> None:
+        clock = CLOCK.get()
         try:
-            await asyncio.wait(self.tasks)
+            with clock.joining(self.finished.clocks) if clock else nullcontext():
+                await asyncio.wait(self.tasks)
         except asyncio.CancelledError:
             self.cancel()
             raise
@@ -122,7 +127,7 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
                 await asyncio.wait([task])
             if task.cancelled() or task.exception() is not None:
                 self._is_closed, self._left = True, set()
-                await fork.join()
+                await fork.join(index)
             return index, task.result()
         except asyncio.CancelledError:
             self._is_closed = True

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 from .attempts import Attempts
 from .children import CALLER
+from .frameworks import close_connections, like_a_request
 from .signals import Gone
 
 Result = TypeVar("Result")
@@ -79,7 +80,7 @@ class StepThreads:
         def run() -> None:
             _HERE.step = step
             try:
-                ended.set_result(context.run(function))
+                ended.set_result(context.run(_call, function))
             except BaseException as error:
                 if not isinstance(error, Exception) or isinstance(error, StopIteration | CancelledError):
                     # It would end the event loop, or a coroutine there.
@@ -105,7 +106,13 @@ class StepThreads:
                     self._idle.remove(work)
                 except ValueError:  # a caller has just taken this thread
                     continue
+                close_connections()
                 return
+
+
+def _call(function: Callable[[], Result]) -> Result:
+    with like_a_request():
+        return function()
 
 
 def _untimed() -> AbstractContextManager[None]:

@@ -6,7 +6,8 @@
     `wait(coroutine)`: sends that, and blocks   awaits the coroutine, and replies with its result or error
     returns                                     returns the same
 
-So the engine always runs on the event loop, whichever kind of function the workflow is.
+So the engine always runs on the event loop, whichever kind of function the workflow is. The task follows the
+thread's context variables, so that steps and branches inherit them as from an async function.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from contextvars import copy_context
-from threading import Thread
-from typing import Any, NamedTuple, TypeVar
+from contextvars import Context, ContextVar, Token, copy_context
+from threading import Thread, local
+from typing import Any, Final, NamedTuple, TypeVar
 
 Result = TypeVar("Result")
 
@@ -26,6 +27,7 @@ class Said(NamedTuple):
 
     waits_for: Awaitable[Any] | None
     answer: Future[Any]
+    context: Context
     next: Future[Said]
 
 
@@ -43,7 +45,37 @@ class Waiting:
 
     def say(self, waits_for: Awaitable[Any] | None, answer: Future[Any]) -> None:
         said, self._next = self._next, Future()
-        said.set_result(Said(waits_for, answer, self._next))
+        said.set_result(Said(waits_for, answer, copy_context(), self._next))
+
+
+class _Here(local):
+    waiting: Waiting | None = None
+
+
+_HERE: Final = _Here()
+
+
+def current_waiting() -> Waiting | None:
+    """Return the channel of the current thread, if that runs a workflow function."""
+    return _HERE.waiting
+
+
+class _Mirror:
+    """Applies the changes that a thread makes to its context variables to those of the current task."""
+
+    def __init__(self) -> None:
+        self._last = copy_context()
+        self._added: dict[ContextVar[Any], Token[Any]] = {}
+
+    def update(self, context: Context) -> None:
+        for variable, value in context.items():
+            if variable not in self._last:
+                self._added[variable] = variable.set(value)
+            elif value is not self._last[variable]:
+                variable.set(value)
+        for variable in [each for each in self._added if each not in context]:
+            variable.reset(self._added.pop(variable))
+        self._last = context
 
 
 async def in_thread(
@@ -51,9 +83,10 @@ async def in_thread(
 ) -> Result:
     """Run a blocking function in a new thread, and return its result. `listen` awaits its next message."""
     first: Future[Said] = Future()
-    waiting = Waiting(first)
+    waiting, mirror = Waiting(first), _Mirror()
 
     def run() -> None:
+        _HERE.waiting = waiting
         ended: Future[Result] = Future()
         try:
             ended.set_result(function(waiting))
@@ -76,6 +109,7 @@ async def in_thread(
         if said.waits_for is None:
             result: Result = said.answer.result()
             return result
+        mirror.update(said.context)
         try:
             said.answer.set_result(await said.waits_for)
         except BaseException as error:

@@ -1,0 +1,136 @@
+"""The order in which the branches of `as_finished` finish. It follows the journal, and not their threads.
+
+An async branch gets an entry and runs to its end before the next entry is handed over. A blocking branch
+computes in a thread, while later entries wake its rivals. So each branch has a logical clock, which ticks
+when the branch is woken and stands still while it computes. The branch with the earliest end wins, and a
+result is held back for as long as a branch that was woken earlier is still computing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from itertools import count
+from math import inf
+from typing import Final
+
+_TICKS: Final = count(1)
+
+
+class Clock:
+    """The logical clock of one branch."""
+
+    def __init__(self, changed: asyncio.Event, parent: Clock | None) -> None:
+        """It sets `changed` whenever its `earliest_end` may have changed."""
+        self.time = 0
+        """When the branch was last woken; 0 if it has not waited yet."""
+        self.has_ended = False
+        self._changed = changed
+        self._parent = parent
+        self._is_running = self._is_computing = False
+        self._joined: Sequence[Clock] = ()
+        self._foreign_waits = 0
+
+    @property
+    def earliest_end(self) -> float:
+        """The earliest time at which the branch can end; infinity if something must wake it first."""
+        if self._foreign_waits and not self.has_ended:
+            return inf
+        if self.has_ended or self._is_computing:
+            return self.time
+        return max(self.time, *(each.earliest_end for each in self._joined)) if self._joined else inf
+
+    def start(self) -> None:
+        """Make this the clock of the current task."""
+        CLOCK.set(self)
+        self._resume()
+
+    def stop(self) -> None:
+        self._tick()
+        self.has_ended = True
+        self._notify()
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Stand still during the block, in which the branch's thread runs."""
+        self._tick()
+        self._is_computing = True
+        try:
+            yield
+        finally:
+            self._is_computing = False
+            self._resume()
+            self._notify()
+
+    @contextmanager
+    def joining(self, branches: Sequence[Clock]) -> Iterator[None]:
+        """Wait for inner branches during the block. That ends at the time at which the last of them does."""
+        self._tick()
+        self._joined = branches
+        try:
+            yield
+        finally:
+            self._joined = ()
+            self.time = max(self.time, *(each.time for each in branches))
+            self._resume()
+            self._notify()
+
+    @contextmanager
+    def foreign_wait(self) -> Iterator[None]:
+        """Hold back no rival during the block: the thread may be blocked on a future, and not computing."""
+        self._foreign_waits += 1
+        self._notify()
+        try:
+            yield
+        finally:
+            self._foreign_waits -= 1
+            if not self.has_ended:
+                self.time = next(_TICKS)
+
+    def _resume(self) -> None:
+        """Keep the time until the task next yields to the event loop. A call that does not is no wait."""
+        self._is_running = True
+        asyncio.get_running_loop().call_soon(self._suspend)
+
+    def _suspend(self) -> None:
+        self._is_running = False
+
+    def _tick(self) -> None:
+        if not self._is_running:
+            self.time = next(_TICKS)
+
+    def _notify(self) -> None:
+        self._changed.set()
+        if self._parent is not None:
+            self._parent._notify()
+
+
+CLOCK: Final[ContextVar[Clock | None]] = ContextVar("clock", default=None)
+"""That of the current branch. The workflow's own function has no rivals, and needs none."""
+
+
+class Finished:
+    """A queue of the indexes of concurrent branches, in the order of the logical times of their ends."""
+
+    def __init__(self, branches: int) -> None:
+        self._changed = asyncio.Event()
+        self._ended: list[tuple[int, int]] = []
+        self.clocks = [Clock(self._changed, CLOCK.get()) for _ in range(branches)]
+
+    def put(self, index: int) -> None:
+        clock = self.clocks[index]
+        clock.stop()
+        heapq.heappush(self._ended, (clock.time or next(_TICKS), index))
+
+    async def get(self) -> int:
+        while not self._ended or self._may_end_before(self._ended[0][0]):
+            self._changed.clear()
+            await self._changed.wait()
+        return heapq.heappop(self._ended)[1]
+
+    def _may_end_before(self, time: int) -> bool:
+        """A branch that has not waited yet has no place in the journal, so it counts only once it ends."""
+        return any(0 < clock.earliest_end < time for clock in self.clocks if not clock.has_ended)
