@@ -29,7 +29,7 @@ from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Write
 from coordinator.storage.queries import Page, Query
 from coordinator.transaction import Transaction
-from quorumlog.backoff import backoff_s
+from quorumlog._protocol.backoff import backoff_s
 
 logger = logging.getLogger(__name__)
 

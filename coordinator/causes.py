@@ -17,7 +17,7 @@ from typing import Final
 from coordinator.participants import Participant, route_of
 from coordinator.storage.workflows import call_of
 from coordinator.transaction import Transaction
-from quorumlog.redaction import redact
+from quorumlog._protocol.redaction import redact
 
 SUMMARY_CHARACTERS_MAX: Final = 200
 

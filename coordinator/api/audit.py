@@ -17,7 +17,7 @@ from coordinator.api.messages import Request
 from coordinator.api.params import Params
 from coordinator.errors import BadRequest, CoordinatorError
 from kvstore.printable import printable
-from quorumlog.redaction import redact
+from quorumlog._protocol.redaction import redact
 
 logger = logging.getLogger("quorumlog.audit")
 

@@ -22,8 +22,8 @@ from coordinator.errors import BadRequest, Unavailable
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
-from quorumlog.redaction import redact, redact_url
-from quorumlog.trace_context import read_trace
+from quorumlog._protocol.redaction import redact, redact_url
+from quorumlog._protocol.trace_context import read_trace
 
 BASE: Final = "/api/dtmsvr"
 

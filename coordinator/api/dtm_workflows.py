@@ -33,7 +33,7 @@ from coordinator.scope import Scope
 from coordinator.storage import digests
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import Branch, CallKey, CallStatus, Status, Transaction
-from quorumlog.trace_context import read_trace
+from quorumlog._protocol.trace_context import read_trace
 
 _STATUSES: Final = {"succeed": CallStatus.SUCCEED, "failed": CallStatus.FAILED}
 

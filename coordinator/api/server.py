@@ -27,7 +27,7 @@ from coordinator.api.answers import InternalError, TooLarge, answer_error
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.errors import BadRequest, CoordinatorError, TooMany
-from quorumlog.trace_context import TRACEPARENT, TRACESTATE
+from quorumlog._protocol.trace_context import TRACEPARENT, TRACESTATE
 
 logger = logging.getLogger(__name__)
 

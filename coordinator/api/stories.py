@@ -23,7 +23,7 @@ from coordinator.workflows import Whereabouts
 from coordinator.workflows.inspection import Inspection, inspect, peek
 from coordinator.workflows.story import State, Step, open_steps
 from quorumlog._protocol.entries import Entry
-from quorumlog.redaction import redact, redact_json
+from quorumlog._protocol.redaction import redact, redact_json
 
 STEPS_DEFAULT: Final = 100
 STEPS_MAX: Final = 1_000

@@ -23,7 +23,7 @@ from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction
 from coordinator.workflows import Whereabouts
-from quorumlog.redaction import MASK, redact, redact_url
+from quorumlog._protocol.redaction import MASK, redact, redact_url
 
 Json: TypeAlias = dict[str, object]
 

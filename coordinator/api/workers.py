@@ -49,7 +49,7 @@ from quorumlog._protocol.limits import (
     NAME_CHARACTERS_MAX,
     TIME_MAX,
 )
-from quorumlog.trace_context import TRACEPARENT, TraceContext, read_trace, trace_fields
+from quorumlog._protocol.trace_context import TRACEPARENT, TraceContext, read_trace, trace_fields
 
 HOST_CHARACTERS_MAX: Final = 255
 """As in DNS. A longer name is cut, since it must not cost a worker its lease."""

@@ -32,7 +32,7 @@ from quorumlog._protocol.commands import (
     read_name,
 )
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
-from quorumlog.trace_context import read_trace
+from quorumlog._protocol.trace_context import read_trace
 
 PATIENCE_MS_MAX: Final = 3_600_000
 _NO_WORKER: Final = "\n"

@@ -16,8 +16,8 @@ from coordinator.participants.target import parse_url
 from coordinator.payloads import MissingResult, fill_in_results
 from coordinator.tools import Tools
 from coordinator.transaction import CallKey, Result, Transaction
-from quorumlog.answers import NEVER_CAME
-from quorumlog.trace_context import with_trace
+from quorumlog._protocol.answers import NEVER_CAME
+from quorumlog._protocol.trace_context import with_trace
 
 REQUEST_TIMEOUT_S: Final = 3
 """DTM's default."""

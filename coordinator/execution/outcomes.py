@@ -16,8 +16,8 @@ from typing import Final
 
 from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
-from quorumlog.answers import CONFLICT
-from quorumlog.hints import tx_command
+from quorumlog._protocol.answers import CONFLICT
+from quorumlog._protocol.hints import tx_command
 
 BACKOFF_MS_MAX: Final = 300_000
 """The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""

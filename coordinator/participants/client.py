@@ -15,8 +15,8 @@ from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Target, parse_url
 from coordinator.timeouts import Timeout, Timeouts
 from coordinator.transaction import Result
-from quorumlog.redaction import redact, secrets_of
-from quorumlog.signing import Keys
+from quorumlog._protocol.redaction import redact, secrets_of
+from quorumlog._protocol.signing import Keys
 
 ANSWER_BYTES_MAX: Final = 64 << 10
 DETAIL_CHARACTERS_MAX: Final = 300

@@ -1,7 +1,7 @@
 """The protocol between the coordinator and participants: DTM's rules for HTTP and JSON-RPC.
 
 The query string identifies the call: gid, trans_type, branch_id, op. The HTTP status gives the result. 2xx is
-success, unless the body says otherwise (`quorumlog.answers`). 409 is a refusal, and 425 means that the
+success, unless the body says otherwise (`result_in`). 409 is a refusal, and 425 means that the
 participant is still working. Any other status leaves the outcome unknown, and the call is retried; the body
 is then ignored, because an error page may contain any text.
 """
@@ -19,10 +19,9 @@ from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
-from quorumlog.answers import result_in
-from quorumlog.headers import check_headers
-from quorumlog.http import merged
-from quorumlog.signing import Keys, signature_headers
+from quorumlog._protocol.answers import result_in
+from quorumlog._protocol.headers import check_headers, merged
+from quorumlog._protocol.signing import Keys, signature_headers
 
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 """Text that needs no percent-encoding. Most ids match, and matching is cheaper than quoting."""

@@ -41,7 +41,7 @@ from coordinator.transaction import (
     Transaction,
     TransactionOutcome,
 )
-from quorumlog.trace_context import TRACEPARENT, read_trace, trace_fields
+from quorumlog._protocol.trace_context import TRACEPARENT, read_trace, trace_fields
 
 VERSION: Final = 5
 V_PLAIN: Final = 1

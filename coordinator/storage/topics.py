@@ -9,7 +9,7 @@ from typing import Final
 from coordinator.errors import Conflict, NotFound, TooMany, Unreadable
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Item, Write, prefix_end
-from quorumlog.redaction import redact_url
+from quorumlog._protocol.redaction import redact_url
 
 TOPICS_MAX: Final = 1_000
 """A listing reads them all."""

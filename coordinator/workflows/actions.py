@@ -20,8 +20,8 @@ from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import machine
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Decision
+from quorumlog._protocol.redaction import redact
 from quorumlog._protocol.rewinds import Rewind, find_step, without_void
-from quorumlog.redaction import redact
 
 NAMED_MAX: Final = 20
 """How many steps a sentence names. It counts the others."""

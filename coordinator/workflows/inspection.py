@@ -13,9 +13,9 @@ from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.story import Records, Story, tell
+from quorumlog._protocol.redaction import MASK
 from quorumlog._protocol.rewinds import without_void
 from quorumlog._protocol.state import Run
-from quorumlog.redaction import MASK
 
 
 class Inspection(NamedTuple):

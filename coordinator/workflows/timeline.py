@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from coordinator.transaction import Attempt, Branch, Call, CallStatus, Result, Transaction
 from coordinator.workflows.story import State, Step
-from quorumlog.redaction import MASK
+from quorumlog._protocol.redaction import MASK
 
 
 def with_steps(

@@ -62,7 +62,7 @@ class UsageError(Exception):
 def complain(command: str, text: str) -> None:
     """Write one line to standard error, if there is one. Credentials in URLs are masked."""
     if "://" in text and ("@" in text or "?" in text):
-        from quorumlog.redaction import redact  # imported late: the library takes 200 ms
+        from quorumlog._protocol.redaction import redact
 
         text = redact(text)
     if sys.stderr is not None:

@@ -22,7 +22,7 @@ from quorumlog import (
     aiohttp_participant,
     create_table,
 )
-from quorumlog.signing import SECRET_VARIABLE
+from quorumlog._protocol.signing import SECRET_VARIABLE
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import Nodes, wait_until

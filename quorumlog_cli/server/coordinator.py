@@ -30,7 +30,7 @@ from coordinator.tools import HEARTBEAT_TIMEOUT_S, Tools
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
 from ngrpc.tls import server_credentials
-from quorumlog.signing import Keys
+from quorumlog._protocol.signing import Keys
 from quorumlog_cli.release import release
 from quorumlog_cli.server import notices
 from quorumlog_cli.server.addresses import is_https

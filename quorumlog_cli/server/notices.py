@@ -22,19 +22,18 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from email.message import EmailMessage
 from http import HTTPStatus
+from importlib import import_module
 from math import inf
 from typing import Final
 from urllib.parse import urlsplit
-
-import aiohttp
 
 from coordinator.alerts import Notice, Recipient, Undelivered
 from coordinator.participants.retry_after import parse_retry_after
 from kvstore.printable import printable
 from kvstore.text.durations import duration_s
 from kvstore.text.files import decoded
-from quorumlog import webhooks
-from quorumlog.hints import tx_command
+from quorumlog._protocol import webhooks
+from quorumlog._protocol.hints import tx_command
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -92,6 +91,8 @@ def _check(target: str, secret: str, words: int) -> None:
         raise ValueError("there is something after the recipient; only a webhook has a secret there")
     if secret:
         webhooks.key_of(secret)
+    if is_webhook:  # only webhooks need it, and it is too slow to import while a notice is due
+        import_module("aiohttp")
 
 
 async def deliver(recipient: Recipient, notice: Notice) -> Undelivered | None:
@@ -121,6 +122,8 @@ async def deliver(recipient: Recipient, notice: Notice) -> Undelivered | None:
 
 async def _post(recipient: Recipient, notice: Notice) -> None:
     """Deliver the notice. Raises _Failed, and the errors of aiohttp."""
+    import aiohttp
+
     body = _content(notice).encode()
     keys = [webhooks.key_of(recipient.secret)] if recipient.secret else []
     headers = {"Content-Type": "application/json"} | webhooks.sign(keys, notice.notice_id, body, time.time())

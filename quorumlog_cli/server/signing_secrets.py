@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from kvstore.text.files import decoded
-from quorumlog.signing import Keys, parse_secrets
+from quorumlog._protocol.signing import Keys, parse_secrets
 from quorumlog_cli.server.reloading import ReloadedFile
 from raft import ConfigError
 

@@ -12,7 +12,7 @@ from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Result, Status
-from quorumlog.answers import CONFLICT
+from quorumlog._protocol.answers import CONFLICT
 from tests.coordinator.world import Node, World, saga, tcc, tcc_branch, virtually
 
 

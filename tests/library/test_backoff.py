@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.backoff import backoff_s
+from quorumlog._protocol.backoff import backoff_s
 
 
 def test_the_delay_doubles_up_to_its_limit() -> None:

@@ -7,8 +7,8 @@ import shlex
 import pytest
 
 from quorumlog import Message, Saga, SyncCoordinator
-from quorumlog.hints import tx_command
-from quorumlog.redaction import redact, redact_json, redact_url, secrets_of
+from quorumlog._protocol.hints import tx_command
+from quorumlog._protocol.redaction import redact, redact_json, redact_url, secrets_of
 
 
 @pytest.mark.parametrize(

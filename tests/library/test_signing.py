@@ -21,8 +21,8 @@ from standardwebhooks import Webhook
 
 import quorumlog
 from quorumlog import Barrier, NotVerified, answer_call, answer_check_back, sign_call, verify_call, xa_branch
-from quorumlog.answers import verdict
-from quorumlog.signing import MODE_VARIABLE, PREFIX_VARIABLE, SECRET_VARIABLE
+from quorumlog._protocol.answers import verdict
+from quorumlog._protocol.signing import MODE_VARIABLE, PREFIX_VARIABLE, SECRET_VARIABLE
 from tests.library.bank import START, Bank
 from tests.library.web import FRAMEWORKS, Request, ask_aiohttp, ask_asgi, ask_django, ask_flask, set_up_django
 from tests.style.rules import ROOT

@@ -13,61 +13,65 @@
 `quorumlog.errors` explains the exceptions.
 """
 
+import sys
 from importlib import import_module
+from importlib.util import find_spec
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from . import outbox, reservations, tables
-from .acks import Ack
-from .barrier import Barrier, create_table, forget
-from .errors import (
-    NeedsAttention,
-    NotVerified,
-    OutcomeUnknown,
-    PolicyUnmet,
-    Refused,
-    Rejected,
-    RolledBack,
-    RollingBack,
-    StepFailed,
-    Stopped,
-    TransactionError,
-    Unavailable,
-    WorkflowNotFound,
-)
-from .frameworks import (
-    aiohttp_check_back,
-    aiohttp_participant,
-    aiohttp_reservations,
-    django_check_back,
-    django_participant,
-    django_reservations,
-    fastapi_check_back,
-    fastapi_participant,
-    fastapi_reservations,
-    flask_check_back,
-    flask_participant,
-    flask_reservations,
-)
-from .initiator import Coordinator, Found, SyncCoordinator, run_sync
-from .outcomes import Outcome, outcomes
-from .responses import Response, answer_call, answer_check_back
-from .signing import sign_call, verify_call
-from .transactions import Message, Saga, Tcc, Xa
-from .values import from_json
-from .workflows import (
-    Retry,
-    Run,
-    Schedule,
-    SyncRun,
-    SyncWorkflow,
-    SyncWorkflowClient,
-    SyncWorkflows,
-    Workflow,
-    WorkflowClient,
-    Workflows,
-)
-from .xa import xa_branch
+if TYPE_CHECKING:
+    from . import outbox, reservations, tables
+    from . import testing as testing
+    from ._protocol.signing import sign_call, verify_call
+    from .acks import Ack
+    from .barrier import Barrier, create_table, forget
+    from .errors import (
+        NeedsAttention,
+        NotVerified,
+        OutcomeUnknown,
+        PolicyUnmet,
+        Refused,
+        Rejected,
+        RolledBack,
+        RollingBack,
+        StepFailed,
+        Stopped,
+        TransactionError,
+        Unavailable,
+        WorkflowNotFound,
+    )
+    from .frameworks import (
+        aiohttp_check_back,
+        aiohttp_participant,
+        aiohttp_reservations,
+        django_check_back,
+        django_participant,
+        django_reservations,
+        fastapi_check_back,
+        fastapi_participant,
+        fastapi_reservations,
+        flask_check_back,
+        flask_participant,
+        flask_reservations,
+    )
+    from .initiator import Coordinator, Found, SyncCoordinator, run_sync
+    from .outcomes import Outcome, outcomes
+    from .responses import Response, answer_call, answer_check_back
+    from .transactions import Message, Saga, Tcc, Xa
+    from .values import from_json
+    from .workflows import (
+        Retry,
+        Run,
+        Schedule,
+        SyncRun,
+        SyncWorkflow,
+        SyncWorkflowClient,
+        SyncWorkflows,
+        Workflow,
+        WorkflowClient,
+        Workflows,
+    )
+    from .xa import xa_branch
 
 __all__ = [
     "Ack",
@@ -131,12 +135,46 @@ __all__ = [
     "xa_branch",
 ]
 
-if TYPE_CHECKING:
-    from . import testing as testing
-else:
+if not TYPE_CHECKING:
+    _PROVIDERS = [
+        ".errors",
+        ".acks",
+        "._protocol.signing",
+        ".transactions",
+        ".outcomes",
+        ".barrier",
+        ".responses",
+        ".xa",
+        ".initiator",
+        ".values",
+        ".frameworks",
+        ".workflows",
+    ]
+    """The modules that define the names above, the cheapest first."""
 
-    def __getattr__(name: str) -> ModuleType:
-        """Import `quorumlog.testing` on first use, since only tests need it."""
-        if name != "testing":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return import_module(".testing", __name__)
+    class _Package(ModuleType):
+        """Imports names and submodules on first use, since the server needs only `_protocol`."""
+
+        def __getattr__(self, name: str) -> object:
+            if (
+                name != "outcomes"
+                and name.isidentifier()
+                and name[0] != "_"
+                and find_spec(f"{__name__}.{name}")
+            ):
+                return import_module(f"{__name__}.{name}")
+            if name not in __all__:
+                raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+            providers = (import_module(provider, __name__) for provider in _PROVIDERS)
+            value = globals()[name] = next(getattr(each, name) for each in providers if hasattr(each, name))
+            return value
+
+        def __setattr__(self, name: str, value: object) -> None:
+            """Importing the module `outcomes` must not hide the function of that name."""
+            if not (name == "outcomes" and isinstance(value, ModuleType)):
+                super().__setattr__(name, value)
+
+        def __dir__(self) -> list[str]:
+            return sorted({*globals(), *__all__})
+
+    sys.modules[__name__].__class__ = _Package

@@ -45,10 +45,10 @@ import time
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
-from .answers import CONFLICT
+from ._protocol.answers import CONFLICT
+from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .errors import Refused
-from .signing import SECRET_VARIABLE, needs_verification, reject
 from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
 from .values import UNKNOWN, NotStorable, from_json, result_type, to_json

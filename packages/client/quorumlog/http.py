@@ -11,6 +11,7 @@ from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
 import h11
 
+from ._protocol.headers import merged
 from .io import Io, Stream
 from .tls import ClientTls, handshake_failure
 
@@ -210,9 +211,3 @@ def _message(
             (name.encode(), value.strip(" \t").encode()) for name, value in merged(defaults, headers).items()
         ],
     )
-
-
-def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:
-    """Return `headers`, and those of `defaults` that they do not override. Names are case-insensitive."""
-    given = {name.lower() for name in headers}
-    return {name: value for name, value in defaults.items() if name.lower() not in given} | dict(headers)

@@ -15,6 +15,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from urllib.parse import urlsplit
 
+from ._protocol.headers import check_headers, given_headers
+from ._protocol.signing import Secrets, configured_keys
 from .acks import Ack, read_ack
 from .barrier import Barrier, Json
 from .databases import Source, Work
@@ -29,10 +31,8 @@ from .errors import (
     TransactionError,
     Unavailable,
 )
-from .headers import check_headers, given_headers
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, ack_field_of, content_of, message_of
-from .signing import Secrets, configured_keys
 from .tls import ClientTls, File, TlsFiles
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries

@@ -14,14 +14,15 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from ._protocol.backoff import backoff_s
+from ._protocol.headers import merged
+from ._protocol.signing import Keys, signature_headers
+from ._protocol.trace_context import TraceContext, with_trace
 from .acks import read_ack
-from .backoff import backoff_s
 from .errors import OutcomeUnknown, Unavailable
-from .http import HttpClient, Reply, merged
+from .http import HttpClient, Reply
 from .io import Io
-from .signing import Keys, signature_headers
 from .tls import ClientTls
-from .trace_context import TraceContext, with_trace
 from .tracing import current_trace
 
 ANSWER_TIMEOUT_S: Final = 8.0

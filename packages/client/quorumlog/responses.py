@@ -12,7 +12,8 @@ import json
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from typing import Annotated, Any, NamedTuple, TypeAlias, get_args, get_origin, overload
 
-from .answers import NEVER_CAME
+from ._protocol.answers import NEVER_CAME
+from ._protocol.signing import Secrets, needs_verification, reject, verify_call
 from .barrier import Barrier, Json, parameter
 from .databases import AsyncSource, Database, Source, UnstorableText, Work, transact, use
 from .databases.prepared import Unsupported
@@ -20,7 +21,6 @@ from .errors import NotVerified, Refused
 from .io import run
 from .outcomes import state
 from .reservations import Column
-from .signing import Secrets, needs_verification, reject, verify_call
 from .values import InvalidValue, from_json, is_converted, parameter_types
 from .xa import Branch
 

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from functools import cache
 from typing import Final
 
-from .trace_context import TraceContext, read_trace, trace_fields
+from ._protocol.trace_context import TraceContext, read_trace, trace_fields
 
 _API: Final = "opentelemetry.trace"
 _RESUMED: Final[ContextVar[TraceContext | None]] = ContextVar("trace", default=None)

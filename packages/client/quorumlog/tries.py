@@ -10,14 +10,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from itertools import count
 from typing import Any, Final, NamedTuple
 
+from ._protocol.answers import verdict
+from ._protocol.headers import given_headers
+from ._protocol.redaction import redact, redact_url, secrets_of
+from ._protocol.signing import Keys
 from .acks import Ack
-from .answers import verdict
 from .errors import RollingBack
-from .headers import given_headers
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
-from .redaction import redact, redact_url, secrets_of
-from .signing import Keys
 from .transactions import Tcc, Xa, to_payload
 from .values import InvalidValue, from_json
 

@@ -12,7 +12,7 @@ from decimal import Decimal
 from keyword import iskeyword
 from typing import Any, Final
 
-from quorumlog.redaction import MASK
+from quorumlog._protocol.redaction import MASK
 
 Json = Mapping[str, Any]
 

@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.printable import printable
-from quorumlog.answers import CONFLICT
+from quorumlog._protocol.answers import CONFLICT
 from quorumlog_cli.commands.tx import workflow_story
 from quorumlog_cli.commands.tx.client import Json
 from quorumlog_cli.commands.tx.format import ago, clock, columns, duration, parse_time, short, until

@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
 from quorumlog import Barrier, Refused, Run, Workflows, forget, outbox, outcomes, reservations
-from quorumlog.answers import CONFLICT
+from quorumlog._protocol.answers import CONFLICT
 from quorumlog.databases import Database, transact, use
 from quorumlog.databases.drivers import completed
 from quorumlog.reservations import Column

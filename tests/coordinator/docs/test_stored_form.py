@@ -20,7 +20,7 @@ from coordinator.transaction import (
     Status,
     Transaction,
 )
-from quorumlog.trace_context import TraceContext
+from quorumlog._protocol.trace_context import TraceContext
 
 PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "coordinator.md").read_text()
 

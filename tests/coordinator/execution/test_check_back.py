@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.participants import Answer
 from coordinator.transaction import CallKey, Result, Status
-from quorumlog.answers import NEVER_CAME
+from quorumlog._protocol.answers import NEVER_CAME
 from tests.coordinator.world import World, saga, virtually
 
 ASKED = "http://a.example/what-became-of-it"

@@ -17,7 +17,7 @@ from coordinator.participants.protocol import (
 )
 from coordinator.participants.target import parse_url
 from coordinator.transaction import Result
-from quorumlog.headers import check_headers
+from quorumlog._protocol.headers import check_headers
 
 
 def request_to(url, **others):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.trace_context import TraceContext, read_trace, with_trace
+from quorumlog._protocol.trace_context import TraceContext, read_trace, with_trace
 from tests.library.tracing.conftest import OTHER, PARENT, TRACE_ID
 
 IDS = PARENT[3:-3]

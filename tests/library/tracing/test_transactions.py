@@ -10,7 +10,7 @@ import pytest
 from aiohttp import ClientSession
 
 from quorumlog import Coordinator, RolledBack, Saga, SyncCoordinator, Tcc, Xa
-from quorumlog.trace_context import TraceContext
+from quorumlog._protocol.trace_context import TraceContext
 from tests.coordinator import world as cluster
 from tests.library.outbox.producer import largest_payload, until
 from tests.library.outbox.test_kafka import broker, read

@@ -13,4 +13,14 @@ dictionary:
     limits       the limits of those requests
     errors       why a request is refused
     fields       reads the fields of untrusted JSON, which strict_json parses
+
+What else both sides use:
+
+    answers         what the response of a participant means
+    headers         checks and merges the headers of calls
+    signing         signs and verifies calls, in the format of webhooks
+    trace_context   validates and forwards W3C trace contexts
+    redaction       masks credentials
+    backoff         the time before a retry
+    hints           the commands that messages suggest to operators
 """

@@ -6,7 +6,7 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from ..backoff import backoff_s
+from .._protocol.backoff import backoff_s
 from ..io import BlockingIo, LoopIo
 from .base import Database, Result, RowExists
 

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
+from .._protocol.signing import Secrets, configured_keys, needs_verification, verify_call
 from ..databases import Source, check_source
 from ..errors import NotVerified, Refused
 from ..io import BlockingIo, LoopIo, run
@@ -22,7 +23,6 @@ from ..responses import (
     answer_reservation,
     unauthorized,
 )
-from ..signing import Secrets, configured_keys, needs_verification, verify_call
 from ..values import result_type
 from .order import check_order
 from .parameters import Function, Roles

@@ -7,12 +7,12 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeAlias
 from urllib.parse import unquote, urlsplit
 
+from .._protocol.signing import Secrets, configured_keys, verify_call
 from ..databases import Source
 from ..databases.prepared import Unsupported
 from ..errors import NotVerified
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from ..signing import Secrets, configured_keys, verify_call
 from .calls import Answer, Call, check_back, participant, reservations
 from .parameters import Function
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from ..signing import Secrets
 from .calls import Answer, Call, check_back, participant, reservations
 from .order import warn_of_guards
 from .parameters import Function

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, overload
 
+from .._protocol.redaction import redact, redact_url
 from ..databases import AsyncSource, Database, Source
-from ..redaction import redact, redact_url
 from .table import (
     KEEP_S,
     now_ms,

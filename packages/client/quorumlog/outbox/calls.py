@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from ..answers import verdict
-from ..http import HttpClient, merged
+from .._protocol.answers import verdict
+from .._protocol.headers import merged
+from .._protocol.redaction import redact, redact_url, secrets_of
+from .._protocol.signing import signature_headers
+from .._protocol.trace_context import with_trace
+from ..http import HttpClient
 from ..nodes import message_of
-from ..redaction import redact, redact_url, secrets_of
-from ..signing import signature_headers
-from ..trace_context import with_trace
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
 from .resolving import ResolvingIo

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Coroutine, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
-from ..redaction import redact, redact_url
+from .._protocol.redaction import redact, redact_url
 from ..tls import TlsFiles
 from ..tracing import resume_trace
 from .calls import Calls

@@ -13,7 +13,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from ..trace_context import trace_fields
+from .._protocol.trace_context import trace_fields
 from .destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER, kafka_batch_bytes
 from .table import AttemptResult, Message
 

@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from ..backoff import backoff_s
+from .._protocol.backoff import backoff_s
 from ..databases import Database
 from .fairness import Candidate
 from .table import (

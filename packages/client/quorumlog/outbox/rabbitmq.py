@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from ..trace_context import trace_fields
+from .._protocol.trace_context import trace_fields
 from .destinations import EXCHANGE, exchange_and_key
 from .table import AttemptResult, Message
 

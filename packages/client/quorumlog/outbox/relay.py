@@ -10,11 +10,11 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final, Self
 
+from .._protocol.redaction import redact
+from .._protocol.signing import Secrets
 from ..databases import Source, check_source, use
 from ..io import DaemonThread, LoopIo
 from ..loops import start_loop
-from ..redaction import redact
-from ..signing import Secrets
 from ..tls import ClientTls, File, TlsFiles
 from .credentials import Credentials, Headers
 from .delivery import Brokers, Delivery

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from urllib.parse import parse_qsl, urlencode
 
+from .._protocol.trace_context import TraceContext, read_trace, trace_fields
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
 from ..http import split_url
 from ..tables.creation import create
 from ..tables.definitions import OUTBOX
-from ..trace_context import TraceContext, read_trace, trace_fields
 from ..tracing import current_trace
 from ..transactions import new_gid, to_payload
 from .destinations import BROKERS, check_size, check_url

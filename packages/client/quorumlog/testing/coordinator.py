@@ -21,8 +21,8 @@ from .._protocol.limits import REASON_CHARACTERS_MAX
 from .._protocol.locks import Locks
 from .._protocol.machine import Decision, Functions, Lease, Now
 from .._protocol.state import Status
+from .._protocol.trace_context import read_trace, trace_fields
 from ..errors import Rejected
-from ..trace_context import read_trace, trace_fields
 from ..workflows.connection import Answer
 from .records import Record
 

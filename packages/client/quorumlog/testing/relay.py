@@ -19,6 +19,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from unittest.mock import patch
 
+from .._protocol.redaction import redact_url
+from .._protocol.trace_context import TraceContext, trace_fields
 from ..databases import Database, Source, transact, use
 from ..errors import Rejected
 from ..http import Reply
@@ -29,9 +31,7 @@ from ..outbox.credentials import Credentials
 from ..outbox.destinations import BROKERS
 from ..outbox.table import AttemptResult, Message
 from ..outbox.workflows import MESSAGE_URL, START_URL, WorkflowRequests
-from ..redaction import redact_url
 from ..tls import TlsFiles
-from ..trace_context import TraceContext, trace_fields
 from ..workflows.signals import Gone
 from .faults import Event
 

@@ -15,9 +15,9 @@ from queue import SimpleQueue
 from threading import RLock, get_ident
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
 
+from .._protocol.signing import VerifiedQuery
 from ..http import NO_ANSWER_IN_TIME, Reply
 from ..responses import Response
-from ..signing import VerifiedQuery
 from ..workflows.branches import Branch
 from ..workflows.children import CALLER
 from .io_loop import IoLoop

@@ -10,10 +10,10 @@ from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._protocol.entries import Entry
+from .._protocol.hints import tx_command
+from .._protocol.redaction import redact
 from ..databases import WrongUse
 from ..errors import Refused, RolledBack
-from ..hints import tx_command
-from ..redaction import redact
 from ..tracing import has_tracer, span
 from ..values import NotStorable
 from .children import CALLER

@@ -10,14 +10,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from .._protocol.answers import verdict
 from .._protocol.entries import Entry
-from ..answers import verdict
+from .._protocol.redaction import redact, redact_url, secrets_of
 from ..barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
 from ..databases import Source, use
 from ..errors import Refused
 from ..http import NO_ANSWER_IN_TIME
 from ..nodes import content_of, message_of
-from ..redaction import redact, redact_url, secrets_of
 from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
 from .arguments import decode_result, step_result_type, undo_result_type
 from .execution import Execution

@@ -25,8 +25,8 @@ from typing import Any, Final, NoReturn, TypeVar
 from weakref import proxy
 
 from .._protocol.entries import Entry
+from .._protocol.redaction import redact
 from ..errors import NeedsAttention
-from ..redaction import redact
 from ..values import InvalidValue, NotStorable, from_json_strict, to_json
 from .actions import Actions
 from .attempts import Attempts, uncancelled

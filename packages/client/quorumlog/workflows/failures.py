@@ -13,7 +13,7 @@ from typing import Final
 
 from .._protocol.entries import Entry
 from .._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACTERS_MAX
-from ..redaction import redact
+from .._protocol.redaction import redact
 from .journal import Journal
 from .refusals import text_of
 

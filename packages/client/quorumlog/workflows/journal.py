@@ -11,9 +11,9 @@ from contextvars import Context
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
+from .._protocol.backoff import backoff_s
 from .._protocol.entries import Entry
 from .._protocol.limits import FAILURES_MAX
-from ..backoff import backoff_s
 from ..errors import TransactionError
 from . import legacy
 from .connection import Answer, Connection

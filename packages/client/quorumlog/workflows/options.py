@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
-from ..backoff import backoff_s
+from .._protocol.backoff import backoff_s
 from .arguments import check_name
 
 SECONDS_MAX: Final = 1_000 * 365 * 86_400

@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from .._protocol.entries import Entry
+from .._protocol.redaction import redact
 from ..errors import Refused, RolledBack, StepFailed
-from ..redaction import redact
 from ..values import NotStorable, to_json
 from .identity import look_up
 from .signals import Cancelled, Halted

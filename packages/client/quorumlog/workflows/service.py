@@ -9,10 +9,10 @@ from contextvars import copy_context
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, overload
 
 from .._protocol.limits import LIMIT_MAX
+from .._protocol.signing import Secrets, configured_keys
 from ..acks import Ack
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
-from ..signing import Secrets, configured_keys
 from ..tls import File, TlsFiles
 from ..values import result_type, signature_of
 from .arguments import HasFunction, encode_arguments

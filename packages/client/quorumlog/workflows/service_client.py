@@ -15,8 +15,9 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
+from .._protocol.backoff import backoff_s
+from .._protocol.trace_context import trace_fields
 from ..acks import Ack, read_ack
-from ..backoff import backoff_s
 from ..databases import WrongUse
 from ..errors import (
     NeedsAttention,
@@ -28,7 +29,6 @@ from ..errors import (
     Unavailable,
 )
 from ..initiator import TIMEOUT_S
-from ..trace_context import trace_fields
 from ..tracing import current_trace
 from ..values import to_json
 from .arguments import are_equal_arguments, check_name, decode_result, encode_arguments, fingerprint, untyped

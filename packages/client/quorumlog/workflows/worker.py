@@ -17,9 +17,9 @@ from math import inf
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from ..backoff import backoff_s
+from .._protocol.backoff import backoff_s
+from .._protocol.trace_context import read_trace
 from ..errors import TransactionError
-from ..trace_context import read_trace
 from ..tracing import resume_trace
 from ..values import result_type
 from .arguments import decode_arguments

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
+from .._protocol.signing import Keys
 from ..http import Reply
 from ..nodes import Nodes
-from ..signing import Keys
 from .steps import StepThreads
 
 Result = TypeVar("Result")

@@ -10,8 +10,8 @@ from uuid import uuid4
 
 import pytest
 
+from quorumlog._protocol.trace_context import TraceContext
 from quorumlog.outbox import leases
-from quorumlog.trace_context import TraceContext
 from quorumlog.tracing import resume_trace
 from tests.coordinator.databases.servers import Rabbitmq
 from tests.library.outbox.network import Endpoints, Proxy

@@ -15,7 +15,7 @@ import zlib
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from ...backoff import backoff_s
+from ..._protocol.backoff import backoff_s
 from ...io import BlockingIo, LoopIo
 from ..base import Database
 from .base import InDoubt, Prepared, Unsupported

@@ -24,8 +24,8 @@ from hashlib import sha256
 from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from ..errors import NotVerified
 from . import webhooks
-from .errors import NotVerified
 
 SECRET_VARIABLE: Final = "QUORUMLOG_SIGNING_SECRET"  # noqa: S105 - the name of the variable
 MODE_VARIABLE: Final = "QUORUMLOG_SIGNING_MODE"

@@ -12,7 +12,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from .errors import NotVerified
+from ..errors import NotVerified
 
 TOLERANCE_S: Final = 300
 """How far a timestamp may be from the receiver's clock, as in the official libraries."""

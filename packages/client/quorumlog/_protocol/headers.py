@@ -48,3 +48,9 @@ def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> N
             raise ValueError(f"the header {name} must be a string")
         if not _VALUE.fullmatch(value):
             raise ValueError(f"the header {name} has a line break or another control character")
+
+
+def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:
+    """Return `headers`, and those of `defaults` that they do not override. Names are case-insensitive."""
+    given = {name.lower() for name in headers}
+    return {name: value for name, value in defaults.items() if name.lower() not in given} | dict(headers)
