@@ -1,0 +1,3 @@
+"""The former import path of `quorumlog._protocol.hints`."""
+
+from ._protocol.hints import *  # noqa: F403

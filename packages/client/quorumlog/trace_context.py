@@ -1,0 +1,3 @@
+"""The former import path of `quorumlog._protocol.trace_context`."""
+
+from ._protocol.trace_context import *  # noqa: F403
