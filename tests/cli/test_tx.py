@@ -16,7 +16,7 @@ import pytest
 from coordinator.api import Settings
 from coordinator.repairs import REPAIRS
 from coordinator.scope import UNBOUND
-from coordinator.transaction import Branch, Status, Transaction
+from coordinator.transaction import Status, Transaction
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.exits import Exit
 from quorumlog_cli.commands.tx import top
@@ -30,7 +30,7 @@ from quorumlog_cli.commands.tx.options import (
 from quorumlog_cli.commands.tx.story import stop_warning
 from tests.cli.helpers import Outcome, assert_one_line, ok
 from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
-from tests.coordinator.api.fake import FakeCoordinator as InMemoryCoordinator
+from tests.coordinator.api.idle import idle_coordinator, pause, store, submitted
 from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.page.fake import (
     FakeCoordinator,
@@ -785,11 +785,12 @@ def test_help(run: Run, command: str) -> None:
 
 async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
     """The tests above use a fake. This one compares its answers with the real API."""
-    coordinator = InMemoryCoordinator()
-    branch = Branch("01", {"compensate": "http://a.example/undo", "action": "http://a.example/do"})
-    await coordinator.submit(Transaction("a/b", "saga", Status.SUBMITTED, 0, 0, branches=[branch]), UNBOUND)
+    now_ms = time.time_ns() // 1_000_000
+    step = {"compensate": "http://a.example/undo", "action": "http://a.example/do"}
+    saga = submitted({"gid": "a/b", "trans_type": "saga", "steps": [step]}, now_ms - 60_000)
     settings = Settings(check_url=lambda url: None)
-    async with ApiServer(coordinator, settings) as server:
+    async with idle_coordinator(now_ms) as coordinator, ApiServer(coordinator, settings) as server:
+        await store(coordinator, saga)
         for arguments, part in (
             (["list", "--status", "submitted", "--stuck", "1s", "--since", "1d"], "a/b"),
             (["show", "a/b"], "01/action  not called yet  0         http://a.example/do"),
@@ -800,9 +801,11 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
             (["top"], "executors: n2"),
             (["export", "a/b"], '"gid":"a/b"'),
             (["stop", "a/b", "--yes"], "a/b: failed"),
-            (["resume", "--yes"], "the coordinator has resumed"),
         ):
             assert part in ok(await asyncio.to_thread(run, *arguments, at=str(server.make_url("/"))))
+        await pause(coordinator)
+        outcome = await asyncio.to_thread(run, "resume", "--yes", at=str(server.make_url("/")))
+        assert "the coordinator has resumed" in ok(outcome)
         outcome = await asyncio.to_thread(run, "show", "nobody", at=str(server.make_url("/")))
         assert_one_line(outcome, 1, "there is no transaction nobody")
 
@@ -817,11 +820,11 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
     ],
 )
 async def test_an_action_reports_the_ack_policy_as_a_put_does(run: Run, ack, status: int, said: str) -> None:
-    coordinator = InMemoryCoordinator()
-    coordinator.ack_barrier = lambda: asyncio.sleep(0, ack)
-    await coordinator.submit(Transaction("g", "saga", Status.SUBMITTED, 0, 0), UNBOUND)
-    async with ApiServer(coordinator, Settings(check_url=lambda url: None)) as server:
-        outcome = await asyncio.to_thread(run, "stop", "g", "--yes", at=str(server.make_url("/")))
+    async with idle_coordinator() as coordinator:
+        coordinator.ack_barrier = lambda: asyncio.sleep(0, ack)
+        await coordinator.submit(Transaction("g", "saga", Status.SUBMITTED, 0, 0), UNBOUND)
+        async with ApiServer(coordinator, Settings(check_url=lambda url: None)) as server:
+            outcome = await asyncio.to_thread(run, "stop", "g", "--yes", at=str(server.make_url("/")))
     assert (outcome.status, outcome.stderr) == (status, said and f"quorumlog tx stop: {said}\n")
 
 

@@ -6,7 +6,9 @@ import pytest
 from aiohttp.test_utils import TestClient
 
 from coordinator.api import Settings
-from tests.coordinator.api.fake import FakeCoordinator
+from coordinator.coordinator import Coordinator
+from coordinator.storage.queries import Page, Query
+from tests.coordinator.api.idle import idle_coordinator
 from tests.coordinator.api.serving import ApiServer
 
 
@@ -19,8 +21,22 @@ SETTINGS = Settings(check_url=check_url, version="1.2.3")
 
 
 @pytest.fixture
-def coordinator() -> FakeCoordinator:
-    return FakeCoordinator()
+async def coordinator() -> AsyncIterator[Coordinator]:
+    async with idle_coordinator() as coordinator:
+        yield coordinator
+
+
+@pytest.fixture
+def queries(coordinator, monkeypatch) -> list[Query]:
+    """The searches that the API passes to the coordinator."""
+    queries, find = [], coordinator.find
+
+    async def record(query: Query) -> Page:
+        queries.append(query)
+        return await find(query)
+
+    monkeypatch.setattr(coordinator, "find", record)
+    return queries
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from coordinator.api.access import Access, Role
 from coordinator.api.messages import Request
 from coordinator.errors import Forbidden
 from tests.coordinator.api.conftest import SETTINGS
+from tests.coordinator.api.idle import backing_off, store, submitted
 from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtm import SAGA
 from tests.saved_text import SAVED
@@ -71,7 +72,7 @@ def test_a_token_file_may_have_a_byte_order_mark_or_crlf(token_file) -> None:
         f"\u201c{SUBMITTER}\u201d submit,read the shop",
     ],
 )
-async def test_quotes_and_blanks_of_spreadsheets_do_not_count(api, token_file, line) -> None:
+def test_quotes_and_blanks_of_spreadsheets_do_not_count(token_file, line) -> None:
     (token,) = read_tokens(token_file(line))
     assert (token.roles, token.name) == ({Role.SUBMIT, Role.READ}, "the shop")
     access = Access([token], [])
@@ -168,7 +169,7 @@ async def test_clients_that_know_only_urls_send_the_token_as_a_password(guarded)
 
 
 async def test_the_timeline_says_who_interfered(guarded, coordinator) -> None:
-    await guarded.post("/api/dtmsvr/submit", json=SAGA, headers=bearer(SUBMITTER))
+    await store(coordinator, backing_off(submitted(SAGA)))
     async with guarded.post("/v1/transactions/s/retry", headers=bearer(OPERATOR)) as answer:
         [entry] = (await answer.json())["timeline"]
     assert (entry["op"], entry["detail"]) == ("retry", "by Ann of payments")
@@ -239,7 +240,7 @@ def test_a_page_of_another_site_changes_nothing(headers) -> None:
 async def test_an_image_on_any_page_cannot_subscribe(api, coordinator) -> None:
     url = "/api/dtmsvr/subscribe?topic=t&url=http://a.example"
     async with api.get(url, headers={"Sec-Fetch-Site": "cross-site"}) as answer:
-        assert (answer.status, coordinator.subscribers) == (403, {})
+        assert (answer.status, await coordinator.topics()) == (403, [])
 
 
 async def test_a_transaction_cannot_call_its_coordinator(api) -> None:

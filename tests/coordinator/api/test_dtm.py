@@ -10,6 +10,7 @@ import pytest
 
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, TransactionOutcome
+from tests.coordinator.api.idle import store, submitted
 
 URL = "http://a.example/do"
 SAGA = {"gid": "s", "trans_type": "saga", "steps": [{"action": URL, "compensate": URL}], "payloads": ["{}"]}
@@ -36,6 +37,19 @@ def call(api):
     return call
 
 
+@pytest.fixture(autouse=True)
+def waits_s(coordinator, monkeypatch) -> list[float]:
+    """The timeouts of requests that wait for a result. They expire immediately."""
+    waits_s, wait = [], coordinator.wait
+
+    async def expire(gid: str, timeout_s: float) -> TransactionOutcome:
+        waits_s.append(timeout_s)
+        return await wait(gid, 0)
+
+    monkeypatch.setattr(coordinator, "wait", expire)
+    return waits_s
+
+
 async def test_a_gid_is_new_and_says_success(api) -> None:
     answers = [await (await api.get("/api/dtmsvr/newGid")).json() for _ in range(2)]
     assert all(answer["dtm_result"] == "SUCCESS" for answer in answers)
@@ -45,7 +59,7 @@ async def test_a_gid_is_new_and_says_success(api) -> None:
 async def test_a_saga(call, coordinator) -> None:
     assert await call("submit", SAGA) == SUCCESS
     assert await call("submit", SAGA) == SUCCESS
-    assert coordinator.transactions["s"].status is Status.SUBMITTED
+    assert (await coordinator.get("s")).status is Status.SUBMITTED
     status, answer = await call("prepare", {**SAGA, "gid": "s2"})
     assert (status, "submitted without being prepared" in answer["message"]) == (400, True)
 
@@ -55,10 +69,16 @@ async def test_tcc(call, coordinator, register) -> None:
     assert await call("prepare", TCC) == SUCCESS
     assert await call(register, BRANCH) == SUCCESS
     assert await call("abort", {**TCC, "rollback_reason": "no money" * 1000}) == SUCCESS
-    assert coordinator.transactions["t"].rollback_reason == "no money" * 125
+    reason = "no money" * 125
+    assert (await coordinator.get("t")).rollback_reason == reason
     assert await call("submit", TCC) == (
         409,
-        {"dtm_result": "FAILURE", "message": "transaction t is aborting"},
+        {
+            "dtm_result": "FAILURE",
+            "message": f"current status 'aborting' ({reason}), transaction t cannot be submitted",
+            "status": "aborting",
+            "rollback_reason": reason,
+        },
     )
 
 
@@ -66,8 +86,9 @@ async def test_the_answer_does_not_wait_for_what_follows_the_steps(call, coordin
     saga = {**SAGA, "steps": [*SAGA["steps"], {"then": URL}], "payloads": None, "wait_result": True}
     status, answer = await call("submit", saga)
     assert (status, answer["dtm_result"]) == (425, "ONGOING")
-    found = coordinator.transactions[SAGA["gid"]]
+    found = await coordinator.get(SAGA["gid"])
     found.calls = {CallKey(step.branch_id, "action"): Call(CallStatus.SUCCEED) for step in found.branches}
+    await store(coordinator, found)
     assert await call("submit", saga) == SUCCESS
 
 
@@ -86,14 +107,14 @@ async def test_xa(call, coordinator) -> None:
     for branch_id, register in (("01", "registerBranch"), ("02", "registerXaBranch")):
         assert await call(register, {**xa, "branch_id": branch_id, "url": URL}) == SUCCESS
     assert await call("submit", xa) == SUCCESS
-    found = coordinator.transactions["x"]
+    found = await coordinator.get("x")
     assert (found.status, [branch.branch_id for branch in found.branches]) == (Status.SUBMITTED, ["01", "02"])
 
 
 async def test_a_message(call, coordinator) -> None:
     assert await call("prepare", MESSAGE) == SUCCESS
     assert await call("submit", MESSAGE) == SUCCESS
-    assert coordinator.transactions["m"].status is Status.SUBMITTED
+    assert (await coordinator.get("m")).status is Status.SUBMITTED
     status, answer = await call("prepare", {**MESSAGE, "query_prepared": None})
     assert (status, "query_prepared is missing" in answer["message"]) == (400, True)
 
@@ -101,7 +122,7 @@ async def test_a_message(call, coordinator) -> None:
 async def test_only_a_message_that_was_prepared_is_submitted_without_steps(call, coordinator) -> None:
     bare = {"gid": "m", "trans_type": "msg"}
     status, answer = await call("submit", bare)
-    assert (status, "steps is missing" in answer["message"], coordinator.transactions) == (400, True, {})
+    assert (status, "steps is missing" in answer["message"], await coordinator.get("m")) == (400, True, None)
     await call("prepare", MESSAGE)
     assert await call("submit", bare) == SUCCESS
 
@@ -109,20 +130,22 @@ async def test_only_a_message_that_was_prepared_is_submitted_without_steps(call,
 async def test_a_message_to_topics(call, coordinator) -> None:
     message = {**MESSAGE, "steps": [{"action": "topic://orders"}]}
     status, answer = await call("prepare", message)
-    assert (status, "'orders'" in answer["message"], coordinator.transactions) == (400, True, {})
-    coordinator.subscribers["orders"] = {"http://b.example": "", "http://c.example": ""}
+    assert (status, "'orders'" in answer["message"], await coordinator.get("m")) == (400, True, None)
+    for url in ("http://b.example", "http://c.example"):
+        await coordinator.add_topic_url("orders", url, "")
     assert await call("prepare", message) == SUCCESS
-    branches = coordinator.transactions["m"].branches
+    branches = (await coordinator.get("m")).branches
     assert [(branch.branch_id, branch.urls["action"]) for branch in branches] == [
         ("01-01", "http://b.example"),
         ("01-02", "http://c.example"),
     ]
-    del coordinator.subscribers["orders"]
+    await coordinator.remove_topic("orders")
     assert await call("submit", message) == SUCCESS  # it keeps its original subscribers
 
 
 async def test_subscribers_count_against_the_size_of_a_message(call, coordinator) -> None:
-    coordinator.subscribers["orders"] = dict.fromkeys((f"http://{number}.example" for number in range(3)), "")
+    for number in range(3):
+        await coordinator.add_topic_url("orders", f"http://{number}.example", "")
     message = {
         **MESSAGE,
         "steps": [{"action": "topic://orders"}],
@@ -159,21 +182,17 @@ async def test_subscribers_count_against_the_size_of_a_message(call, coordinator
 )
 async def test_the_answer_waits_for_the_result(call, coordinator, monkeypatch, status, expected) -> None:
     async def finish(gid: str, timeout_s: float):
-        coordinator.transactions[gid].status = status
+        await store(coordinator, replace(await coordinator.get(gid), status=status))
         return TransactionOutcome(status, "no money", status.is_final)
 
     monkeypatch.setattr(coordinator, "wait", finish)
     assert await call("submit", {**SAGA, "wait_result": True}) == expected
 
 
-async def test_who_waits_learns_what_fails(call, coordinator, monkeypatch) -> None:
-    async def go_on(gid: str, timeout_s: float):
-        return TransactionOutcome(Status.SUBMITTED, "", False)
-
-    monkeypatch.setattr(coordinator, "wait", go_on)
+async def test_who_waits_learns_what_fails(call, coordinator) -> None:
     done = Attempt(1, "01", "action", "n1", 1, 1, 1, Result.DONE)
-    failed = replace(done, result=Result.BAD_ANSWER, detail="HTTP 404: " + "x" * 999)
-    coordinator.timelines["s"] = [done, failed]
+    failed = replace(done, number=2, result=Result.BAD_ANSWER, detail="HTTP 404: " + "x" * 999)
+    await store(coordinator, submitted(SAGA), [done, failed])
     status, answer = await call("submit", {**SAGA, "wait_result": True})
     again = f"will retry {SAGA['steps'][0]['action']} (bad answer: HTTP 404: {'x' * 90})"
     assert (status, answer["message"]) == (
@@ -183,9 +202,9 @@ async def test_who_waits_learns_what_fails(call, coordinator, monkeypatch) -> No
 
 
 @pytest.mark.parametrize(("request_timeout", "longest_s"), [(0, 4.0), (8, 4.0), (2, 1.6)])
-async def test_nobody_waits_longer_than_clients_do(call, coordinator, request_timeout, longest_s) -> None:
+async def test_nobody_waits_longer_than_clients_do(call, waits_s, request_timeout, longest_s) -> None:
     await call("submit", {**SAGA, "wait_result": True, "request_timeout": request_timeout})
-    [wait_s] = coordinator.waits_s
+    [wait_s] = waits_s
     assert 0 < wait_s <= longest_s
 
 
@@ -196,7 +215,7 @@ async def test_what_is_wrong_is_named_and_nothing_is_stored(call, coordinator) -
     steps = [{"action": "http://forbidden.example", "compensate": ""}]
     expected = "steps[0].action: forbidden.example:80 is not allowed"
     assert await call("submit", {**SAGA, "steps": steps}) == (400, {"message": expected})
-    assert coordinator.transactions == {}
+    assert await coordinator.get("s") is None
 
 
 @pytest.mark.parametrize("name", ["prepare", "submit", "abort", "registerBranch", "forceStop"])
@@ -210,7 +229,7 @@ async def test_a_compressed_body_is_refused_by_that_name(api, coordinator) -> No
     body = gzip.compress(json.dumps(SAGA).encode())
     async with api.post("/api/dtmsvr/submit", data=body, headers={"Content-Encoding": "gzip"}) as answer:
         assert (answer.status, "the body is compressed (gzip)" in await answer.text()) == (400, True)
-    assert not coordinator.transactions
+    assert await coordinator.get("s") is None
 
 
 # --- JSON-RPC -----------------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from base64 import b64decode, b64encode
 from datetime import datetime
 from urllib.parse import quote
@@ -10,7 +11,7 @@ from urllib.parse import quote
 import pytest
 
 from coordinator.transaction import Call, CallKey, CallStatus, Options, Status
-from tests.coordinator.api.fake import CLOCK_BEHIND_MS
+from tests.coordinator.api.idle import CLOCK_BEHIND_MS, CREATED_UNIX_MS, backing_off, store, submitted
 from tests.coordinator.api.test_dtm import SAGA, URL
 
 
@@ -24,19 +25,19 @@ def get(api):
 
 
 @pytest.fixture
-async def saga(api, coordinator):
-    await api.post("/api/dtmsvr/submit", json=SAGA)
-    return coordinator.transactions["s"]
+def saga():
+    return submitted(SAGA)
 
 
 def unix_ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-async def test_a_transaction_with_its_branches(get, saga) -> None:
+async def test_a_transaction_with_its_branches(get, saga, coordinator) -> None:
     saga.options = Options(wait_result=True, branch_headers={"a": "b"})
     saga.calls[CallKey("01", "action")] = Call(CallStatus.SUCCEED, ended_unix_ms=saga.created_unix_ms + 1)
     saga.due += 10_000
+    await store(coordinator, saga)
     _, found = await get("query", gid="s")
     transaction, branches = found["transaction"], found["branches"]
     created = saga.created_unix_ms
@@ -61,10 +62,11 @@ async def test_a_transaction_with_its_branches(get, saga) -> None:
     assert unix_ms(branches[1]["finish_time"]) == created + 1
 
 
-async def test_the_end_of_a_transaction(get, saga) -> None:
+async def test_the_end_of_a_transaction(get, saga, coordinator) -> None:
     saga.finished_unix_ms = saga.created_unix_ms
     for status, name in ((Status.SUCCEED, "finish_time"), (Status.FAILED, "rollback_time")):
         saga.status = status
+        await store(coordinator, saga)
         transaction = (await get("query", gid="s"))[1]["transaction"]
         assert {key for key in transaction if key.endswith("_time")} == {"create_time", "update_time", name}
 
@@ -74,10 +76,11 @@ async def test_an_unknown_transaction_and_none_at_all(get) -> None:
     assert await get("query") == (400, {"message": "no gid specified"})
 
 
-async def test_good_answers_never_look_like_failures(api, saga) -> None:
+async def test_good_answers_never_look_like_failures(api, saga, coordinator) -> None:
     """Clients search the answer for these words, and users' texts may contain them."""
     words = "FAILURE ONGOING"
     saga.rollback_reason = saga.custom_data = words
+    await store(coordinator, saga)
     for path in ("query?gid=s", "all"):
         async with api.get(f"/api/dtmsvr/{path}") as answer:
             text = await answer.text()
@@ -87,40 +90,46 @@ async def test_good_answers_never_look_like_failures(api, saga) -> None:
         assert transaction["rollback_reason"] == words
 
 
-async def test_a_list_page_by_page(get, api, coordinator) -> None:
-    for gid in "abc":
-        await api.post("/api/dtmsvr/submit", json={**SAGA, "gid": gid})
+async def test_a_list_page_by_page(get, coordinator, queries) -> None:
+    for age_ms, gid in enumerate("abc"):
+        await store(coordinator, submitted({**SAGA, "gid": gid}, CREATED_UNIX_MS - age_ms))
     _, first = await get("all", limit=2, gid="", status="submitted", transType="saga", createTimeStart=5)
     _, second = await get("all", limit=2, position=first["next_position"])
     assert [row["gid"] for page in (first, second) for row in page["transactions"]] == ["a", "b", "c"]
     assert second["next_position"] == ""
-    query = coordinator.queries[0]
+    query = queries[0]
     assert (query.gids, query.status, query.model, query.since_unix_ms) == ((), Status.SUBMITTED, "saga", 5)
     assert (await get("all", status="lost"))[0] == 400
     for word in ("succeed", "succeeded"):
         await get("all", status=word)
-        assert coordinator.queries[-1].status is Status.SUCCEED
+        assert queries[-1].status is Status.SUCCEED
 
 
 async def test_interfering(api, saga, coordinator) -> None:
+    await store(coordinator, backing_off(saga))
     for name in ("resetNextCronTime", "forceStop"):
         async with api.post(f"/api/dtmsvr/{name}", json={"gid": "s"}) as answer:
             assert (await answer.json())["dtm_result"] == "SUCCESS"
-    assert [entry.op for entry in coordinator.timelines["s"]] == ["retry", "stop"]
+    assert [entry.op for entry in await coordinator.timeline("s")] == ["retry", "stop"]
 
 
-async def test_after_an_outage_calls_in_a_long_backoff_are_retried(get, api, coordinator) -> None:
+async def test_after_an_outage_calls_in_a_long_backoff_are_retried(get, coordinator) -> None:
+    async def retried() -> list[str]:
+        return [gid for gid in "abcd" if await coordinator.timeline(gid)]
+
+    now_ms = time.time_ns() // 1_000_000
     for number, gid in enumerate("abcd"):
-        await api.post("/api/dtmsvr/submit", json={**SAGA, "gid": gid})
-        coordinator.transactions[gid].due += number * 100_000
-    coordinator.transactions["d"].status = Status.SUCCEED
+        saga = backing_off(submitted({**SAGA, "gid": gid}, now_ms - number))
+        saga.due += number * 100_000
+        saga.status = Status.SUCCEED if gid == "d" else Status.SUBMITTED
+        await store(coordinator, saga)
     assert await get("resetCronTime", limit=1, timeout=50) == (
         200,
         {"has_remaining": True, "succeed_count": 1},
     )
-    assert list(coordinator.timelines) == ["b"]
+    assert await retried() == ["b"]
     assert await get("resetCronTime") == (200, {"has_remaining": False, "succeed_count": 1})
-    assert list(coordinator.timelines) == ["b", "c"]
+    assert await retried() == ["b", "c"]
 
 
 async def test_topics(get, api) -> None:
@@ -150,9 +159,9 @@ async def test_topics(get, api) -> None:
 
 
 async def test_a_topic_with_any_characters_can_be_deleted(api, coordinator) -> None:
-    coordinator.subscribers["{a}/b?%2F"] = {}
+    await coordinator.add_topic_url("{a}/b?%2F", URL, "")
     async with api.delete(f"/api/dtmsvr/topic/{quote('{a}/b?%2F', safe='')}") as answer:
-        assert (answer.status, coordinator.subscribers) == (200, {})
+        assert (answer.status, await coordinator.topics()) == (200, [])
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,11 +24,10 @@ from coordinator.storage import keys, records, workflows
 from coordinator.storage.removal import removal_write
 from coordinator.transaction import Result
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.fake import FakeCoordinator
 from tests.coordinator.api.guarded import TOKENS, Api
 from tests.coordinator.world import World, virtually
 
-ROUTES = api_routes(FakeCoordinator(), SETTINGS)
+ROUTES = api_routes(Mock(), SETTINGS)
 DTM = "/api/dtmsvr"
 SECRET = "confidential"
 """In all payloads, arguments, results and reasons of the shop."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import replace
 from io import BytesIO
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import aiohttp
@@ -12,8 +14,9 @@ import pytest
 
 from coordinator.errors import CoordinatorError, Paused, TooMany, Unavailable
 from coordinator.models.message import CHECK_BACK
-from coordinator.transaction import Attempt, Call, CallKey, Result, Status
-from tests.coordinator.api.fake import CLOCK_BEHIND_MS
+from coordinator.storage.queries import Page
+from coordinator.transaction import Attempt, Call, Result, Status
+from tests.coordinator.api.idle import FAILING, backing_off, pause, store, submitted
 from tests.coordinator.api.test_dtm import SAGA, URL
 
 
@@ -28,12 +31,8 @@ def get(api):
 
 
 @pytest.fixture
-async def saga(api, coordinator):
-    await api.post("/api/dtmsvr/submit", json={**SAGA, "tags": ["order 17"]})
-    saga = coordinator.transactions["s"]
-    saga.created_unix_ms = saga.updated_unix_ms = 1_766_199_999_123
-    saga.due = saga.began = saga.created_unix_ms - CLOCK_BEHIND_MS
-    return saga
+def saga():
+    return submitted({**SAGA, "tags": ["order 17"]})
 
 
 SUMMARY = {
@@ -57,13 +56,11 @@ SUMMARY = {
 
 
 async def test_one_transaction_with_calls_and_timeline(get, saga, coordinator) -> None:
-    saga.calls[CallKey("01", "action")] = Call(
-        attempts=1, failures=1, retry_at=saga.began + 10_000, last_result=Result.TIMEOUT
-    )
     begun = saga.created_unix_ms + 1
-    coordinator.timelines["s"] = [
+    timeline = [
         Attempt(1, "01", "action", "n1", 7, begun, 3000, Result.TIMEOUT, None, "no answer", begun + 13_000)
     ]
+    await store(coordinator, backing_off(saga), timeline)
     call = {
         "branch": "01",
         "op": "compensate",
@@ -100,9 +97,10 @@ async def test_one_transaction_with_calls_and_timeline(get, saga, coordinator) -
     assert [call["payload"] for call in with_payloads["calls"]] == ["{}", "{}"]
 
 
-async def test_a_message_whose_initiator_was_asked(get, saga) -> None:
+async def test_a_message_whose_initiator_was_asked(get, saga, coordinator) -> None:
     saga.calls[CHECK_BACK] = Call(attempts=1)
     saga.query_prepared = "http://a.example/committed"
+    await store(coordinator, saga)
     first, *others = (await get("transactions/s"))["calls"]
     assert (first["branch"], first["op"], first["url"]) == ("00", "msg", "http://a.example/committed")
     assert [call["branch"] for call in others] == ["01", "01"]
@@ -117,8 +115,9 @@ async def test_a_gid_with_any_characters(get, api, gid) -> None:
         assert (await answer.json())["status"] == "failed"
 
 
-async def test_a_message_says_why_it_is_irreversible(get, saga) -> None:
+async def test_a_message_says_why_it_is_irreversible(get, saga, coordinator) -> None:
     saga.model = "msg"
+    await store(coordinator, saga)
     assert "must be delivered" in (await get("transactions/s"))["irreversible"]
 
 
@@ -127,13 +126,14 @@ async def test_a_transaction_that_is_unknown(get) -> None:
     assert await get("transactions/x", 404) == error
 
 
-async def test_filters(get, saga, coordinator) -> None:
+async def test_filters(get, saga, coordinator, monkeypatch) -> None:
+    monkeypatch.setattr(coordinator, "find", AsyncMock(return_value=Page([saga], "")))
     found = await get(
         "transactions?id=s&id=t&tag=order+17&status=submitted&type=saga&since=1000&until=2025-12-20T03:06:39%2B02:00"
         "&stuck=5m&attention=true&limit=7&cursor=0&order=oldest"
     )
     assert found == {"transactions": [SUMMARY], "next_cursor": ""}
-    [query] = coordinator.queries
+    [((query,), _)] = coordinator.find.await_args_list
     assert query.gids == ("s", "t")
     assert (query.tag, query.status, query.model) == ("order 17", Status.SUBMITTED, "saga")
     assert (query.since_unix_ms, query.until_unix_ms) == (1_000_000, 1_766_192_799_000)
@@ -141,13 +141,13 @@ async def test_filters(get, saga, coordinator) -> None:
     assert (query.limit, query.cursor, query.newest_first) == (7, "0", False)
 
 
-async def test_filters_as_people_type_them(get, coordinator) -> None:
+async def test_filters_as_people_type_them(get, queries) -> None:
     await get("transactions?stuck=5%20M&status=Submitted&since=2025-12-20t03:06:39z&order=OLDEST%0d")
     await get("transactions?stuck=300&status=submitted&since=2025-12-20T03:06:39Z&order=oldest")
     await get("transactions?status=succeed")
     await get("transactions?status=succeeded")
-    assert coordinator.queries[0] == coordinator.queries[1]
-    assert coordinator.queries[2] == coordinator.queries[3]
+    assert queries[0] == queries[1]
+    assert queries[2] == queries[3]
 
 
 @pytest.mark.parametrize(
@@ -175,17 +175,21 @@ async def test_filters_that_are_refused(get, params, said) -> None:
     assert said in (await get(f"transactions?{params}", 400))["error"]
 
 
-async def test_a_plus_sign_that_was_not_escaped(get, coordinator) -> None:
+async def test_a_plus_sign_that_was_not_escaped(get, queries) -> None:
     await get("transactions?since=2025-12-20T03:06:39+02:00")
-    assert coordinator.queries[0].since_unix_ms == 1_766_192_799_000
+    assert queries[0].since_unix_ms == 1_766_192_799_000
 
 
-async def test_interfering(api, saga) -> None:
+async def test_interfering(api, saga, coordinator) -> None:
+    await store(coordinator, backing_off(saga))
     async with api.post("/v1/transactions/s/retry") as answer:
         assert [entry["op"] for entry in (await answer.json())["timeline"]] == ["retry"]
     async with api.post("/v1/transactions/s/rollback", params={"reason": "no stock"}) as answer:
         found = await answer.json()
-        assert (found["status"], found["rollback_reason"]) == ("aborting", "no stock")
+        assert (found["status"], found["rollback_reason"]) == (
+            "aborting",
+            "rolled back by an operator: no stock",
+        )
     async with api.post("/v1/transactions/s/rollback?because=x") as answer:
         assert answer.status == 400
     async with api.post("/v1/transactions/s/stop") as answer:
@@ -208,12 +212,15 @@ PARTICIPANT = {
 
 
 async def test_a_transaction_says_for_which_participant_it_waits(get, saga, coordinator) -> None:
-    coordinator.held_up.add("s")
+    await store(coordinator, saga)
+    coordinator.waits_for = lambda _: FAILING
     assert (await get("transactions/s"))["waits_for"] == PARTICIPANT
     assert (await get("transactions"))["transactions"] == [{**SUMMARY, "waits_for": PARTICIPANT}]
 
 
-async def test_status_and_resume(get, api) -> None:
+async def test_status_and_resume(get, api, saga, coordinator) -> None:
+    await store(coordinator, saga)
+    await pause(coordinator)
     state = {
         "node": "n1",
         "version": "1.2.3",
@@ -235,7 +242,11 @@ async def test_status_and_resume(get, api) -> None:
 
 async def test_an_export_has_everything_a_transaction_a_line(api, saga, coordinator) -> None:
     gids = [f"g{number}" for number in range(250)]
-    coordinator.transactions = {gid: replace(saga, gid=gid) for gid in gids}
+    sagas = (
+        replace(saga, gid=gid, created_unix_ms=saga.created_unix_ms - age_ms)
+        for age_ms, gid in enumerate(gids)
+    )
+    await asyncio.gather(*(store(coordinator, each) for each in sagas))
     async with api.get("/v1/export?status=submitted") as answer:
         assert answer.content_type == "application/x-ndjson"
         lines = [json.loads(line) for line in (await answer.text()).splitlines()]
@@ -246,7 +257,8 @@ async def test_an_export_has_everything_a_transaction_a_line(api, saga, coordina
 
 
 async def test_an_export_that_fails_breaks_its_connection(api, saga, coordinator, monkeypatch) -> None:
-    coordinator.transactions["t"] = replace(saga, gid="t")
+    await store(coordinator, saga)
+    await store(coordinator, replace(saga, gid="t", created_unix_ms=saga.created_unix_ms - 1))
 
     async def fail_at(gid: str):
         if gid == broken:
@@ -312,7 +324,8 @@ async def test_what_the_server_itself_refuses(api) -> None:
     ],
 )
 async def test_a_repair_of_a_call(api, saga, coordinator, path, status, said) -> None:
+    await store(coordinator, backing_off(saga))
     async with api.post(f"/v1/transactions/s/{path}") as answer:
         assert answer.status == status, await answer.text()
         assert said in (await answer.json()).get("error", "")
-    assert len(coordinator.repairs) == (status == 200)
+    assert len(await coordinator.timeline("s")) == (status == 200)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 from typing import Any
+from unittest.mock import Mock
 
 from coordinator.api import views
 from coordinator.api.app import api_routes
@@ -12,7 +13,7 @@ from coordinator.api.searches import FILTERS
 from coordinator.transaction import Attempt, Result
 from coordinator.workflows import Whereabouts
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.fake import FakeCoordinator
+from tests.coordinator.api.idle import FAILING, idle_coordinator
 from tests.coordinator.api.test_cluster import DEGRADED
 from tests.coordinator.docs.test_stored_form import FULL
 from tests.style.rules import ROOT
@@ -22,7 +23,7 @@ OTHER_NAMES = {f"/api/dtmsvr/register{model}Branch" for model in ("Tcc", "Xa")}
 
 
 def test_it_has_every_route() -> None:
-    routes = {(route.method.lower(), route.path) for route in api_routes(FakeCoordinator(), SETTINGS)}
+    routes = {(route.method.lower(), route.path) for route in api_routes(Mock(), SETTINGS)}
     described = {(method, path) for path, methods in API["paths"].items() for method in methods}
     assert {pair for pair in routes if pair[1] not in OTHER_NAMES} == described
 
@@ -32,13 +33,13 @@ def test_it_has_every_filter() -> None:
     assert {each["$ref"].rpartition("/")[2] for each in parameters} == set(FILTERS)
 
 
-def test_it_has_every_field() -> None:
-    coordinator = FakeCoordinator()
-    coordinator.held_up.add(FULL.gid)
-    coordinator.places[FULL.gid] = Whereabouts("shop", "p1")
+async def test_it_has_every_field() -> None:
     attempt = Attempt(1, "01", "action", "n1", 1, 1, 1, Result.DONE)
-    details = views.details(FULL, [attempt], coordinator, with_payloads=True)
-    state = views.state(coordinator.state(), "1.2.3", {"a key": "its problem"})
+    async with idle_coordinator() as coordinator:
+        coordinator.waits_for = lambda _: FAILING
+        coordinator.whereabouts = lambda _: Whereabouts("shop", "p1")
+        details = views.details(FULL, [attempt], coordinator, with_payloads=True)
+        state = views.state(coordinator.state(), "1.2.3", {"a key": "its problem"})
     for schema, value in (("Transaction", details), ("Status", state)):
         assert fields_of(value) == described(API["components"]["schemas"][schema]), schema
 
