@@ -88,7 +88,9 @@ class WorkerProcess(ClientProcess):
             return await interpreter.run(run, start, seen)
 
         function.__name__ = name
-        return self.flows.workflow(at_once=self.simulation.at_once * (name == LIMITED))(function)
+        return self.flows.workflow(at_once=self.simulation.at_once * (name == LIMITED), suspend=True)(
+            function
+        )
 
     def workflow(self, gid, parent=None):
         """A parent uses the client for a function that some of its workers lack, so that all do the same."""

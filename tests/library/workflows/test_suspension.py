@@ -207,7 +207,7 @@ async def test_finally_and_with_run_and_have_no_effect_on_the_cluster(world, dia
         finally:
             diary.write("exit")
 
-    @flows.workflow
+    @flows.workflow(suspend=True)
     async def order(run: Run) -> None:
         with held():
             try:
@@ -241,7 +241,7 @@ async def test_a_blocking_function_gives_up_its_thread(world, diary) -> None:
         finally:
             run.step(diary.write, "step")
 
-    async with running(world, order) as flow:
+    async with running(world, order, suspend=True) as flow:
         await flow.start("1")
         await suspended(world, "1")
         threads[0].join(60)

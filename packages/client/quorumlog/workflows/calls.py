@@ -22,10 +22,10 @@ from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
 from .arguments import decode_result, step_result_type, undo_result_type
 from .execution import Execution
 from .identity import NAMED, identify
+from .invocations import Invocation
 from .options import StepOptions
 from .places import transaction
 from .scopes import Work
-from .snapshots import snapshot
 
 KIND: Final = "workflow"
 """The `trans_type` that participants and barriers get."""
@@ -64,7 +64,6 @@ class Step(NamedTuple):
         """`call(function, barrier, returns)` invokes the function or its compensation."""
         gid, options, returns = self.execution.gid, self.options, step_result_type(function)
         bind = partial if kind == "step" else _after_handle
-        kept = snapshot(arguments, self.execution.function, function) if undo else ()
         entry = Entry(
             "begun", self.id, kind, *identify(function, options.name), undo=identify(undo)[0] if undo else ""
         )
@@ -73,17 +72,33 @@ class Step(NamedTuple):
         def act() -> Awaitable[Any]:
             return call(bind(function, *arguments), partial(Barrier, gid, KIND, branch_id, "action"), returns)
 
-        def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
-            named = (
-                {"result": decode_result(data, undo_result_type(undo, returns))}
-                if _wants_result(undo)
-                else {}
-            )
-            barrier = partial(Barrier, gid, KIND, branch_id, "compensate", action_done=is_done)
-            return call(bind(undo, *kept, **named), barrier, UNKNOWN)
+        invocation = Invocation(self.execution, entry.name, function, arguments, act)
+        if undo is not None:
+            invocation.keep_arguments()
+            if kind == "step" and _wants_result(undo):
+                invocation.keep_result(returns)
 
-        work = Work(act, returns, undo and partial(compensate, undo), False, options.retry, options.timeout_s)
-        return entry, work
+        def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
+            barrier = Barrier(gid, KIND, branch_id, "compensate", action_done=is_done)
+            kept = invocation.arguments_for(undo)
+
+            def named(late_result: str) -> dict[str, Any]:
+                if not _wants_result(undo):
+                    return {}
+                return {
+                    "result": decode_result(data if is_done else late_result, undo_result_type(undo, returns))
+                }
+
+            def in_transaction(handle: Any) -> Any:
+                return undo(handle, *kept, **named(barrier.action_result))
+
+            bound = (
+                partial(undo, *kept, **named(invocation.late_result)) if kind == "step" else in_transaction
+            )
+            return call(bound, lambda: barrier, UNKNOWN)
+
+        compensation = undo and partial(compensate, undo)
+        return entry, Work(invocation, returns, compensation, False, options.retry, options.timeout_s)
 
     async def _transact(
         self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any

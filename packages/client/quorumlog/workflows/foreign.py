@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from .branches import Branch
 from .children import CALLER
+from .cleanup import frames_of
 from .execution import Execution
 from .forks import Fork, Race
 from .results import Results
@@ -36,9 +37,9 @@ def with_foreign_waits(executions: Collection[Execution]) -> set[Execution]:
     probe.cancel()
     if not any(timer is probe for timer in timers):  # an unknown kind of event loop
         return set(executions)
-    owners = {_owner(timer) for timer in timers if not timer.cancelled()}
+    owners = {owner_of(timer) for timer in timers if not timer.cancelled()}
     for task in asyncio.all_tasks():
-        owner = _owner(task)
+        owner = owner_of(task)
         if owner in executions and not (_waits_in_engine(task) or _gathers_tasks(task)):
             owners.add(owner)
     return {execution for execution in executions if execution in owners}
@@ -51,7 +52,7 @@ def _timers(loop: asyncio.AbstractEventLoop) -> Iterable[Any]:
     return (item for each in sets for item in each if type(item).__name__ == "TimerHandle")
 
 
-def _owner(task_or_timer: object) -> Execution | None:
+def owner_of(task_or_timer: object) -> Execution | None:
     """Return the workflow in whose function something was created. Its steps do not count."""
     caller = _context_of(task_or_timer).get(CALLER)
     return caller.execution if isinstance(caller, Branch) else None
@@ -66,19 +67,14 @@ def _context_of(task_or_timer: Any) -> Context:
 
 def _waits_in_engine(task: asyncio.Task[Any]) -> bool:
     """Return whether a task's innermost coroutine, apart from those of asyncio, is one of `_OWN_WAITS`."""
-    coroutine: Any = task.get_coro()
-    innermost = None
-    while frame := getattr(coroutine, "cr_frame", None):
-        if frame.f_globals.get("__package__") != "asyncio":
-            innermost = frame.f_code
-        coroutine = coroutine.cr_await
-    return innermost in _OWN_WAITS
+    codes = [frame.f_code for frame in frames_of(task) if frame.f_globals.get("__package__") != "asyncio"]
+    return bool(codes) and codes[-1] in _OWN_WAITS
 
 
 def _gathers_tasks(task: asyncio.Task[Any]) -> bool:
     """Return whether a task waits in `asyncio.gather`, and only for tasks of its workflow."""
     children = getattr(getattr(task, "_fut_waiter", None), "_children", None)
-    owner = _owner(task)
+    owner = owner_of(task)
     return children is not None and all(
-        each.done() or (isinstance(each, asyncio.Task) and _owner(each) is owner) for each in children
+        each.done() or (isinstance(each, asyncio.Task) and owner_of(each) is owner) for each in children
     )

@@ -25,7 +25,8 @@ class Definition(NamedTuple):
 
     function: Callable[..., Awaitable[Any]]
     limits: Limits = Limits()
-    may_suspend: bool = True
+    may_suspend: bool | None = None
+    """None means: unless a suspension might change the result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -197,7 +197,7 @@ class _Decorator:
     """Registers a function as a workflow with limits."""
 
     def __init__(
-        self, flows: Workflows, limits: Limits, *, may_suspend: bool, hide_values: bool | None
+        self, flows: Workflows, limits: Limits, *, may_suspend: bool | None, hide_values: bool | None
     ) -> None:
         self._flows = flows
         self._may_suspend = may_suspend
@@ -304,7 +304,12 @@ class Workflows:
     ) -> Workflow[Parameters, Result]: ...
     @overload
     def workflow(
-        self, *, at_once: int = 0, per_minute: int = 0, suspend: bool = True, hide_values: bool | None = None
+        self,
+        *,
+        at_once: int = 0,
+        per_minute: int = 0,
+        suspend: bool | None = None,
+        hide_values: bool | None = None,
     ) -> _Decorator: ...
     def workflow(
         self,
@@ -312,7 +317,7 @@ class Workflows:
         *,
         at_once: int = 0,
         per_minute: int = 0,
-        suspend: bool = True,
+        suspend: bool | None = None,
         hide_values: bool | None = None,
     ) -> Any:
         """Register a function `async def name(run, ...)` as a workflow, and return it as a `Workflow`.
@@ -327,8 +332,9 @@ class Workflows:
                 Further ones wait in a queue. The default, 0, means no limit.
             per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
                 means no limit.
-            suspend: False keeps these workflows in their worker's memory during long waits, for instance
-                because they hold something in a `with` block.
+            suspend: Whether these workflows leave their worker's memory during long waits. By default they
+                do, unless that might change their result: after a step has changed one of their objects, or
+                inside `try`/`finally` or `with`. True suspends them even then, and False never does.
             hide_values: Overrides the option of `Workflows` for this function.
 
         Raises:
@@ -347,7 +353,7 @@ class Workflows:
         function: Callable[Concatenate[Run, Parameters], Awaitable[Result]],
         limits: Limits,
         *,
-        may_suspend: bool = True,
+        may_suspend: bool | None = None,
         hide_values: bool | None = None,
     ) -> Workflow[Parameters, Result]:
         """Internal: register a function. Use `workflow`."""

@@ -1,28 +1,34 @@
 """Suspends workflows that only wait, so that they cost their worker nothing.
 
 A suspended workflow has no owner. When its timer, message, lock or child is there, any worker replays it. For
-its function, that is like a crash and a restart.
+its function, that is like a crash and a restart. So one whose result that might change (`doubts.py`) stays
+in memory for as long as the worker has room.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import OrderedDict
 from contextvars import Context
 from math import inf
 from typing import Final
 
+from .doubts import doubts_about
 from .execution import Execution
 from .foreign import with_foreign_waits
 
 SWEEP_S: Final = 0.2
 """A workflow counts as waiting once it has been so for about this long."""
 WAITING_MAX: Final = 200
-"""If a worker has more waiting workflows, it suspends the oldest early."""
+"""If a worker has more waiting workflows, it suspends the oldest early. It keeps as many again whose result
+a suspension might change, and then suspends the oldest of those too."""
 DOUBLING_ENTRIES: Final = 1_000
 """A replay takes longer with each entry. So with this many, the next timer must be twice as far away."""
 OUTSIDE_S_MAX: Final = 5.0
 """A function that has spent this long between two steps stays in memory. Each replay would take as long."""
+
+logger = logging.getLogger("quorumlog.workflows")
 
 
 class Suspender:
@@ -37,6 +43,8 @@ class Suspender:
         """Those that do more than wait: since when each is between two steps, or infinity."""
         self._waiting: OrderedDict[Execution, float] = OrderedDict()
         """The candidates, oldest first: since when each waits."""
+        self._kept: OrderedDict[Execution, str] = OrderedDict()
+        """Those that wait, but whose result a suspension might change, oldest first: the reason."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
 
@@ -63,6 +71,7 @@ class Suspender:
         self._changed.pop(execution, None)
         self._working.pop(execution, None)
         self._waiting.pop(execution, None)
+        self._kept.pop(execution, None)
 
     def close(self) -> None:
         if self._timer is not None:
@@ -95,14 +104,37 @@ class Suspender:
             if now_s < since_s + self._after_s and len(self._waiting) <= WAITING_MAX:
                 break
             del self._waiting[execution]
-            if execution.is_waiting and execution.can_suspend and not self._wakes_soon(execution):
+            if self._is_suspendable(execution):
                 due[execution] = None
-        foreign = with_foreign_waits(due.keys()) if due else set()
+        if due:
+            self._suspend_or_keep(due)
+            self._make_room()
+
+    def _suspend_or_keep(self, due: dict[Execution, None]) -> None:
+        for execution in with_foreign_waits(due.keys()):
+            execution.may_suspend = False  # also afterwards: a replay would wait for that again
+            del due[execution]
+        doubts = doubts_about({each for each in due if not (each.definition and each.definition.may_suspend)})
         for execution in due:
-            if execution in foreign:
-                execution.may_suspend = False  # also afterwards: a replay would wait for that again
+            if execution in doubts:
+                logger.debug("workflow %s stays in memory: %s", execution.gid, doubts[execution])
+                self._kept[execution] = doubts[execution]
             else:
                 execution.suspend()
+
+    def _make_room(self) -> None:
+        while len(self._kept) > WAITING_MAX:
+            execution, doubt = self._kept.popitem(last=False)
+            if self._is_suspendable(execution):
+                logger.warning(
+                    "workflow %s is suspended although %s: this worker is at its limit of %d such workflows."
+                    " Declare it with suspend=True if that does no harm, and otherwise with suspend=False",
+                    *(execution.gid, doubt, WAITING_MAX),
+                )
+                execution.suspend()
+
+    def _is_suspendable(self, execution: Execution) -> bool:
+        return execution.is_waiting and execution.can_suspend and not self._wakes_soon(execution)
 
     def _wakes_soon(self, execution: Execution) -> bool:
         return execution.journal.timer_s < self._after_s * (1 + execution.journal.seen / DOUBLING_ENTRIES)
