@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextvars import ContextVar
 from types import SimpleNamespace
 
@@ -133,6 +134,24 @@ async def test_a_branch_without_steps_loses_if_it_takes_longer(world: World, com
         return next(run.as_finished(lambda _: compute(2 * LIMIT_S), lambda run: run.sleep(LIMIT_S)))[0]
 
     assert await outcome(world, claim) == 1
+
+
+@virtually
+async def test_a_thread_that_its_worker_has_abandoned_leaves_a_race_silently(
+    world: World, compute, monkeypatch
+) -> None:
+    ignored, has_left = [], threading.Event()
+
+    def claim(run: SyncRun) -> None:
+        for _ in run.as_finished(lambda run: run.now(), lambda run: run.event("never")):
+            compute(100)
+            break
+        has_left.set()
+
+    monkeypatch.setattr("sys.unraisablehook", ignored.append)
+    await run_for(1, world, claim)
+    assert has_left.wait(30)
+    assert not ignored
 
 
 @pytest.mark.usefixtures("early_suspension")

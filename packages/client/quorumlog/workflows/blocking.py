@@ -7,6 +7,7 @@ The declarations under TYPE_CHECKING describe the forwarded methods to type chec
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import inspect
 import logging
@@ -228,7 +229,8 @@ class SyncRun:
                     yield self._wait(race.asend(None))  # `anext` would hide the wait from `foreign.py`
         finally:
             if current_thread() is self._thread:  # or the garbage collector has come to an ended workflow
-                self._wait(leave())
+                with suppress(asyncio.CancelledError):  # a finalizer cannot raise, and the next step will
+                    self._wait(leave())
 
 
 class _Race(Iterator[Result]):
