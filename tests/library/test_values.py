@@ -224,13 +224,9 @@ def test_any_other_value_arrives_equal_or_is_refused(pair):
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ([Login(password="hunter2")], r"at \[0\].password: its SecretStr would arrive with another value"),
-        (Hidden(cost=7), "at .cost: its int would arrive with another value"),
-        (Loose(value=date(2026, 1, 1)), "at .value: its date would arrive as str"),
+        ([Login(password="hunter2")], r"at \[0\].password: a secret would arrive masked"),
         (Uncompared(date(2026, 1, 1)), "at .when: its date would arrive as str"),
-        (Holder(line=LongLine(metres=2)), "at .line: its LongLine would arrive as Line"),
         (Cents(amount=1), "at .amount"),
-        (Private().counted(), "at ._count"),
         ({1: "hunter2", "1": 0}, "two of its keys would become the same string"),
         ({"hunter2": object()}, r"at \[...\]: pydantic does not know the class object"),
         (float("nan"), "must be JSON"),
@@ -379,7 +375,7 @@ def test_a_model_with_its_own_methods():
     assert to_json(rows, "it") == '[{"day": "2026-01-02"}]'
     assert from_json(to_json(rows, "it"), list[Row]) == rows
     with pytest.raises(NotStorable, match=r"at \.note"):
-        to_json(Row(day=date(2026, 1, 2), note="not to be sent"), "it")
+        to_json(Row(day=date(2026, 1, 2), note="not to be sent"), "it", Row)
 
 
 class Careless(BaseModel):
@@ -402,7 +398,7 @@ class Split(BaseModel):
         return text.split()
 
 
-@pytest.mark.parametrize(("value", "annotation"), [(Split(tags="a b"), UNKNOWN), (Line(), BaseModel)])
+@pytest.mark.parametrize(("value", "annotation"), [(Split(tags="a b"), Split), (Line(), BaseModel)])
 def test_what_cannot_be_read_back_is_not_worth_a_retry(value, annotation):
     with pytest.raises(NotStorable):
         to_json(value, "it", annotation)

@@ -21,7 +21,7 @@ from .errors import NotVerified, Refused
 from .io import run
 from .outcomes import state
 from .reservations import Column
-from .values import InvalidValue, from_json, is_converted, parameter_types
+from .values import InvalidValue, from_json, is_converted, parameter_types, split_stored
 from .xa import Branch
 
 Participant: TypeAlias = Callable[..., Any]
@@ -210,7 +210,7 @@ def answer_check_back(
             return _respond(409, {"message": str(refusal)})
         if row is None:
             return _respond(404, {"message": NEVER_CAME})
-        answer = json.loads(row.answer)
+        answer = json.loads(split_stored(row.answer)[0])
         if state(op, row.reason) == "done":
             return _respond(200, answer)
         return _respond(409, {"message": answer or "compensated before it arrived"})

@@ -1,33 +1,46 @@
 """The codec for all values: payloads, answers, outbox messages, and the arguments and results of workflows.
 
-Its rule: a receiver with the sender's annotations gets a value equal to the one sent, or one of the two
-refuses it. The wire is plain JSON without type tags, so annotations say what to convert it to. pydantic does
-the conversions, and is imported only for a value or an annotation that is more than JSON.
+Its rule: no receiver uses a wrong value. The wire is plain JSON without type tags, so annotations say what to
+convert it to. pydantic does the conversions, and is imported only for a value or an annotation that is more
+than JSON.
 
 The sender enforces the rule by decoding what it has encoded, and comparing.
 
     codec.py       `to_json` and `from_json`
+    stored.py      `to_stored` and `from_stored`, which add corrections for what JSON would change
+    stand_ins.py   what a workflow gets in place of a part that JSON has changed
     adapters.py    decides which annotations need a conversion, and has pydantic build it
     equality.py    finds where a decoded value differs from the original
+    parts.py       walks through the items and fields of a value
     signatures.py  reads the annotations of a function
 """
 
 from .adapters import has_model, is_converted
-from .codec import UNKNOWN, InvalidValue, NotStorable, from_json, from_json_strict, to_json
-from .equality import is_model
+from .codec import UNKNOWN, from_json, from_json_strict, to_exact_json, to_json
+from .errors import InvalidValue, NotStorable
+from .parts import is_model
 from .signatures import parameter_types, result_type, signature_of
+from .stand_ins import Lost
+from .stored import STANDARD_TYPES, from_stored, join_stored, split_stored, to_stored
 
 __all__ = [
+    "STANDARD_TYPES",
     "UNKNOWN",
     "InvalidValue",
+    "Lost",
     "NotStorable",
     "from_json",
     "from_json_strict",
+    "from_stored",
     "has_model",
     "is_converted",
     "is_model",
+    "join_stored",
     "parameter_types",
     "result_type",
     "signature_of",
+    "split_stored",
+    "to_exact_json",
     "to_json",
+    "to_stored",
 ]

@@ -24,6 +24,8 @@ from typing import (
     is_typeddict,
 )
 
+from .parts import walk
+
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
@@ -143,6 +145,14 @@ def _is_json(annotation: Any, around: tuple[Any, ...]) -> bool:
 def is_converted(annotation: Any) -> bool:
     """Return whether JSON is validated and converted for an annotation."""
     return adapter_for(annotation) is not None
+
+
+@lru_cache(maxsize=1024)
+def computed_fields(adapter: TypeAdapter[Any]) -> set[str]:
+    """Return the names and aliases of the computed fields of all the classes that an adapter reads."""
+    nodes = (part for _, part in walk(adapter.core_schema) if isinstance(part, dict))
+    fields = [node for node in nodes if node.get("type") == "computed-field"]
+    return {field[name] for field in fields for name in ("property_name", "alias") if name in field}
 
 
 def has_model(annotation: Any) -> bool:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
+from functools import reduce
 from itertools import product
+from operator import getitem
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
-from .adapters import adapter_for, checker_for, is_converted, name_of, overrides
-from .equality import find_difference, is_model
+from .adapters import adapter_for, checker_for, computed_fields, is_converted, name_of, overrides
+from .equality import Difference, differences, find_difference
+from .errors import InvalidValue, NotStorable
+from .parts import is_model, parts_of, walk
 
 if TYPE_CHECKING:
-    from pydantic import ValidationError
+    from pydantic import TypeAdapter, ValidationError
 
 Value = TypeVar("Value")
 
@@ -22,34 +27,50 @@ UNKNOWN: Final[Any] = object()
 
 _INTEGER_DIGITS_MAX: Final = 100
 _FAULTS_MAX: Final = 5
+_EXTRA: Final = ("extra_forbidden", "unexpected_keyword_argument")
+"""pydantic's errors for a field that a model or a dataclass does not have."""
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 """JSON does not change values of exactly these classes."""
 _STRICT_JSON: Final = json.JSONEncoder(allow_nan=False)
-
-
-class NotStorable(TypeError, ValueError):
-    """A value cannot be sent or stored: JSON would change it, or it is too large. A retry would not help."""
-
-
-class InvalidValue(ValueError):
-    """What has arrived is not JSON, or does not match the receiver's annotation. A retry would not help."""
+_MASK: Final = "**********"
+"""What pydantic writes for a secret."""
 
 
 # --- sending ------------------------------------------------------------------------------------------------
 
 
 def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
-    """Return a value as JSON. Raises NotStorable, which names it as `what`, unless it would arrive unchanged.
+    """Return a value as JSON. Raises NotStorable, which names it as `what`, if a wrong value would arrive.
 
-    `annotation` is the one with which `from_json` will read it. If that is not known, each model, dataclass
-    or other object in the value must survive with its own class as the annotation.
+    `annotation` is the one with which `from_json` will read it. Unless that converts the value, a model is
+    sent in its own JSON form, and any other object must survive with its own class as the annotation.
     """
+    return _to_json(value, what, annotation, _Encoder)
+
+
+def to_exact_json(value: Any, what: str) -> str:
+    """Like `to_json`, but a model must survive too. Journals have hashes of this text, so it is fixed."""
+    return _to_json(value, what, UNKNOWN, _ExactEncoder)
+
+
+def to_text(plain: Any) -> str:
+    """Like `json.dumps`, but raise ValueError for what other programs could not read or store."""
+    text = _STRICT_JSON.encode(plain)
+    if "\\ud" in text:  # perhaps a lone surrogate
+        json.dumps(plain, ensure_ascii=False).encode()
+    return text
+
+
+def masks_in(value: Any) -> set[str]:
+    """Return the texts that pydantic may write for the secrets in a value. Empty if it has none."""
+    secrets = [part for _, part in walk(value) if hasattr(type(part), "get_secret_value")]
+    return {mask for each in secrets if each.get_secret_value() for mask in (_MASK, str(each) or _MASK)}
+
+
+def _to_json(value: Any, what: str, annotation: Any, encoder: type[_ExactEncoder]) -> str:
     try:
         is_scalar = type(value) in _SCALARS
-        plain = value if is_scalar else _Encoder(annotation).encode(value, "")
-        text = _STRICT_JSON.encode(plain)
-        if "\\ud" in text:  # perhaps a lone surrogate, which databases and the coordinator cannot store
-            json.dumps(plain, ensure_ascii=False).encode()
+        text = to_text(value if is_scalar else encoder(annotation).encode(value, ""))
         if annotation is not UNKNOWN and (not is_scalar or is_converted(annotation)):
             _check_round_trip(value, text, annotation)
         return text
@@ -70,18 +91,18 @@ def _check_round_trip(value: Any, text: str, annotation: Any) -> None:
         raise _refusal("", f"it is {error}") from None
     if not is_converted(annotation):
         if difference := find_difference(value, received, models_as_dicts=True):
-            raise _refusal(difference.path, f"{difference.change}. Annotate it with its exact type")
+            raise _refusal(difference.place, f"{difference.change}. Annotate it with its exact type")
     # A sender may also pass the JSON form of the annotated type, such as a dict for a model.
     elif (difference := find_difference(value, received)) and find_difference(value, json.loads(text)):
-        raise _refusal(*difference)
+        raise _refusal(difference.place, difference.change)
 
 
 def _refusal(path: str, reason: str) -> NotStorable:
     return NotStorable(f" at {path}: {reason}" if path else f": {reason}")
 
 
-class _Encoder:
-    """Converts a value to what `json.dumps` accepts, by the classes of its parts."""
+class _ExactEncoder:
+    """Converts a value to what `json.dumps` accepts. Each object gets a form that its class reads back."""
 
     def __init__(self, annotation: Any) -> None:
         self._by_name = annotation is not UNKNOWN or None
@@ -110,7 +131,10 @@ class _Encoder:
         return plain if isinstance(plain, str) else json.dumps(plain, allow_nan=False)
 
     def _object(self, value: Any, path: str) -> Any:
-        """Return the first form of an object that its class reads back. Names come before aliases."""
+        return self._readable_form(value, path)[0]
+
+    def _readable_form(self, value: Any, path: str) -> tuple[Any, dict[str, Any]]:
+        """Return the first form that an object's class reads back, and its options. Names precede aliases."""
         kind = type(value)
         if adapter_for(kind) is None:
             raise _refusal(path, f"pydantic does not know the class {kind.__name__}, or one of its fields")
@@ -125,27 +149,78 @@ class _Encoder:
                 received = _convert(plain, kind, by_name=by_name)
             except InvalidValue as error:
                 if by_name and _has_invalid_default(value, usual):
-                    return usual
+                    return usual, {}
                 refusal = _refusal(path, f"written and read back, it is {error}")
                 continue
             if difference := find_difference(value, received):
-                refusal = _refusal(path + difference.path, difference.change)
+                refusal = _refusal(path + difference.place, difference.change)
             elif by_name or not _has_ignored_a_field(received):
-                return plain
+                return plain, options
         if self._is_checked_later:
-            return usual
+            return usual, {}
         raise refusal
+
+
+class _Encoder(_ExactEncoder):
+    """Gives a model its own JSON form, also if that leaves fields out, or its class cannot read it."""
+
+    def _object(self, value: Any, path: str) -> Any:
+        if self._is_checked_later or not hasattr(type(value), "model_dump"):
+            return super()._object(value, path)
+        try:
+            plain, options = self._readable_form(value, path)
+        except Exception:  # a validator may raise anything
+            return self._checked_own_form(value, path)
+        if not options.get("round_trip"):
+            return plain
+        own = _dump(value, path, by_alias=options["by_alias"])  # with the computed fields
+        with suppress(InvalidValue):
+            received = from_json(json.dumps(own), type(value))
+            if all(is_model(each.sent) for each in differences(value, received)):  # at most extra fields
+                return own
+        return plain
+
+    def _checked_own_form(self, model: Any, path: str) -> Any:
+        """Return the form of a model that its class does not read back, unless it has a wrong value."""
+        plain = _dump(model, path)
+        if (masks := masks_in(model)) and any(
+            mask in json.dumps(plain, ensure_ascii=False) for mask in masks
+        ):
+            places = (each.place for each in _changes(model, plain) if masks_in(each.sent))
+            raise _refusal(path + next(places, ""), "a secret would arrive masked")
+        for change in _changes(model, plain):
+            is_nan = isinstance(change.sent, float) and not math.isfinite(change.sent)
+            if (is_nan and change.received is None) or _is_by_validator(change, plain):
+                raise _refusal(path + change.place, change.change)
+        return plain
+
+
+def _changes(model: Any, plain: Any) -> list[Difference]:
+    """Return what would differ for a receiver with a model's class. Nothing does if it would refuse."""
+    with suppress(Exception):
+        return [*differences(model, _convert(plain, type(model), by_name=True))]
+    return []
+
+
+def _is_by_validator(change: Difference, plain: Any) -> bool:
+    """Return whether a field was written as it is, so that reading has changed it, and not a serializer."""
+    if type(change.sent) is not type(change.received) or parts_of(change.sent) is not None:
+        return False
+    with suppress(LookupError, TypeError, ValueError):  # it is not sent, or its class is unknown
+        written = reduce(getitem, change.path, plain)
+        return bool(written == _ExactEncoder(UNKNOWN).encode(change.sent, ""))
+    return False
 
 
 def _dump(value: Any, path: str, **options: Any) -> Any:
     """Return an object as JSON values. A class with its own `model_dump` decides on the form itself."""
     kind = type(value)
-    adapter: Any = adapter_for(kind)
     try:
         if overrides(kind, "model_dump"):
             with suppress(TypeError):  # it may accept no options, or set them itself
                 return value.model_dump(mode="json", **options)
             return value.model_dump(mode="json")
+        adapter: Any = adapter_for(kind)
         return adapter.dump_python([value], mode="json", warnings=False, **options)[0]
     except ValueError as error:  # its text could show the data
         advice = ". For bytes in a model, use Base64Bytes" if "utf-8" in str(error) else ""
@@ -202,7 +277,32 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
         plain = json.loads(text, parse_float=numbers.parse if numbers else None)
     except (ValueError, ArithmeticError, RecursionError) as error:
         raise InvalidValue(f"not JSON: {error}") from None
-    return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats) if numbers else plain
+    if numbers is None:
+        return plain
+    return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats, may_adapt=True)
+
+
+def _adapt_own_form(plain: Any, adapter: TypeAdapter[Any], faults: Sequence[Mapping[str, Any]]) -> bool:
+    """Change in place what a model writes but does not read. Return whether there was any.
+
+    That is a computed field, if the model forbids extra fields, and the parsed content of a `Json` field.
+    """
+    changes: list[tuple[Any, Any, str | None]] = []
+    for fault in faults:
+        owner, key, part = None, None, plain
+        for step in fault["loc"][1:]:
+            with suppress(LookupError, TypeError):  # it names a member of a union
+                owner, key, part = part, step, part[step]
+        if fault["type"] == "json_type" and isinstance(owner, dict | list):
+            changes.append((owner, key, json.dumps(part)))
+        elif fault["type"] in _EXTRA and isinstance(owner, dict) and key in computed_fields(adapter):
+            changes.append((owner, key, None))
+    for owner, key, text in changes:
+        if text is None:
+            owner.pop(key, None)
+        else:
+            owner[key] = text
+    return bool(changes)
 
 
 def from_json_strict(text: str, annotation: Any) -> Any:
@@ -218,7 +318,9 @@ def from_json_strict(text: str, annotation: Any) -> Any:
     return value
 
 
-def _convert(plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: bool = True) -> Any:
+def _convert(
+    plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: bool = True, may_adapt: bool = False
+) -> Any:
     adapter = adapter_for(annotation)
     if adapter is None:
         return plain
@@ -233,7 +335,9 @@ def _convert(plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: 
             # A strict model accepts the string for a date only from JSON.
             return adapter.validate_json(json.dumps([plain]), by_name=by_name)[0]
     except ValidationError as error:
-        raise _mismatch(annotation, error) from None
+        if not (may_adapt and _adapt_own_form(plain, adapter, error.errors())):
+            raise _mismatch(annotation, error) from None
+    return _convert(plain, annotation, by_name=by_name, fits_floats=fits_floats)
 
 
 def _mismatch(annotation: Any, error: ValidationError) -> InvalidValue:

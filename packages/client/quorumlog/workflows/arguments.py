@@ -11,7 +11,17 @@ from itertools import chain, repeat
 from typing import Any
 
 from .._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
-from ..values import from_json, has_model, parameter_types, result_type, signature_of, to_json
+from ..values import (
+    from_stored,
+    has_model,
+    join_stored,
+    parameter_types,
+    result_type,
+    signature_of,
+    split_stored,
+    to_json,
+    to_stored,
+)
 
 
 def check_name(name: object, what: str, characters_max: int = EVENT_NAME_CHARACTERS_MAX) -> None:
@@ -39,18 +49,24 @@ def function_of(workflow: str | HasFunction | Callable[..., Any]) -> str | Calla
 
 def workflow_of(function: Callable[..., Any]) -> HasFunction | None:
     """Return the workflow of which a function is a method, such as `pack` for `pack.run`."""
-    while isinstance(function, partial) and not hasattr(function, "__wrapped__"):
-        function = function.func
-    owner = getattr(getattr(function, "__wrapped__", function), "__self__", None) or getattr(
-        function, "__self__", None
-    )
+    owner = getattr(_method_of(function), "__self__", None)
     return owner if isinstance(owner, HasFunction) else None
 
 
+def _method_of(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the bound method that a partial or a wrapper calls, if any."""
+    while isinstance(function, partial) and not hasattr(function, "__wrapped__"):
+        function = function.func
+    wrapped: Callable[..., Any] = getattr(function, "__wrapped__", function)
+    return wrapped if getattr(wrapped, "__self__", None) else function
+
+
 def step_result_type(function: Callable[..., Any]) -> Any:
-    """Return the annotation of a step's result. For `child.run`, it is that of the child's function."""
+    """Return the annotation of a step's result. For `child.run` and `child.result`, it is the child's."""
     workflow = workflow_of(function)
-    return result_type(workflow.function if workflow else function)
+    if workflow and _method_of(function).__name__ in ("run", "result"):
+        return result_type(workflow.function)
+    return result_type(function)
 
 
 def undo_result_type(undo: Callable[..., Any], of_step: Any) -> Any:
@@ -64,7 +80,7 @@ def undo_result_type(undo: Callable[..., Any], of_step: Any) -> Any:
 
 def decode_result(text: str, annotation: Any) -> Any:
     """Return a stored result. None is possible whatever the annotation says. Raises InvalidValue."""
-    return None if text == "null" else from_json(text, annotation)
+    return from_stored(text, annotation)
 
 
 def encode_progress(value: Any) -> str:
@@ -82,6 +98,8 @@ def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return the arguments of a workflow, those after `run`, as JSON: `[[positional...], {named...}]`.
 
+    If `to_stored` has corrections for any, a third item has those of each, by position or name.
+
     Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
     """
     try:
@@ -89,25 +107,33 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
     except TypeError as error:
         raise TypeError(f"the workflow {function.__name__} cannot take these arguments: {error}") from None
 
-    def encode(value: Any, name: str, annotation: Any) -> Any:
+    corrections = {}
+
+    def encode(value: Any, key: str, name: str, annotation: Any) -> Any:
         if function is untyped:
             return json.loads(to_json(value, "an argument of a workflow"))
-        return json.loads(to_json(value, f"the argument {name} of a workflow", annotation))
+        stored = to_stored(value, f"the argument {name} of a workflow", annotation, is_input=True)
+        text, corrections[key] = split_stored(stored)
+        return json.loads(text)
 
-    return json.dumps(_map_arguments(function, args, kwargs, encode))
+    encoded = _map_arguments(function, args, kwargs, encode)
+    return json.dumps([*encoded, corrections] if any(corrections.values()) else encoded)
 
 
 def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any], dict[str, Any]]:
     """Return the positional and named arguments that `encode_arguments` has stored. Raises InvalidValue."""
-    args, kwargs = json.loads(text)
-    return _map_arguments(
-        function, args, kwargs, lambda value, _, annotation: decode_result(json.dumps(value), annotation)
-    )
+    args, kwargs, *rest = json.loads(text)
+    corrections = dict(*rest)
+
+    def decode(value: Any, key: str, name: str, annotation: Any) -> Any:
+        return from_stored(join_stored(json.dumps(value), corrections.get(key, ())), annotation)
+
+    return _map_arguments(function, args, kwargs, decode)
 
 
 def fingerprint(function: Callable[..., Any], text: str) -> str:
     """Return a hash of encoded arguments that does not depend on the order of keys, or on which are named."""
-    args, kwargs = json.loads(text)
+    args, kwargs, *_ = json.loads(text)
     with suppress(TypeError):  # positional where possible, as a caller who has only the name passes them
         bound = signature_of(function).bind(None, *args, **kwargs)
         args, kwargs = bound.args[1:], bound.kwargs
@@ -133,9 +159,9 @@ def _map_arguments(
     function: Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-    convert: Callable[[Any, str, Any], Any],
+    convert: Callable[[Any, str, str, Any], Any],
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Call `convert(value, parameter's name, annotation)` for each argument after `run`."""
+    """Call `convert(value, position or keyword, parameter's name, annotation)` for each argument."""
     types = parameter_types(function)
     parameters = signature_of(function).parameters.values()
     positional = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:]
@@ -143,9 +169,12 @@ def _map_arguments(
     more_named = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
     names: Iterable[str] = chain(positional, repeat(more_positional))
     return (
-        [convert(value, name, types.get(name, Any)) for value, name in zip(args, names, strict=False)],
+        [
+            convert(value, str(position), name, types.get(name, Any))
+            for position, (value, name) in enumerate(zip(args, names, strict=False))
+        ],
         {
-            name: convert(value, name, types.get(name, types.get(more_named, Any)))
+            name: convert(value, name, name, types.get(name, types.get(more_named, Any)))
             for name, value in kwargs.items()
         },
     )

@@ -1,0 +1,11 @@
+"""The exceptions of the codec."""
+
+from __future__ import annotations
+
+
+class NotStorable(TypeError, ValueError):
+    """A value cannot be sent or stored: JSON would change it, or it is too large. A retry would not help."""
+
+
+class InvalidValue(ValueError):
+    """What has arrived is not JSON, or does not match the receiver's annotation. A retry would not help."""

@@ -1,0 +1,70 @@
+"""Walks through the items and fields of a value, and replaces them."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import copy
+from typing import Any, TypeAlias
+
+Path: TypeAlias = tuple[str | int, ...]
+"""Leads to a part of a value, by names of fields, keys that are strings, and otherwise positions."""
+
+
+def is_model(value: Any) -> bool:
+    """Return whether a value is a pydantic model, without importing pydantic."""
+    return hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type)
+
+
+def parts_of(value: Any) -> Mapping[Any, Any] | None:
+    """Return the items or fields of a value; None if it is not made of any."""
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if isinstance(value, Mapping):
+        return value
+    if is_model(value):
+        fields = {name: getattr(value, name, None) for name in type(value).model_fields}
+        for name in ("__pydantic_extra__", "__pydantic_private__"):  # a row that SQLModel loads has neither
+            fields |= getattr(value, name, None) or {}
+        return fields
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return None
+
+
+def step_to(key: Any, position: int) -> str | int:
+    """Return the element of a `Path` that leads to one of `parts_of`."""
+    return key if isinstance(key, str) else position
+
+
+def walk(value: Any, path: Path = (), around: tuple[int, ...] = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield a value and all its parts. `around` has the ids of those that contain it, to leave cycles."""
+    if id(value) not in around:
+        yield path, value
+        for position, (key, part) in enumerate((parts_of(value) or {}).items()):
+            yield from walk(part, (*path, step_to(key, position)), (*around, id(value)))
+
+
+def replace(value: Any, path: Sequence[str | int], change: Callable[[Any], Any]) -> Any:
+    """Return a copy of a value with `change(part)` for the part at a path. A missing field counts as None."""
+    if not path:
+        return change(value)
+    parts, step = parts_of(value), path[0]
+    if parts is None or (isinstance(step, int) and step >= len(parts)):
+        return value
+    if isinstance(value, list | tuple):
+        items = [
+            replace(item, path[1:], change) if index == step else item for index, item in enumerate(value)
+        ]
+        return getattr(value, "_make", type(value))(items)
+    key = [*parts][step] if isinstance(step, int) else step
+    part, value = replace(parts.get(key), path[1:], change), copy(value)
+    if isinstance(value, dict):
+        value[key] = part
+    elif is_model(value) and key in value.__private_attributes__:
+        value.__pydantic_private__[key] = part
+    elif is_model(value) and key in (value.__pydantic_extra__ or ()):
+        value.__pydantic_extra__[key] = part
+    else:
+        object.__setattr__(value, key, part)  # it may be frozen, or validate assignments
+    return value
