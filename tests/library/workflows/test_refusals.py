@@ -5,9 +5,9 @@ import json
 from decimal import Decimal
 
 import pytest
-from quorumlog._protocol.entries import Entry
 
 from quorumlog import Refused, RolledBack, Run
+from quorumlog._protocol.entries import Entry
 from quorumlog.values import NotStorable
 from quorumlog.workflows.refusals import decode_refusal, encode_class
 from tests.library.workflows.diary import Diary
