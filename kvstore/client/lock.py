@@ -34,6 +34,10 @@ if TYPE_CHECKING:
 LOCK_TTL_S: Final = 10
 """How long others wait for a lock after its holder has died."""
 
+POLICY_KNOWN_S: Final = 0.5
+"""Only the response to a write says whether an ack policy is on. A candidate that has waited longer than this
+assumes that one may have been set meanwhile. A busy lock without a policy is spared the additional write."""
+
 
 class LockTimeout(Unavailable):
     """The lock was not acquired within the timeout. This client neither holds it nor waits for it any
@@ -136,9 +140,12 @@ class Lock:
             put = Put(self.key, self._value, lease=lease.id)
             written = await self._client.txn(Txn().when(Compare("VERSION", self.key, "=", 0)).then(put))
             self.token = written.header.revision
+            now_s = asyncio.get_running_loop().time
+            queued_s = now_s()
             revision = await self._wait_for_others()
             lease.verify = self._is_first
-            if written.ack is not None and revision > self.token:
+            may_have_policy = written.ack is not None or now_s() - queued_s > POLICY_KNOWN_S
+            if may_have_policy and revision > self.token:
                 await self._wait_for_acks()
             self._held = stack.pop_all()
 

@@ -238,3 +238,26 @@ async def test_a_lock_is_lost_if_a_failover_brings_its_previous_holder_back(site
             await releasing
             await fail_over(sites)
             await asyncio.sleep(10)
+
+
+@under(AckPolicy())
+async def test_a_waiter_obeys_a_policy_that_was_set_while_it_waited(sites, client):
+    """A standby queues during a failover, and the policy is set again on the way back."""
+    holder = await client.lease_grant(600)
+    await client._calls.write(LOCK, lock_pb2.LockRequest(name=b"job", lease=holder))
+
+    async def take():
+        async with client.lock("job"):
+            pass
+
+    waiting = asyncio.create_task(take())
+    await asyncio.sleep(1)
+    await sites.leader.node.set_ack_policy(FAIL, timeout_s=5)
+    await asyncio.sleep(1)
+    sites.is_cut = True
+    with pytest.raises(PolicyUnmet):
+        await client.lease_revoke(holder)
+    await asyncio.sleep(8)
+    assert not waiting.done()
+    sites.is_cut = False
+    await waiting
