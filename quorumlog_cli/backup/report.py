@@ -24,7 +24,8 @@ def safe_bump(revision: int, unix_s: float) -> int:
     """Return by how much to raise `revision`, to get beyond any that the old cluster can have reached.
 
     The result is at least BUMP_MIN, and leads at least to the number of microseconds since 2026. No cluster
-    writes that fast, so this also passes a cluster that was recovered from the same data earlier.
+    writes that fast, so this also passes a cluster that was recovered from the same data earlier, unless
+    `revision` is so high that BUMP_MIN decides.
     """
     by_clock = min(int(unix_s - _YEAR_2026_S) * 1_000_000, _CLOCK_REVISION_MAX)
     return max(BUMP_MIN, by_clock - revision)
