@@ -38,6 +38,7 @@ from coordinator.transaction import (
 )
 from coordinator.workflows import Whereabouts, Workflows
 from coordinator.workflows.census import FunctionLoad
+from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
 
 logger = logging.getLogger(__name__)
 
@@ -117,6 +118,8 @@ class Runtime:
         self._membership.report = self._report
         self._executor = Executor(self._timers, tools, self._membership, retention_s)
         self._reports = Reports()
+        self._formats: dict[int, int] = {}
+        """For each executor: the newest format of journals that it knows."""
         self._participants: tuple[Participant, ...] = ()
         """The state of the participants, merged from the reports of all executors."""
         self._waiting: dict[str, list[asyncio.Event]] = {}
@@ -126,6 +129,7 @@ class Runtime:
         self._attention = Attention(tools.kv, self._timers, tools.unix_ms, self.attention)
         self.workflows = Workflows(
             tools,
+            executors_format=self._executors_format,
             cluster=cluster,
             write=self._write,
             existing=self._existing,
@@ -394,17 +398,27 @@ class Runtime:
 
     def _report(self) -> bytes:
         """Return the payload of this node's heartbeats: the state of the participants as it sees them."""
-        return encoding.encode({"participants": report(self._tools.admission.participants())})
+        return encoding.encode(
+            {"participants": report(self._tools.admission.participants()), "format": FORMAT}
+        )
 
     def _receive_heartbeat(self, item: Item | Change) -> None:
         self._membership.receive_heartbeat(item)
         if item.value is not None:
             executor = int(item.key.removeprefix(keys.HEARTBEAT))
-            self._reports.receive(executor, encoding.decode(item.value)["participants"])
+            fields = encoding.decode(item.value)
+            self._reports.receive(executor, fields["participants"])
+            self._formats[executor] = fields.get("format", FORMAT_STEPS)
             self._update_participants()
             own = self._membership.held
             if own is not None and executor != own.owner:
                 self._tools.admission.receive_reports(self._reports.others(own.owner))
+
+    def _executors_format(self) -> int:
+        """On etcd, only the registry says which other coordinators there are."""
+        executors = self._membership.registry.executors
+        self._formats = {number: each for number, each in self._formats.items() if number in executors}
+        return min(self._formats.values(), default=FORMAT)
 
     def _update_participants(self) -> None:
         known = () if self._is_foreign else self._reports.together()  # reports from a backup are stale

@@ -13,6 +13,7 @@ from coordinator.counts import Counts
 from coordinator.participants import Admission, Answer, Request
 from coordinator.storage.kv import KV
 from coordinator.transaction import Transaction
+from quorumlog._protocol.entries import FORMAT
 
 HEARTBEAT_TIMEOUT_S: Final = 1.0
 """An executor is fenced after this long without a heartbeat, unless the store needs more time."""
@@ -38,6 +39,8 @@ class Tools:
     ack_barrier: AckBarrier = no_policy
     outdated_members: Callable[[], Sequence[str]] = tuple
     """Returns the names of the members whose release cannot read the journals of workflows."""
+    journal_format: Callable[[], int] = lambda: FORMAT
+    """Returns the newest format of journals that all members know, whether or not they are running."""
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
     """After how long without a heartbeat this node fences another executor."""
 

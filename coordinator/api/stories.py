@@ -127,7 +127,8 @@ class _View:
                 yield _wait(kind, step.name, step.key, step.until, behind)
             elif step.failures:
                 yield _wait("retry", redact(step.name), step.key, step.failures[-1].retry_unix_ms)
-            elif step.type != "order":  # `as_finished` waits for its branches, which have steps of their own
+            # `as_finished` waits for its branches, which have steps of their own.
+            elif step.type != "order" and step.child not in running_children:
                 yield _wait("step", redact(step.name), step.key)
         yield from (_wait("child", child) for child in running_children)
 

@@ -34,7 +34,8 @@ from coordinator.errors import (
 )
 from coordinator.storage import encoding, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Worker
+from coordinator.transaction import Transaction
+from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Worker, children
 from quorumlog._protocol import responses
 from quorumlog._protocol.commands import (
     read_append,
@@ -42,7 +43,9 @@ from quorumlog._protocol.commands import (
     read_ids,
     read_name,
     read_parent,
+    read_started_by,
 )
+from quorumlog._protocol.entries import FORMAT
 from quorumlog._protocol.limits import (
     COMMANDS_MAX,
     FUNCTIONS_MAX,
@@ -96,15 +99,15 @@ class Workers:
             body.number("patience_ms", PATIENCE_MS_MAX),
             read_functions(body) if "functions" in body.names else None,
             body.text("host")[:HOST_CHARACTERS_MAX],
+            min(body.number("format", TIME_MAX), FORMAT),
         )
         if "hide_values" in body.names:
             await flows.hide_values(worker.service, _read_hidden(body))
         news = await flows.heartbeats.wait_for(
             worker.service, lambda known: flows.heartbeats.news(known, worker.id, own, capacity), wait_s
         )
-        return answer(
-            {**news._asdict(), "cluster": flows.cluster, "outdated": flows.tools.outdated_members()}
-        )
+        releases = {"outdated": flows.tools.outdated_members(), "format": flows.journal_format()}
+        return answer({**news._asdict(), "cluster": flows.cluster, **releases})
 
     async def await_ends(self, request: Request) -> Response:
         """Answer as soon as one of some workflows has ended or halted. This is a hint, and needs no lease."""
@@ -169,6 +172,7 @@ class _Batch:
         request = read_start(fields, self._worker.service)
         if TRACEPARENT in fields.names:  # not a header, since each command has its own
             request.transaction.trace = read_trace({name: fields.text(name) for name in TraceContext._fields})
+        request.transaction.started_by = read_started_by(fields)
         if parent := read_parent(fields, gid):
             request = request._replace(run=request.run._replace(parent=parent))
         return await self._describe(await self._flows.start(self._worker, request, self._request.scope))
@@ -179,6 +183,8 @@ class _Batch:
         )
 
     async def result(self, gid: str, fields: Fields) -> Json:
+        if parent := read_parent(fields, gid):
+            await self._flows.adopt(self._worker, gid, parent, self._request.scope)
         return await self._describe(await self._flows.result(self._worker, gid))
 
     async def progress(self, gid: str, fields: Fields) -> Json:
@@ -190,13 +196,24 @@ class _Batch:
         parent = fields.text("parent")
         if not parent or not await self._flows.is_child(gid, parent, self._worker.service):
             child = await self._coordinator.get(gid)
-            is_stopped = child is not None and child.is_stopped and self._request.scope.reaches(child.service)
-            return {"is": "over", "stopped": is_stopped}
-        with suppress(Conflict):  # it has just ended
+            if child is None or not await self._may_know_end(child, parent):
+                return responses.over()
+            return responses.over(child.status, is_stopped=child.is_stopped)
+        with suppress(Conflict):  # it has just ended, or is past its point of no return
             await self._coordinator.roll_back(
                 gid, self._request.caller, f"its parent {parent} is rolled back", cause="cancelled"
             )
         return responses.busy()
+
+    async def _may_know_end(self, child: Transaction, parent: str) -> bool:
+        """The token of a parent need not reach the service of its child."""
+        scope = self._request.scope
+        if scope.reaches(child.service):
+            return True
+        if not parent or await children.parent_of(self._flows.tools.kv, child.gid) != parent:
+            return False
+        found = await self._coordinator.get(parent)
+        return found is not None and scope.reaches(found.service)
 
     async def append(self, gid: str, fields: Fields) -> Json:
         request, progress, errors = read_append(fields, self._worker.id)
@@ -231,7 +248,9 @@ class _Batch:
         transaction = found.transaction
         if isinstance(found, Ended):
             text = found.result or transaction.rollback_reason
-            ended = responses.ended(transaction.status, text, is_stopped=transaction.is_stopped)
+            ended = responses.ended(
+                transaction.status, text, is_stopped=transaction.is_stopped, started_by=transaction.started_by
+            )
             return ended if self._fits(text) else {"is": "again"}
         run, call = found.run, workflows.call_of(transaction)
         assert call is not None

@@ -43,7 +43,7 @@ from coordinator.transaction import (
 )
 from quorumlog._protocol.trace_context import TRACEPARENT, read_trace, trace_fields
 
-VERSION: Final = 5
+VERSION: Final = 6
 V_PLAIN: Final = 1
 """A state that holds all its calls. Release c5f6273 can read only this version."""
 V_CALL_LOG: Final = 2
@@ -58,6 +58,9 @@ remove its result too early."""
 V_JOURNAL: Final = 5
 """An unfinished workflow with a journal (`coordinator.storage.journals`). A node of release 7a785aa would
 hand it to a worker without its steps."""
+V_CALLS: Final = 6
+"""The same, with entries of `FORMAT_CALLS`. A node of release 0.4.0 would hand it to a worker that cannot
+read them, or cancel it after its point of no return."""
 
 WORKFLOW: Final = "workflow"
 """The name under which the result of a whole workflow is stored, beside those of branches."""
@@ -140,7 +143,9 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
 
 def _version(transaction: Transaction) -> int:
     if transaction.model == "workflow":
-        return V_JOURNAL if transaction.has_journal and not transaction.status.is_final else V_WORKFLOW
+        if transaction.status.is_final or not transaction.has_journal:
+            return V_WORKFLOW
+        return V_CALLS if transaction.has_calls else V_JOURNAL
     is_over = transaction.status.is_final and not transaction.running()
     return V_PLAIN if is_over or not _has_new_calls(transaction) else V_NEW_CALLS
 
@@ -182,7 +187,7 @@ def _option_fields(options: Options) -> dict[str, Any]:
 
 def encode_request(transaction: Transaction) -> bytes:
     request: dict[str, Any] = {"branches": [*map(branch_fields, transaction.branches)], "listed": True}
-    for name in ("query_prepared", "custom_data", "protocol", "digest", "service"):
+    for name in ("query_prepared", "custom_data", "protocol", "digest", "service", "started_by"):
         if value := getattr(transaction, name):
             request[name] = value
     if transaction.trace:
@@ -213,6 +218,8 @@ def encode_tombstone(transaction: Transaction, result: str) -> bytes:
     }
     if transaction.service:
         fields["service"] = transaction.service
+    if transaction.started_by:
+        fields["started_by"] = transaction.started_by
     if result:
         fields["result"] = result
     return encode(fields)
@@ -298,7 +305,9 @@ def transaction_from(
         is_stopped=state.get("stopped", False),
         owner=state.get("owner", 0),
         last_error=state.get("trouble", ""),
-        has_journal=state["v"] == V_JOURNAL,
+        has_journal=state["v"] >= V_JOURNAL,
+        has_calls=state["v"] >= V_CALLS,
+        started_by=request.get("started_by", ""),
         service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
     )
@@ -365,5 +374,6 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         is_stopped=_is_stopped(fields),
         digest=fields.get("digest", ""),
         service=fields.get("service", ""),
+        started_by=fields.get("started_by", ""),
         results={WORKFLOW: fields["result"]} if "result" in fields else {},
     )

@@ -127,13 +127,13 @@ _STATE: Final = _object(
 )
 _TOMBSTONE: Final = _object(
     _OF_EVERY_STATE | {"finished": _MS, "reason": str},
-    **_all(str, "digest result service"),
+    **_all(str, "digest result service started_by"),
     stopped=bool,
     calls=lambda _: False,
 )
 _BRANCH: Final = _object({"id": str, "urls": _map(str), "payload": str}, check_back=str)
 _REQUEST: Final = _object(
-    {"branches": _list(_BRANCH)}, **_all(str, "query_prepared custom_data protocol digest service")
+    {"branches": _list(_BRANCH)}, **_all(str, "query_prepared custom_data protocol digest service started_by")
 )
 
 _OUTCOME: Final = _object(
@@ -159,7 +159,8 @@ _BY_TYPE: Final[Mapping[type, Shape]] = {tuple: _TEXTS, MappingProxyType: _map(i
 """The shapes of the fields of `Run` that are not scalars, by the types of their defaults."""
 _RUN: Final = _object(
     {"process": str},
-    **{name: _BY_TYPE.get(type(default), type(default)) for name, default in Run._field_defaults.items()},
+    **{name: _BY_TYPE.get(type(default), type(default)) for name, default in Run._field_defaults.items()}
+    | {"awaited": _map(str)},
 )
 _FAILURE: Final = _object(
     _all(str, "id op type name worker error message traceback")
@@ -245,10 +246,14 @@ _KINDS: Final = (
     Kind("service/NAME/queue/NAME", _QUEUE, b'{"running":[],"begun":[]}'),
     Kind(
         "service/NAME/process/NAME",
-        _object({"patience_ms": int}, functions=_map(_pair(int, int)), host=str),
+        _object({"patience_ms": int}, functions=_map(_pair(int, int)), host=str, format=int),
         b'{"patience_ms":0}',
     ),
-    Kind(r"executor/[1-9]\d{0,18}", _object({"participants": _list(_PARTICIPANT)}), b'{"participants":[]}'),
+    Kind(
+        r"executor/[1-9]\d{0,18}",
+        _object({"participants": _list(_PARTICIPANT)}, format=int),
+        b'{"participants":[]}',
+    ),
     Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
     Kind("clock|clock-unix", _MS),
     Kind("clock-steady", _object(_all(_MS, "steady unix"))),

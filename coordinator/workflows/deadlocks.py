@@ -1,7 +1,7 @@
 """Finds workflows that wait for each other in a circle.
 
 Locks alone cannot form one (`locks.py`). But a parent keeps its lock and its slot while it waits for a child,
-and the child may wait for either.
+and the child may wait for either. Workflows may also wait for each other's ends.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _Node: TypeAlias = str | tuple[str, str]
 
 
 def find_deadlocked(index: Index) -> dict[str, str]:
-    """Return the workflows that can never get their slot or their lock, each with a text for the operator."""
+    """Return the workflows that wait in a circle, each with a text for the operator."""
     waits: defaultdict[_Node, set[_Node]] = defaultdict(set)
     queued: dict[str, str] = {}
     for name, service in index.services.items():
@@ -35,6 +35,10 @@ def find_deadlocked(index: Index) -> dict[str, str]:
     for gid in [*queued, *(gid for service in index.services.values() for gid in service.locking_children)]:
         for parent, child in _ancestors(index, gid):
             waits[parent].add(child)
+    for gid, others in index.awaited.items():
+        # A workflow that waits for nothing itself is in no circle.
+        if blocked := [other for other in others if other in index.awaited or _is_blocked(index, other)]:
+            waits[gid].update(blocked)
     locking: list[str] = []
     for service in index.services.values() if waits else ():  # without a child that waits, there is no circle
         for later, earlier in service.locks.waits():
@@ -46,10 +50,27 @@ def find_deadlocked(index: Index) -> dict[str, str]:
     for gid in filter(in_circles.__contains__, locking):
         other = min(each for each in stuck[gid] if isinstance(each, str))
         found[gid] = (
-            f"deadlock: it waits for a lock behind {other}, which in turn waits for this workflow, through a"
-            " child. A child cannot get a key that its parent holds. Cancel one of them"
+            f"deadlock: it waits for a lock behind {other}, which in turn waits for this workflow. A"
+            " child cannot get a key that its parent holds. Cancel one of them"
         )
-    return found
+    return found | _awaiting_each_other(index, in_circles)
+
+
+def _awaiting_each_other(index: Index, in_circles: set[_Node]) -> dict[str, str]:
+    """Return the workflows whose circle has neither a lock nor a queue."""
+    stuck = _stuck({gid: in_circles & {*index.awaited[gid]} for gid in index.awaited.keys() & in_circles})
+    return {
+        str(
+            gid
+        ): f"deadlock: it waits for the end of {min(map(str, stuck[gid]))}, which in turn waits for this"
+        " workflow. Cancel one of them"
+        for gid in _in_circles(stuck)
+    }
+
+
+def _is_blocked(index: Index, gid: str) -> bool:
+    """Return whether a workflow waits for a lock."""
+    return any(gid in service.locking for service in index.services.values())
 
 
 def _ancestors(index: Index, gid: str) -> Iterator[tuple[str, str]]:

@@ -60,7 +60,13 @@ class Heartbeats:
         self.watchdog = Watchdog(tools, index, store)
 
     async def renew(
-        self, service: str, worker: str, timeout_ms: int, functions: Functions | None = None, host: str = ""
+        self,
+        service: str,
+        worker: str,
+        timeout_ms: int,
+        functions: Functions | None = None,
+        host: str = "",
+        journal_format: int = 0,
     ) -> None:
         """Renew a worker's lease. Its heartbeats also drive the periodic work for its service."""
         last = self._index.service(service).heartbeats.get(worker)
@@ -68,6 +74,7 @@ class Heartbeats:
             last is not None
             and functions is not None
             and (last.timeout_ms, last.functions) == (timeout_ms, functions)
+            and last.format >= journal_format
         )
         if last is not None and is_same and self._tools.clock.monotonic_s() < last.seen_s + RENEWAL_S_MIN:
             return
@@ -76,7 +83,7 @@ class Heartbeats:
         except TooMany:
             await self._quotas.sweep(is_full=True)
             raise
-        heartbeat = _heartbeat(service, worker, timeout_ms, functions, host)
+        heartbeat = _heartbeat(service, worker, timeout_ms, functions, host, journal_format)
         await self._write(Write(puts=heartbeat, is_periodic=True))
         await self._clean_up(service)
         await self._schedules.begin_due(service)
@@ -158,11 +165,18 @@ class Heartbeats:
 
 
 def _heartbeat(
-    service: str, worker: str, timeout_ms: int, functions: Functions | None = None, host: str = ""
+    service: str,
+    worker: str,
+    timeout_ms: int,
+    functions: Functions | None = None,
+    host: str = "",
+    journal_format: int = 0,
 ) -> dict[str, bytes]:
     fields: dict[str, object] = {"patience_ms": timeout_ms}
     if functions is not None:
         fields["functions"] = functions
     if host:
         fields["host"] = host
+    if journal_format:
+        fields["format"] = journal_format
     return {workflows.process_key(service, worker): encoding.encode(fields)}

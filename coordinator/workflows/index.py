@@ -22,6 +22,7 @@ from coordinator.storage.workflows import Queue, RunState
 from coordinator.workflows.leases import Heartbeat, LeaseClock
 from coordinator.workflows.runs import Runs
 from quorumlog._protocol import machine
+from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
 from quorumlog._protocol.locks import Locks
 from quorumlog._protocol.machine import Functions, Lease
 from quorumlog._protocol.state import Run
@@ -81,6 +82,8 @@ class Service:
         self.locks = Locks()
         self._tickets = 0
         """How many of its tickets belong to unfinished workflows."""
+        self.locking: set[str] = set()
+        """The workflows that wait for a lock, and for no timer."""
         self.locking_children: set[str] = set()
         """The workflows with a parent that wait for a lock."""
         self.mailboxes: dict[str, dict[str, bool]] = {}
@@ -116,6 +119,10 @@ class Service:
         """Return what a worker has announced; None for one of release 7a785aa, which takes any workflow."""
         return self.heartbeats[worker].functions if worker in self.heartbeats else None
 
+    def format_of(self, worker: str) -> int:
+        """Return the newest format of journals that a worker reads."""
+        return self.heartbeats[worker].format if worker in self.heartbeats else FORMAT_STEPS
+
     def workers_for(self, function: str) -> list[str]:
         """Return the living workers that have announced a function."""
         return [worker for worker in self.workers() if function in (self.functions_of(worker) or ())]
@@ -143,7 +150,8 @@ class Service:
         which runs none, no worker can."""
         if run.process or not (run.is_stopped or run.tried):
             return False
-        if caller in self.heartbeats and run.function in (self.functions_of(caller) or [run.function]):
+        is_worker = caller in self.heartbeats and run.format <= self.format_of(caller)
+        if is_worker and run.function in (self.functions_of(caller) or [run.function]):
             return machine.is_barred(run, caller)
         workers = [worker for worker in self.workers() if self._may_run(worker, run)]
         return run.is_stopped or (bool(workers) and all(worker in run.tried for worker in workers))
@@ -151,6 +159,8 @@ class Service:
     def _may_run(self, worker: str, run: Run) -> bool:
         """Release 7a785aa announces no functions, stores none with a workflow, and reads no journal."""
         functions = self.functions_of(worker)
+        if run.format > self.format_of(worker):
+            return False
         return not run.has_journal if functions is None else not run.function or run.function in functions
 
     def is_stuck_for(self, run: Run, caller: str) -> bool:
@@ -207,13 +217,14 @@ class Service:
 
         Functions take turns, so that the backlog of one holds up no other.
         """
-        functions = self.functions_of(worker)
+        functions, newest = self.functions_of(worker), self.format_of(worker)
 
         def knows(function: str) -> bool:
             return functions is None or not function or function in functions
 
         def can_take(gid: str, run: Run) -> bool:
-            return accepts(run) and not machine.is_barred(run, worker) and gid not in self.unreadable
+            is_readable = run.format <= newest and gid not in self.unreadable
+            return is_readable and accepts(run) and not machine.is_barred(run, worker)
 
         for owner, runs in self.by_worker.items():
             lease = self.lease(owner)
@@ -278,6 +289,16 @@ class Service:
                     orphans[run.function].append(gid)
         yield from orphans.items()
 
+    def too_new(self) -> Iterator[tuple[str, Iterable[str]]]:
+        """Yield each function whose running workers are all too old for some journals, with those."""
+        for function in self.unfinished:
+            newest = max(map(self.format_of, self.workers_for(function)), default=FORMAT)
+            if newest < FORMAT:
+                lines = [line for (each, _), line in self._ready.items() if each == function]
+                orphans = [runs for owner, runs in self.by_worker.items() if not self.is_alive(owner)]
+                runs = (item for group in (*lines, *orphans) for item in group.items())
+                yield function, (gid for gid, run in runs if run.function == function and run.format > newest)
+
     # --- changes --------------------------------------------------------------------------------------------
 
     def wake_due(self, now_ms: int) -> None:
@@ -313,6 +334,8 @@ class Service:
         if run.is_flagged:
             self.flagged.add(gid)
         self._tickets += len(run.locks)
+        if run.lock_wait and not run.timers:
+            self.locking.add(gid)
         if run.lock_wait and run.parent:
             self.locking_children.add(gid)
         if run.process:
@@ -333,6 +356,7 @@ class Service:
         self._given_up.pop(gid, None)
         self.flagged.discard(gid)
         self._tickets -= len(before.locks)
+        self.locking.discard(gid)
         self.locking_children.discard(gid)
         self._unread.pop(gid, None)
         self._queued_children.pop(gid, None)
@@ -380,6 +404,7 @@ class Service:
                 self._clock.now_s,
                 fields.get("functions"),
                 fields.get("host", ""),
+                fields.get("format", FORMAT_STEPS),
             )
         if not self.is_alive(worker) and worker in self.by_worker:
             self.changed.set()
@@ -408,6 +433,8 @@ class Index:
         self.services: dict[str, Service] = {}
         self._parents: dict[str, dict[str, None]] = {}
         """For each child: the suspended workflows that wait for its end."""
+        self.awaited: dict[str, tuple[str, ...]] = {}
+        """For each workflow that waits for others, and for no timer: those."""
 
     def service(self, name: str) -> Service:
         return self.services.get(name) or Service(self.clock, self._unreadable)
@@ -428,6 +455,7 @@ class Index:
         """Start over with all keys below `workflows.SERVICES` and `workflows.LOCKS`."""
         self.services.clear()
         self._parents.clear()
+        self.awaited.clear()
         self.clock.tick()
         for item in sorted(items, key=lambda item: item.revision):
             self._receive(item)
@@ -459,6 +487,10 @@ class Index:
     def _receive_run(self, service: Service, gid: str, stored: bytes | None) -> Iterable[str]:
         before, run = service.runs.get(gid), None if stored is None else workflows.run(stored)
         service.receive_run(gid, before, run, stored or b"")
+        if run is not None and run.awaited and not run.timers:
+            self.awaited[gid] = tuple(map(intern, run.awaited))
+        else:
+            self.awaited.pop(gid, None)
         for child in before.children if before else ():
             _remove(self._parents, child, gid)
         for child in run.children if run else ():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from quorumlog._protocol.entries import FORMAT_STEPS
 from quorumlog._protocol.machine import Functions, Lease
 
 OUTAGE_S: Final = 1.25
@@ -22,6 +23,8 @@ class Heartbeat(NamedTuple):
     functions: Functions | None = None
     """None if it announces none, like a worker of release 7a785aa. Then it may get any workflow."""
     host: str = ""
+    format: int = FORMAT_STEPS
+    """The newest format of journals that it reads."""
 
     def is_overdue(self, now_s: float) -> bool:
         """Return whether the lease has expired in real time. The clock of leases stops in an idle cluster."""

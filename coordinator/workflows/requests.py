@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -18,6 +19,7 @@ from coordinator.storage.workflows import RunState
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.tools import Tools
 from coordinator.transaction import Status, Transaction
+from coordinator.workflows import children
 from coordinator.workflows.census import Census, in_state
 from coordinator.workflows.dtm import DtmRequests
 from coordinator.workflows.heartbeats import Heartbeats
@@ -28,8 +30,8 @@ from coordinator.workflows.slots import NoSlot, Slots
 from coordinator.workflows.store import NOTHING, Applied, WorkflowStore, update_transaction
 from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import machine
-from quorumlog._protocol.entries import Entry
-from quorumlog._protocol.machine import Append, Decision, Lease
+from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, Entry
+from quorumlog._protocol.machine import Append, ChildEnd, Decision, Lease
 from quorumlog._protocol.state import Run
 
 MESSAGE_IDS_MAX: Final = 10_000
@@ -71,15 +73,18 @@ class Workflows:
         why_full: Callable[[], str],
         unreadable: Container[str] = (),
         is_loaded: Callable[[], bool] = lambda: True,
+        executors_format: Callable[[], int] = lambda: FORMAT,
     ) -> None:
         """`write` carries out a write, and `existing` returns the current state of a transaction. `why_full`
         says why there may be no new ones. `unreadable` has those with damaged records. `is_loaded` returns
-        whether the index has missed no change."""
+        whether the index has missed no change, and `executors_format` the newest format of journals that all
+        executors know."""
         self.tools = tools
         self.cluster = cluster
         self._write = write
         self._existing = existing
         self._is_loaded = is_loaded
+        self._executors_format = executors_format
         self.index = Index(tools.clock.monotonic_s, unreadable)
         quotas = Quotas(tools, self.index, scheduled=lambda: self.schedules.services(), write=write)
         self.store = WorkflowStore(
@@ -103,6 +108,16 @@ class Workflows:
     def now(self) -> machine.Now:
         steady = self.tools.clock.steady
         return machine.Now(self.tools.unix_ms(), steady.now(), steady.at_least())
+
+    def journal_format(self) -> int:
+        """Return the newest format of journals that all coordinators know."""
+        return min(self.tools.journal_format(), self._executors_format())
+
+    async def _ends(self, workflow: Workflow) -> Sequence[ChildEnd]:
+        """Return the ends that a workflow waits for. They go before whatever else the coordinator appends."""
+        if not workflow.run.awaited or self.journal_format() < FORMAT_CALLS:
+            return ()
+        return await children.read_ends(self.tools.kv, self.index, workflow)
 
     # --- requests of workers --------------------------------------------------------------------------------
 
@@ -213,7 +228,7 @@ class Workflows:
         service = self.index.service(worker.service)
         owner = await self._lease_of_owner(workflow) if run.process != worker.id else Lease.HELD
         functions = service.functions_of(worker.id)
-        if owner is Lease.HELD:
+        if owner is Lease.HELD or run.format > service.format_of(worker.id):
             return Decision(run)
         if functions is not None and not run.function:
             call = workflows.call_of((await workflow.stored()).transaction)
@@ -231,7 +246,9 @@ class Workflows:
         if machine.needs_slot(limited) and decision.run.process:
             workflow.limits = limited
         if decision.run.process:
-            return machine.end_waits(decision, self.now(), self._token(workflow))
+            if service.format_of(worker.id) < FORMAT_CALLS:  # it waits by itself
+                decision = decision._replace(run=decision.run._replace(awaited={}))
+            return machine.end_waits(decision, self.now(), self._token(workflow), await self._ends(workflow))
         return decision
 
     def must_queue(self, service: str, run: Run) -> bool:
@@ -280,7 +297,13 @@ class Workflows:
             if errors and request.number == workflow.run.appended + 1:
                 workflow.puts |= await failures.puts_for(self.tools.kv, gid, request.worker, errors)
             is_alive = self.index.service(service).is_alive
-            decision = machine.append(workflow.run, request, self.now(), is_alive, self._token(workflow))
+            now, token = self.now(), self._token(workflow)
+            ends = await self._ends(workflow) if machine.has_due_timer(workflow.run, now) else ()
+            decision = machine.append(workflow.run, request, now, is_alive, token, ends)
+            if decision.run.format != workflow.run.format and decision.run.format > self.journal_format():
+                raise TooNew(
+                    f"workflow {gid} needs entries that another coordinator does not know. Upgrade all"
+                )
             if decision.run.rewinds_to and (request.is_compensated or not decision.run.process):
                 journal = await workflow.journal()
                 return machine.end_rewind(
@@ -361,6 +384,17 @@ class Workflows:
         run = self.index.service(caller.service).runs.get(gid)
         return Busy() if run is None else self._busy(caller, run, stored.transaction)
 
+    async def adopt(self, caller: Worker, gid: str, parent: str, scope: Scope) -> None:
+        """Make a workflow the child of the one that has started it, if the caller may join that."""
+
+        async def decide(workflow: Workflow) -> Decision:
+            return Decision(workflow.run._replace(parent=workflow.run.parent or parent))
+
+        run = self.index.service(caller.service).runs.get(gid)
+        with suppress(NotRunning, Forbidden):
+            if not (run and run.parent) and await self._while_running(parent, scope) is not None:
+                await self.store.apply(caller.service, gid, decide)
+
     async def progress(self, service: str, gid: str) -> str:
         """Return what a workflow has last published, as JSON. Raises NotFound."""
         await self.of_service(gid, service)
@@ -389,7 +423,9 @@ class Workflows:
             if not workflow.run.has_journal:
                 raise TooNew(f"workflow {gid} can get messages only once a worker of this release has run it")
             try:
-                decision = machine.send_message(workflow.run, name, data, self.now())
+                decision = machine.send_message(
+                    workflow.run, name, data, self.now(), await self._ends(workflow)
+                )
             except Conflict as error:
                 raise Conflict(f"workflow {gid} did not get the message: {error}") from None
             place = journals.sent_key(gid, decision.run.messages % MESSAGE_IDS_MAX)
@@ -419,7 +455,9 @@ class Workflows:
             if await self._was_sent(workflow.service, gid, name, digest):
                 return Decision(workflow.run)
             try:
-                decision = machine.send_event(workflow.run, name, data, self.now())
+                decision = machine.send_event(
+                    workflow.run, name, data, self.now(), await self._ends(workflow)
+                )
             except Conflict as error:
                 raise Conflict(f"workflow {gid} did not get the event: {error}") from None
             workflow.action = f"send event {name}"
@@ -468,7 +506,10 @@ class Workflows:
         if transaction.status.is_final:
             decision = Decision(run, status=transaction.status, attention="")
         elif transaction.status is Status.ABORTING and not run.is_aborting:
-            decision = machine.cancel(run, transaction.rollback_reason)
+            try:
+                decision = machine.cancel(run, transaction.rollback_reason)
+            except Conflict as error:
+                raise Conflict(f"workflow {transaction.gid} goes on: {error}") from None
         else:
             decision = machine.retry(run)
         update_transaction(transaction, decision)

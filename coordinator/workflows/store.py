@@ -38,7 +38,7 @@ class Applied(NamedTuple):
 
 def update_transaction(transaction: Transaction, decision: Decision) -> None:
     """Apply the part of a decision that operators and callers see."""
-    transaction.has_journal = decision.run.has_journal
+    transaction.has_journal, transaction.has_calls = decision.run.has_journal, bool(decision.run.format)
     if decision.attention is not None:
         transaction.last_error = decision.attention
     if decision.status is not None:
@@ -161,7 +161,8 @@ class WorkflowStore:
         self, workflow: Workflow, decision: Decision, operator: Operator | None
     ) -> tuple[Write, Transaction | None]:
         """Return the whole write of a decision, and the transaction if that changes."""
-        is_converted = decision.run.has_journal != workflow.run.has_journal
+        before, run = workflow.run, decision.run
+        is_converted = (run.has_journal, run.format) != (before.has_journal, before.format)
         operator = operator if workflow.action else None
         if decision.status is None and decision.attention is None and not (is_converted or operator):
             return workflow.write_for(decision), None

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from coordinator.storage import workflows
 from coordinator.storage.failures import FUNCTION, Failure
 from coordinator.transaction import CallKey, CallStatus
-from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.entries import ORIGINS_OF_CALLS, Entry
 from quorumlog._protocol.rewinds import without_void
 
 DEPTH_MAX: Final = 64
@@ -147,6 +147,8 @@ class _Reader:
         self._deadlines = deadlines
         self._claim = Entry("claim")
         self._child_at: dict[str, str] = {}
+        self._only_calls: set[str] = set()
+        """The steps that have begun, and do nothing but call another workflow."""
         self._open: dict[str, Step] = {}
         """The steps without an outcome, by id."""
         self._in_branches: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
@@ -172,8 +174,16 @@ class _Reader:
         match entry.kind:
             case "begun":
                 self._begin(entry, State.RUNNING)
+            case "call":
+                step = self._begin(entry, State.RUNNING)
+                step.type, step.name = "call", f"{step.type} {step.name}"
             case "done" | "refused" | "failed" | "undone":
                 self._read_outcome_entry(entry)
+            case "ended":
+                self._read_end_of_child(entry)
+            case "pivot":
+                self._begin(entry, State.RUNNING)
+                self._end(entry.id, State.DONE, entry.began)
             case "timer":
                 self._read_timer(entry)
             case "lock":
@@ -193,6 +203,8 @@ class _Reader:
             case "child":
                 self.children[entry.name] = None
                 self._child_at[entry.id] = entry.name
+                if entry.type and entry.id in self._only_calls:
+                    self.steps[CallKey(entry.id, "action")].child = entry.name
             case "cancel" | "rollback":
                 self.is_aborting = True
                 self._waits.clear()
@@ -277,6 +289,8 @@ class _Reader:
         step = self.steps[key]
         step.worker, step.claim = self._claim.worker, self._claim.start or 1
         step.undo = entry.undo
+        if op == "action" and (entry.kind == "call" or entry.origin in ORIGINS_OF_CALLS):
+            self._only_calls.add(entry.id)
         return step
 
     def _end(self, step_id: str, state: State, at: int, result: str | None = None) -> None:
@@ -297,6 +311,13 @@ class _Reader:
             step.reason, step.error = data, entry.error * (kind == "failed")
         if entry.origin == "workflow":
             step.child = self._child_at.get(entry.id, "")
+
+    def _read_end_of_child(self, entry: Entry) -> None:
+        state = {"succeeded": State.DONE, "stopped": State.FAILED}.get(entry.type, State.REFUSED)
+        data = entry.data
+        if state is not State.DONE and entry.id in self._open:
+            self._open[entry.id].reason = data
+        self._end(entry.id, state, entry.at, data if state is State.DONE else None)
 
     def _read_timer(self, entry: Entry) -> None:
         """The worker's clock tells only roughly when a timer that is no longer running was due."""

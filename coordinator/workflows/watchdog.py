@@ -27,6 +27,9 @@ NO_WORKER_S: Final = 60.0
 """The same while a service has no worker at all, as between the stop and the start of its only process."""
 FLAGGED_MAX: Final = 100
 """The most workflows that one check changes, and that are flagged for one function."""
+_TOO_NEW: Final = (
+    "a worker with a newer library has run it, and no running worker can read its journal. Start one"
+)
 
 
 class Watchdog:
@@ -60,8 +63,8 @@ class Watchdog:
         await asyncio.gather(*(self._flag(gid, stuck.get(gid, "")) for gid in changed[:FLAGGED_MAX]))
 
     def _unserved(self, now_s: float) -> dict[str, str]:
-        """Return the workflows whose function no running worker defines. It is too early to say so if their
-        text is ""."""
+        """Return the workflows that no running worker can take. It is too early to say so if their text is
+        ""."""
         found: dict[str, str] = {}
         before, self._unserved_since_s = self._unserved_since_s, {}
         for name, service in self._index.services.items():
@@ -69,10 +72,11 @@ class Watchdog:
             if not has_workers and self._tools.outdated_members():  # their claims would not clear the flags
                 continue
             service.wake_due(self._tools.clock.steady.at_least())
-            for function, gids in service.unserved():
+            unserved = [(*each, _why_unserved(name, each[0])) for each in service.unserved()]
+            for function, gids, why in (*unserved, *((*each, _TOO_NEW) for each in service.too_new())):
                 since_s = self._unserved_since_s[name, function] = before.get((name, function), now_s)
                 is_due = now_s - since_s >= (UNSERVED_S if has_workers else NO_WORKER_S)
-                found |= dict.fromkeys(islice(gids, FLAGGED_MAX), _why_unserved(name, function) * is_due)
+                found |= dict.fromkeys(islice(gids, FLAGGED_MAX), why * is_due)
         return found
 
     async def _flag(self, gid: str, why: str) -> None:

@@ -28,6 +28,9 @@ REFUSED_BACKOFF_S: Final = 10.0
 """The backoff while the ack policy depends on this member's previous labels. Only an operator can resolve
 that."""
 
+JOURNAL_FORMAT: Final = 2
+"""The newest format of workflows' journals that this release knows, whether or not it runs a coordinator."""
+
 
 async def publish_member(
     context: ApiContext,
@@ -60,6 +63,7 @@ async def publish_member(
         and (before.may_go_back or not set(kinds) <= set(before.command_kinds)),
         shortage=context.shortages.get(member_id, 0),
         knows_journals=True,
+        journal_format=JOURNAL_FORMAT,
         etcd_patch=ETCD_PATCH,
         recovery=context.recovery,
         has_dismissed_recovery=before is not None and before.has_dismissed_recovery,

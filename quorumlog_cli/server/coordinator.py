@@ -30,6 +30,7 @@ from coordinator.tools import HEARTBEAT_TIMEOUT_S, Tools
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
 from ngrpc.tls import server_credentials
+from quorumlog._protocol.entries import FORMAT
 from quorumlog._protocol.signing import Keys
 from quorumlog_cli.release import release
 from quorumlog_cli.server import notices
@@ -64,6 +65,7 @@ class Backend:
     observe_cluster: Observer
     ack_barrier: AckBarrier = no_policy
     outdated_members: Callable[[], Sequence[str]] = tuple
+    journal_format: Callable[[], int] = lambda: FORMAT
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
 
 
@@ -104,6 +106,7 @@ async def coordinating(
         node=name,
         ack_barrier=backend.ack_barrier,
         outdated_members=backend.outdated_members,
+        journal_format=backend.journal_format,
         heartbeat_timeout_s=backend.heartbeat_timeout_s,
     )
     coordinator = Coordinator(

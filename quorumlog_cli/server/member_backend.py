@@ -11,6 +11,7 @@ from coordinator.storage.store_acks import StoreAcks
 from coordinator.storage.store_kv import StoreKV
 from kvstore import ApiContext, Store
 from kvstore.server import alarms
+from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
 from quorumlog_cli.server.coordinator import Backend
 from raft import Node
 
@@ -28,6 +29,7 @@ def member_backend(node: Node, context: ApiContext, own_urls: Collection[str], o
         observe_cluster=observe,
         ack_barrier=StoreAcks(node).barrier,
         outdated_members=partial(outdated_members, node, store),
+        journal_format=partial(journal_format, node, store),
     )
 
 
@@ -49,6 +51,15 @@ def outdated_members(node: Node, store: Store) -> list[str]:
         for member_id, published in store.published_members().items()
         if not published.knows_journals and member_id in node.members
     ]
+
+
+def journal_format(node: Node, store: Store) -> int:
+    """Return the newest format of journals that all members know. They count as in `outdated_members`."""
+    members = store.published_members().items()
+    formats = (
+        each.journal_format or FORMAT_STEPS for member_id, each in members if member_id in node.members
+    )
+    return min(formats, default=FORMAT)
 
 
 class _Leadership:

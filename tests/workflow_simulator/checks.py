@@ -33,13 +33,16 @@ def _check_start(history, gid, before):
 
 def _check_children(history, gid, before):
     record, parent = history.records[gid], history.programs[gid].parent
-    if before is None and parent and history.records[parent].status == "failed":
+    is_child = record.run is not None and bool(record.run.parent)
+    if is_child and not (before and before.parent) and history.records[parent].status == "failed":
         history.fail("children", f"{gid} begins after its parent {parent} was rolled back")
     if record.status == "failed":
         earlier = (entry for generation in record.generations[:-1] for entry in generation.journal)
         final = {entry["name"] for entry in earlier if entry["kind"] == "child"}
         for child in history.programs.values():
-            if child.parent == gid and child.gid not in final and history.records[child.gid].run:
+            run = history.records[child.gid].run
+            is_only_started = f"gid='{child.gid}', how='started" in repr(history.programs[gid].body)
+            if child.parent == gid and child.gid not in final and run and (run.parent or not is_only_started):
                 history.fail("children", f"{gid} is rolled back, and its child {child.gid} has not ended")
 
 
@@ -86,6 +89,8 @@ def check_end(history):
 def _outcome(history, gid, record):
     if record.attention:
         yield f"has ended, and needs attention: {record.attention}"
+    if record.status == "failed" and any(each["kind"] == "pivot" for each in record.journal):
+        yield "is rolled back after its point of no return"
     if gid in history.cancelled and record.status != "failed":
         yield "has succeeded, although a cancel was accepted"
     if gid in history.outcomes and str(history.outcomes[gid] or "") != record.result:
@@ -153,8 +158,10 @@ def _step(status, effects, is_recorded):
         yield "is rolled back, and has never tried to undo"
     if status == "failed" and any(effect.status == "failed" and not effect.is_late for effect in effects):
         yield "was reported as rolled back before an effect of"
+    # An attempt that has succeeded after its timeout gives its result too.
+    results = [call.label] * (is_recorded or "do" in ops) + [None] * (not is_recorded)
     for effect in effects:
-        if effect.op == "undo" and effect.result != (call.label if is_recorded else None):
+        if effect.op == "undo" and effect.result not in results:
             yield f"has given the result {effect.result} to the undo of"
 
 

@@ -127,6 +127,12 @@ class Clients:
 
     def _is_accepted(self, gid, answer):
         history, is_error = self._history, isinstance(answer, Exception)
-        if is_error and history.records[gid].status == "submitted" and gid not in history.rewound:
+        is_final = is_error and "point of no return" in str(answer)
+        if (
+            is_error
+            and not is_final
+            and history.records[gid].status == "submitted"
+            and gid not in history.rewound
+        ):
             history.fail("rejected", f"{gid} is running, and a request for it gets: {answer}")
         return not is_error

@@ -198,6 +198,8 @@ class History:
                 if entry["kind"] == "lock":
                     generation.keys = frozenset(json.loads(entry["name"]))
                     generation.arrival = next(self._arrivals)
+                elif entry["kind"] == "unlock":
+                    generation.keys, generation.token = frozenset(), 0
                 elif entry["kind"] == "granted":
                     generation.token = int(entry["data"])
                 elif entry["kind"] == "rewind":

@@ -75,6 +75,10 @@ class Interpreter:
                 return self._patched(statement, seen, run)
             case programs.Child():
                 return self._child(statement, run)
+            case programs.Each(steps):
+                return self._each(steps, seen, run)
+            case programs.Pivot():
+                return run.point_of_no_return()
             case programs.Together("run.gather", branches):
                 return run.gather(*(partial(self._block, each, seen) for each in branches))
             case programs.Together("asyncio.gather", branches):
@@ -102,7 +106,9 @@ class Interpreter:
             result = await run.step(services.changed, call)
         elif step.how == "post":
             undo = "http://shop/undo" * step.has_undo
-            result = await run.post("http://shop/do", self._shop.register(call), undo=undo, **options)
+            result = await run.post(
+                "http://shop/do", {"session": self._shop.register(call)}, undo=undo, **options
+            )
         elif step.how == "transaction":
             undo = services.undo_in_database if step.has_undo else None
             result = await run.transaction(
@@ -118,16 +124,42 @@ class Interpreter:
             self._history.fail("replay", f"{run.id} asked for {call.label}, and got the result of {result}")
         return result
 
-    def _child(self, child, run):
+    async def _each(self, steps, seen, run):
+        changed = [step.name for step in steps if step.name in self._changed]
+        is_changed = changed and not any(self._history.is_void(run.id, name) for name in changed)
+        is_reversed, results = is_changed and seen >> 4 & 1, {}
+        for step in steps[:: -1 if is_reversed else 1]:
+            call = services.Call(self._shop, step, f"{step.name}-{seen:08x}", run._execution)
+            item = step.name + "?" * bool(is_changed and not is_reversed and step.name in changed)
+            undo = services.undo_item if step.has_undo else None
+            LABEL.set("")
+            results[call.label] = await run.step(services.do_item, call, item, undo=undo)
+        if [*results] != [*results.values()] and run.id not in self._history.rewound:
+            self._history.fail("replay", f"{run.id} has got the results {results}")
+        return sorted(results)
+
+    async def _child(self, child, run):
         LABEL.set("")
         workflow = self._workflow(child.gid, run.id)
-        if child.how == "function":
-            return workflow.run(child.gid)
-        return (
-            run.step(workflow.run, child.gid)
-            if child.how == "step"
-            else run.step(_await, workflow, child.gid)
-        )
+        undo = partial(self._undo_child, run.id, child.gid) if child.has_undo else None
+        match child.how:
+            case "function":
+                return await workflow.run(child.gid)
+            case "step":
+                return await run.step(workflow.run, child.gid, undo=undo)
+            case "inside":
+                return await run.step(_await, workflow, child.gid, undo=undo)
+            case "started":
+                await workflow.start(child.gid)
+                return await workflow.result(child.gid)
+        await run.step(workflow.start, child.gid)
+        return await run.step(workflow.result, child.gid)
+
+    async def _undo_child(self, parent, gid, *_, result):
+        history = self._history
+        record = history.records[gid]
+        if str(result or "") != record.result and not {parent, gid} & history.rewound:
+            history.fail("children", f"{gid} is {record.status}, and its undo gets the result {result}")
 
     async def _receive(self, statement, run):
         is_drain = isinstance(statement, programs.Drain)

@@ -81,7 +81,22 @@ class Continue:
 class Child:
     gid: str
     how: str
-    """It is awaited by the "function", as a "step", or "inside" a step."""
+    """It is run by the "function", as a "step", or "inside" a step. Or it is "started" by the function or
+    "started in steps", and awaited afterwards."""
+    has_undo: bool = False
+
+
+@dataclass
+class Each:
+    """Executes steps of one function, which differ in an argument. Changed code has them in another order,
+    as a loop over a set would, or gives them other arguments."""
+
+    steps: list
+
+
+@dataclass
+class Pivot:
+    """The point of no return."""
 
 
 @dataclass
@@ -147,7 +162,7 @@ class Generator:
         self._continues = random.choice((0.0, 0.0, 0.5))
         self._simple = [self._sleep, self._event]
         self._simple += random.sample(
-            [self._receive, self._receive, self._progress, self._patched, *[None] * 3], 2
+            [self._receive, self._receive, self._progress, self._patched, self._each, *[None] * 3], 2
         )
         self._simple = [*filter(None, self._simple)]
 
@@ -166,6 +181,8 @@ class Generator:
         while random.random() < self._continues and program.body.count(Continue()) < 2:
             program.body += [*self._run(program, 1), Continue()]
         program.body += self._run(program, random.choice((1, 2) if parent or program.body else (2, 2, 3)))
+        if random.random() < 0.1:  # nothing may fail after it
+            program.body += [Pivot(), Step(f"s{next(self._numbers)}", "async")]
         program.body += (Drain(name, count) for name, count in program.receives.items())
         return program
 
@@ -213,6 +230,11 @@ class Generator:
         inserted.is_named = True  # so that old code cannot take it for the next step
         return Patched(f"c{next(self._numbers)}", [inserted], [self._step()])
 
+    def _each(self, program):
+        numbers = range(self._random.choice((2, 3)))
+        has_undo = self._random.random() < 0.8
+        return Each([Step(f"s{next(self._numbers)}", "async", has_undo) for _ in numbers])
+
     def _seconds(self):
         return self._random.choice((0.02, 0.1, 0.3, 1.0))
 
@@ -244,7 +266,8 @@ class Generator:
 
     def _wait_for(self, program, depth):
         in_vain = [Event("never", (None,))] * (self._random.random() < 0.2)
-        return WaitFor(self._seconds(), self._block(program, 0) + in_vain)
+        child = [self._child(program, 0)] if self._child in self._compound and not in_vain else []
+        return WaitFor(self._seconds(), self._block(program, 0) + child + in_vain)
 
     def _either(self, program, depth):
         return Either([self._block(program, depth), self._block(program, depth)])
@@ -256,7 +279,10 @@ class Generator:
     def _child(self, program, depth):
         if len(self.programs) >= 6:
             return self._step()
-        return Child(self._program(program).gid, self._random.choice(("function", "step", "step", "inside")))
+        how = self._random.choice(("function", "step", "step", "inside", "started", "started in steps"))
+        return Child(
+            self._program(program).gid, how, how in ("step", "inside") and self._random.random() < 0.5
+        )
 
 
 def only(body):

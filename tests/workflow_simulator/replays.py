@@ -2,19 +2,19 @@
 
 import asyncio
 import json
-from types import SimpleNamespace
+from contextvars import Context
 
-from quorumlog import RolledBack
-from quorumlog._protocol.entries import ASKED_KINDS
+from quorumlog._protocol.entries import ASKED_KINDS, FORMAT
 from quorumlog.workflows import Run
 from quorumlog.workflows.branches import Branch
 from quorumlog.workflows.execution import STALL_S, Execution
+from quorumlog.workflows.service_client import ServiceClient
 from quorumlog.workflows.signals import Continued, Gone
 from quorumlog.workflows.worker import _prefix
 from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
 from tests.workflow_simulator.programs import COMMON, SPECIAL
-from tests.workflow_simulator.workers import Threads, WorkerProcess, World
+from tests.workflow_simulator.workers import CLUSTER, SERVICE, Threads, WorkerProcess, World
 
 
 def _forever(*_):
@@ -27,11 +27,13 @@ class _Replay(Execution):
     def __init__(self, gid, entries, world):
         claimed = {"claim": 1, "appended": 0, "expiries": 0, "attention": "", "length": len(entries)}
         super().__init__(gid, claimed | {"entries": entries}, self, world, 1)
+        self.home = CLUSTER
         self.observed = Observed()
         self.labels = {}
         self.result = None
         self.problem = ""
 
+    format = FORMAT
     command = attempt = staticmethod(_forever)
 
     def start(self, operation):
@@ -80,18 +82,18 @@ async def check_replays(simulation):
     history, shop = simulation.history, simulation.shop
     worker = WorkerProcess(simulation, "replays", COMMON + SPECIAL)
 
-    async def run_child(gid):
+    async def answer(gid):
+        """Only a call that the journal does not record is made in these replays."""
         record = history.records[gid]
-        if record.status == "failed":
-            raise RolledBack(gid, "")
-        return json.loads(record.result) if record.status else await _forever()
+        if not record.has_ended:
+            return {"is": "busy"}
+        return {"is": "ended", "status": record.status, "text": record.result, "stopped": False}
 
-    def workflow(gid, parent):
-        """A step is not executed, but it must have the identity that it has in a worker."""
-        is_step = f"Child(gid='{gid}', how='step')" in repr(history.programs[parent])
-        return worker.workflow(gid, parent) if is_step else SimpleNamespace(run=run_child)
-
-    interpreter, world = Interpreter(history, shop, workflow), World(shop, Threads(shop))
+    client = worker.context.run(ServiceClient, SERVICE, None, CLUSTER, Context())
+    client.connection.command = lambda gid, *_, **__: asyncio.ensure_future(answer(gid))
+    client.wait = _forever
+    worker.flows._worker = worker.client._opened[asyncio.get_running_loop()] = client
+    interpreter, world = Interpreter(history, shop, worker.workflow), World(shop, Threads(shop))
     replays, tasks = [], []
     for gid, record in history.records.items():
         for number, generation in enumerate(record.generations):

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import json
 import sqlite3
 from collections import Counter
 from itertools import count
@@ -72,14 +73,18 @@ class Shop:
         return call.label
 
     def register(self, call):
-        """Return the payload of a post."""
+        """Return the number by which a post names its call. It differs in each replay, as a session does."""
         self._calls.append(call)
         return len(self._calls) - 1
 
     async def post(self, url, params, payload, timeout_s):
         """Call the participant. The request arrives even if its sender is cancelled or dies."""
         loop = asyncio.get_running_loop()
-        reply, call, op = loop.create_future(), self._calls[int(payload)], url.rpartition("/")[2]
+        reply, call, op = (
+            loop.create_future(),
+            self._calls[json.loads(payload)["session"]],
+            url.rpartition("/")[2],
+        )
         if op == "do":
             self.begin(call)
 
@@ -131,6 +136,18 @@ def do_in_database(cursor, call):
 
 def undo_in_database(cursor, call, *, result):
     call.shop.apply(call, "undo", result)
+
+
+async def do_item(call, item):
+    if item != call.step.name:
+        call.shop.history.fail("changed code", f"it has executed {call.step.name} again, with {item}")
+    return await do_async(call)
+
+
+async def undo_item(call, item, *, result):
+    if item != call.step.name:
+        call.shop.history.fail("arguments", f"the undo of {call.step.name} gets {item}")
+    await undo_async(call, result=result)
 
 
 async def changed(call):

@@ -10,7 +10,7 @@ from quorumlog import OutcomeUnknown, Unavailable, WorkflowClient
 from quorumlog.http import Reply
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
-from quorumlog.workflows.children import CALLER
+from quorumlog.workflows.callers import CALLER
 from quorumlog.workflows.connection import HttpTransport
 from quorumlog.workflows.execution import Execution
 from quorumlog.workflows.steps import StepThreads
@@ -240,7 +240,7 @@ class CheckedExecution(Execution):
         history.note(f"{what} begins on {self.process.name}")
         if self.journal.is_closed:
             history.fail("lost", f"{what} begins, although its worker knows that it has lost the workflow")
-        if self.replay.rollback is not None and not attempts.is_undo:
+        if self.replay.rollback is not None and not (attempts.is_undo or attempts.is_late):
             history.fail("cancel", f"{what} begins, although its worker knows of the rollback")
         if attempts.is_undo and self.process.threads.running[self.gid, operation.id]:
             history.fail("overdue", f"{what} begins, although a thread of its worker still runs the step")

@@ -578,12 +578,17 @@ def nodes_at(
     """Return the nodes for these settings, with defaults from the environment. Raises ValueError."""
     if timeout_s <= 0:
         raise ValueError("timeout_s must be more than 0")
-    found = parse_urls(urls or os.environ.get(URLS_VARIABLE, "").strip() or DEFAULT_URLS)
+    found = urls_of(urls)
     token = (os.environ.get(TOKEN_VARIABLE, "") if token is None else token).strip()
     if not token.isprintable():
         raise ValueError(f"the token, or {TOKEN_VARIABLE}, must be one line of printable characters")
     tls = ClientTls(files) if any(urlsplit(url).scheme == "https" for url in found) else None
     return Nodes(io, found, token, timeout_s, tls)
+
+
+def urls_of(given: str | Sequence[str] | None) -> list[str]:
+    """Return the base URLs for this setting, by default from the environment. Raises ValueError."""
+    return parse_urls(given or os.environ.get(URLS_VARIABLE, "").strip() or DEFAULT_URLS)
 
 
 def parse_urls(given: str | Sequence[str]) -> list[str]:

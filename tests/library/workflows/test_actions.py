@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sqlite3
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -11,14 +10,10 @@ from itertools import groupby
 
 import pytest
 
-from coordinator.api.answers import answer_error
-from coordinator.api.app import Settings, api_routes
-from coordinator.api.messages import Request
-from coordinator.api.routes import Routes
-from coordinator.errors import CoordinatorError
 from quorumlog import NeedsAttention, Refused, Retry, RolledBack, Run, Workflows
 from quorumlog.http import Reply
 from tests.library.workflows.diary import Diary, refuse
+from tests.library.workflows.operators import act, refusal, request
 from tests.library.workflows.world import (
     Process,
     World,
@@ -31,28 +26,6 @@ from tests.library.workflows.world import (
 )
 
 DOWN = [ConnectionError("down")] * 1_000
-
-
-async def request(world: World, method: str, url: str, body: str = "") -> tuple[int, dict]:
-    path, _, query = f"/v1/transactions/{url}".partition("?")
-    asked = Request(method, path, query, caller="ada", body=body.encode())
-    routes = Routes(api_routes(world.coordinator, Settings(check_url=lambda url: None)))
-    try:
-        response = await routes.find(asked).handler(asked)
-    except CoordinatorError as error:
-        response = answer_error(error, path)
-    return response.status, json.loads(response.body)
-
-
-async def act(world: World, action: str, body: str = "") -> dict:
-    status, answer = await request(world, "POST", f"1/{action}&reason=why", body)
-    assert status == 200, answer
-    return answer
-
-
-async def refusal(world: World, action: str, body: str = "") -> str:
-    status, answer = await request(world, "POST", f"1/{action}&reason=why", body)
-    return f"{status} {answer.get('error')}"
 
 
 async def act_when_possible(world: World, action: str, body: str = "") -> None:

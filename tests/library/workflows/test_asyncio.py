@@ -174,14 +174,46 @@ async def test_a_workflow_goes_on_after_a_refusal_in_a_task_group(world: World, 
     assert diary.once == ["fallback"]
 
 
-@virtually
-async def test_as_completed_is_refused_in_the_first_run(world: World, diary: Diary) -> None:
-    async def order(run: Run) -> list[str]:
-        return [await each for each in asyncio.as_completed([run.step(diary.write, line) for line in "ab"])]
+@pytest.mark.parametrize("has_tasks", [False, True])
+@with_a_fault_anywhere
+async def test_as_completed_gives_each_task_its_own_result(
+    world: World, diary: Diary, has_tasks: bool
+) -> None:
+    """Without tasks, it starts its coroutines in the order of a set."""
 
-    with pytest.raises(NeedsAttention, match=r"random order.*Use run\.as_finished"):
-        await outcome(world, order)
+    async def order(run: Run) -> list[str]:
+        async def write(line: str) -> str:
+            return line + await run.step(diary.write, line) + await run.step(diary.write, line * 2)
+
+        writes = [asyncio.create_task(write(line)) if has_tasks else write(line) for line in "abc"]
+        written = [await each for each in asyncio.as_completed(writes)]
+        await run.sleep(1)
+        return sorted(written)
+
+    assert await outcome(world, order) == ["aa!aa!", "bb!bb!", "cc!cc!"]
+
+
+@virtually
+async def test_a_step_that_the_function_leaves_behind_is_logged(world: World, diary: Diary, caplog) -> None:
+    tasks = []
+
+    async def order(run: Run) -> None:
+        tasks.append(asyncio.create_task(run.step(diary.write, "a", undo=diary.strike)))
+
+    await outcome(world, order)
     assert not diary.lines
+    assert "workflow 1 has succeeded without its step write, which never ran" in caplog.text
+
+
+@virtually
+async def test_a_workflow_may_continue_as_new_in_a_task_group(world: World) -> None:
+    async def count(run: Run, number: int = 0) -> int:
+        if not number:
+            async with asyncio.TaskGroup():
+                await run.continue_as_new(1)
+        return number
+
+    assert await outcome(world, count) == 1
 
 
 @virtually
@@ -203,8 +235,7 @@ async def test_tasks_that_come_in_another_order_do_not_get_each_others_results(w
     delays_s["a"] = 0.3
     async with running(world, order) as flow:
         await flow.send("1", "go")
-        with pytest.raises(NeedsAttention, match=r"another one than in the first run.*run\.gather"):
-            await flow.run("1")
+        assert await flow.run("1") == ["a!", "b!"]
 
 
 @virtually
@@ -260,3 +291,46 @@ async def test_a_replay_gives_the_id_of_an_unfinished_step_to_no_other_task(
 
     await run_for(1, world, order)
     assert await outcome(world, order) == ["slow", "quick"]
+
+
+@pytest.mark.parametrize("had_task", [False, True])
+@virtually
+async def test_wait_for_follows_a_journal_of_any_python(world: World, diary: Diary, had_task: bool) -> None:
+    """It runs its coroutine in a task of its own only in Python 3.11."""
+
+    def version(wrap):
+        async def order(run: Run) -> str:
+            async def pay() -> None:
+                for line in "abc":
+                    await run.step(diary.write, line)
+
+            await wrap(pay())
+            await run.event("go")
+            return await run.step(diary.write, "d")
+
+        return order
+
+    async with running(world, version(asyncio.create_task if had_task else lambda paying: paying)) as flow:
+        await flow.start("1")
+        await asyncio.sleep(1)
+    await world.send("1", "go")
+    assert await outcome(world, version(lambda paying: asyncio.wait_for(paying, 60))) == "d!"
+    assert diary.lines == [*"abcd"]
+
+
+@virtually
+async def test_the_engine_makes_no_task_with_the_programs_factory(world: World, diary: Diary) -> None:
+    """An eager one would run a step before the engine knows its task."""
+    made = []
+
+    def factory(loop, coroutine, **options):
+        made.append(coroutine.cr_code.co_filename)
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    async def order(run: Run) -> None:
+        await run.gather(lambda run: run.step(diary.write, "a", timeout_s=1))
+
+    asyncio.get_running_loop().set_task_factory(factory)
+    await outcome(world, order)
+    assert made
+    assert not [name for name in made if "quorumlog/workflows/" in name]

@@ -277,3 +277,50 @@ async def test_a_holder_that_halts_does_not_lose_its_slot_to_a_waiter(world) -> 
         await asyncio.sleep(5)
         await world.coordinator.retry("a", "ada")
         assert [await flow.result(gid) for gid in "ab"] == ["a", "b"]
+
+
+async def try_lock(run: Run, how: str, *keys: str) -> bool:
+    """Return whether the workflow has got these keys within a second."""
+    if how == "race":
+        async for index, _ in run.as_finished(lambda run: run.lock(*keys), lambda run: run.sleep(1)):
+            return index == 0
+    with suppress(TimeoutError):
+        return bool(await asyncio.wait_for(run.lock(*keys), 1))
+    return False
+
+
+@pytest.mark.parametrize("how", ["race", "timeout"])
+@virtually
+async def test_a_request_that_was_given_up_is_withdrawn(world, diary, how: str) -> None:
+    async def hold(run: Run, keys: str) -> None:
+        if await try_lock(run, how, *keys):
+            await run.step(diary.write, run.id)
+        await run.receive("end")
+
+    async with running(world, hold) as flow:
+        await line_up(flow, first="x", second="x")
+        await asyncio.sleep(5)
+        await flow.send_message("first", "end")
+        await line_up(flow, third="x")
+        await asyncio.sleep(5)
+    assert diary.lines == ["first", "third"]
+
+
+@pytest.mark.parametrize("how", ["race", "timeout"])
+@pytest.mark.parametrize("again", ["xy", "y"])
+@virtually
+async def test_a_workflow_that_has_given_up_may_ask_again(world, diary, how: str, again: str) -> None:
+    async def hold(run: Run, keys: str) -> None:
+        while not await try_lock(run, how, *keys):
+            keys = again
+        await run.step(diary.write, run.id)
+        await run.receive("end")
+
+    async with running(world, hold) as flow:
+        await line_up(flow, first="y", second="xy")
+        await asyncio.sleep(3.5)
+    async with running(world, hold) as flow:
+        await asyncio.sleep(8)
+        assert diary.lines == ["first"]
+        await flow.send_message("first", "end")
+        await until(lambda: diary.lines == ["first", "second"])

@@ -10,6 +10,7 @@ from .entries import DELIVERED_KINDS, OWNER_FIELDS, OWNER_KINDS, REQUIRED_FIELDS
 from .errors import BadRequest
 from .fields import Fields, parse
 from .limits import (
+    AWAITED_MAX,
     ENTRIES_MAX,
     EVENT_NAME_CHARACTERS_MAX,
     FAILURES_MAX,
@@ -20,6 +21,7 @@ from .limits import (
     NAME_CHARACTERS_MAX,
     PROGRESS_BYTES_MAX,
     REASON_CHARACTERS_MAX,
+    STARTED_BY_CHARACTERS_MAX,
     TIME_MAX,
     WATCHED_MAX,
 )
@@ -127,6 +129,11 @@ def read_parent(fields: Fields, gid: str) -> str:
     return "" if parent in ("", gid) else read_gid(Fields({"gid": parent}, "parent"))
 
 
+def read_started_by(fields: Fields) -> str:
+    """Return which call of another workflow a start is. Only workers look into that text."""
+    return fields.text("started_by")[:STARTED_BY_CHARACTERS_MAX]
+
+
 def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
     """Return the request of a workflow's owner, the progress that it publishes, and its failed attempts."""
     entries = fields.items("entries")
@@ -163,8 +170,17 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
         restart=restart,
         is_stopped=fields.flag("stopped"),
         is_compensated=fields.flag("rewound"),
+        awaited=_read_awaited(fields) if "awaited" in fields.names else None,
     )
     return request, progress, errors
+
+
+def _read_awaited(command: Fields) -> dict[str, str]:
+    awaited = Fields(command.mapping("awaited"), "awaited")
+    steps = {gid: awaited.text(gid) for gid in awaited.names}
+    if len(steps) > AWAITED_MAX or any(len(gid) > GID_CHARACTERS_MAX for gid in steps):
+        raise BadRequest(f"awaited may have {AWAITED_MAX} ids of workflows")
+    return steps
 
 
 def _read_entries(values: Iterable[object]) -> tuple[list[Entry], list[Entry]]:

@@ -18,6 +18,10 @@ OwnerKind: TypeAlias = Literal[
     "lock",
     "closed",
     "child",
+    "call",
+    "request",
+    "unlock",
+    "pivot",
     "rollback",
     "error",
 ]
@@ -25,7 +29,7 @@ OwnerKind: TypeAlias = Literal[
 DeliveredKind: TypeAlias = Literal["event", "message"]
 """The coordinator appends these. The owner copies them for the next run when it continues as new."""
 CoordinatorKind: TypeAlias = Literal[
-    "claim", "fired", "granted", "cancel", "retry", "complete", "rewind", "rewound", "converted"
+    "claim", "fired", "granted", "ended", "cancel", "retry", "complete", "rewind", "rewound", "converted"
 ]
 Kind: TypeAlias = Literal[OwnerKind, DeliveredKind, CoordinatorKind, "void"]
 """`void` is never stored. In memory, it stands for an entry that a rewind has made void."""
@@ -48,8 +52,7 @@ class Entry(NamedTuple):
     seen: int = 0
     """How many entries the function had been given when it asked for the step, or closed the scope."""
     data: str = ""
-    """A result or an event as JSON, or the reason for a refusal or a rollback. In the beginning of a task's
-    first step: a digest of the arguments."""
+    """A result or an event as JSON, or the reason for a refusal or a rollback."""
     error: str = ""
     """The class and attributes of a refusal, if it is a subclass of `Refused`, or the class of the error
     with which a step has failed (`refusals.py`)."""
@@ -70,6 +73,10 @@ class Entry(NamedTuple):
     it was true only in other branches follow, each behind `ELSEWHERE`."""
     traceback: str = ""
     """In the report of a failed attempt (`failures.py`)."""
+    arguments: str = ""
+    """A digest of the step's arguments (`digests.py`)."""
+    place: str = ""
+    """For a call of another workflow: the id of the next step of its branch."""
     at: int = 0
     """When the coordinator has added the entry, in Unix time."""
     worker: str = ""
@@ -115,12 +122,27 @@ def kinds(*members: Kind) -> frozenset[Kind]:
 OWNER_KINDS: Final[frozenset[Kind]] = frozenset(get_args(OwnerKind))
 DELIVERED_KINDS: Final[frozenset[Kind]] = frozenset(get_args(DeliveredKind))
 OUTCOME_KINDS: Final = kinds("done", "refused", "failed")
-ASKED_KINDS: Final = OUTCOME_KINDS | kinds("begun", "timer", "wait", "lock")
+ASKED_KINDS: Final = OUTCOME_KINDS | kinds("begun", "timer", "wait", "lock", "call", "pivot")
 """The kinds that record that the function has asked for a step."""
+CALL_KINDS: Final = kinds("call", "request", "ended", "unlock", "pivot")
+
+FORMAT_STEPS: Final = 1
+"""The format of journals that release 0.4.0 reads."""
+FORMAT_CALLS: Final = 2
+"""That of a journal which has one of `CALL_KINDS`."""
+FORMAT: Final = FORMAT_CALLS
+"""The newest that this release knows."""
+
+ORIGINS_OF_CALLS: Final = (
+    "workflow",
+    "quorumlog.workflows.client:WorkflowClient",
+    "quorumlog.workflows.blocking_client:SyncWorkflowClient",
+)
+"""The origins of the steps that are a method of another workflow, such as `pack.run`, or of a client."""
 
 REQUIRED_FIELDS: Final[Mapping[Kind, tuple[str, ...]]] = {
-    **dict.fromkeys(OUTCOME_KINDS | kinds("begun", "undone", "timer", "fired", "granted"), ("id",)),
-    **dict.fromkeys(kinds("wait", "lock", "message"), ("id", "name")),
+    **dict.fromkeys(OUTCOME_KINDS | kinds("begun", "undone", "timer", "fired", "granted", "pivot"), ("id",)),
+    **dict.fromkeys(kinds("wait", "lock", "message", "call", "ended"), ("id", "name")),
     "event": ("name",),
     "cancel": ("data",),
     "complete": ("id", "type", "data"),

@@ -13,6 +13,8 @@ FAILURES_MAX: Final = 10
 """Reports of failed attempts in one command. Each is a change in one write, and etcd allows 128."""
 WATCHED_MAX: Final = 2_000
 """Workflows that one long poll names."""
+AWAITED_MAX: Final = 1_000
+"""The workflows that one workflow says it waits for. One that waits for more is not suspended."""
 FUNCTIONS_MAX: Final = 1_000
 """Workflow functions of one worker."""
 LOCK_KEYS_MAX: Final = 100
@@ -27,6 +29,7 @@ NAME_CHARACTERS_MAX: Final = 64
 """The name of a service, a worker, a function or a schedule."""
 EVENT_NAME_CHARACTERS_MAX: Final = 256
 """The name of an event or a message, the id of a message, and the key of a lock."""
+STARTED_BY_CHARACTERS_MAX: Final = 200
 REASON_CHARACTERS_MAX: Final = 1_000
 MESSAGE_CHARACTERS_MAX: Final = 1_000
 TRACEBACK_CHARACTERS_MAX: Final = 4_000

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from .entries import Entry
+from .entries import CALL_KINDS, FORMAT_CALLS, Entry, Kind
 from .errors import Conflict, Replaced
 from .rewinds import Rewind
 from .state import Run, Status
@@ -30,8 +30,11 @@ EVENTS_MAX: Final = 10_000
 """Events and messages in one journal."""
 JOURNAL_BYTES_MAX: Final = 48 << 20
 """More than the library's limits allow a worker to append. A rollback may exceed it."""
+ENDS_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 4
+"""A larger journal gets no outcomes of children from the coordinator. Its owner has its own limits."""
 _ENTRY_BYTES: Final = 200
 """About what an entry takes besides its texts."""
+_IRREVERSIBLE: Final = "it is past its point of no return, and cannot be rolled back"
 _BEFORE_FLAG: Final = ". Before that: "
 """Separates the text of a flag from the reason for attention that a worker had reported."""
 
@@ -78,6 +81,22 @@ class Decision(NamedTuple):
     """Whether it ends a rewind."""
 
 
+class ChildEnd(NamedTuple):
+    """How a workflow has ended that another one waits for."""
+
+    unix_ms: int
+    gid: str
+    how: Literal["succeeded", "rolled back", "stopped"]
+    text: str
+    """Its result as JSON, or the reason."""
+
+    @classmethod
+    def of(cls, unix_ms: int, gid: str, status: Status, text: str, *, is_stopped: bool) -> ChildEnd:
+        if status is Status.SUCCEED:
+            return cls(unix_ms, gid, "succeeded", text)
+        return cls(unix_ms, gid, "stopped" if is_stopped else "rolled back", text)
+
+
 class Restart(NamedTuple):
     """What a workflow drops when it continues as new."""
 
@@ -116,6 +135,8 @@ class Append(NamedTuple):
     """With the status `failed`: an operator has stopped one of its children, whose steps therefore remain."""
     is_compensated: bool = False
     """It has compensated the later steps of a rewind."""
+    awaited: Mapping[str, str] | None = None
+    """Replaces `Run.awaited`."""
 
 
 # --- ownership ----------------------------------------------------------------------------------------------
@@ -203,10 +224,18 @@ def flag(run: Run, why: str, attention: str) -> Decision:
 # --- the owner's requests -----------------------------------------------------------------------------------
 
 
-def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool], token: int = 0) -> Decision:
+def append(
+    run: Run,
+    request: Append,
+    now: Now,
+    is_alive: Callable[[str], bool],
+    token: int = 0,
+    ends: Sequence[ChildEnd] = (),
+) -> Decision:
     """Apply a request of the owner, and end the waits that are over. Raises Replaced and Conflict.
 
-    `token` is the fencing token if the workflow is first in the queues of its lock.
+    `token` is the fencing token if the workflow is first in the queues of its lock. `ends` are those of the
+    workflows that it waits for.
     """
     if (request.worker, request.claim) != (run.process, run.starts):
         raise Replaced("another worker has taken the workflow over")
@@ -215,12 +244,16 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool],
     if request.seen == run.length and run.is_unread:
         run = run._replace(is_unread=False)
     if request.number != run.appended + 1:
-        return end_waits(Decision(run), now, token)
+        return end_waits(Decision(run), now, token, ends)
+    if run.rewinds_to or run.is_aborting:
+        request = request._replace(entries=[entry for entry in request.entries if entry.kind != "pivot"])
     if run.rewinds_to:  # the owner may not know yet, and the operator was first
         entries = [entry for entry in request.entries if entry.kind != "rollback"]
         request = request._replace(entries=entries, status=None, restart=None, suspend=None)
     decision = _record(run, request, now)
     run = decision.run
+    if run.is_irreversible and request.status in (Status.ABORTING, Status.FAILED):
+        raise Conflict(_IRREVERSIBLE)
     if request.halt:
         tried = (*filter(is_alive, run.tried), run.process)
         run = _halted(run)._replace(tried=tried, is_stopped=request.halt == "everywhere")
@@ -234,7 +267,7 @@ def append(run: Run, request: Append, now: Now, is_alive: Callable[[str], bool],
         )
     elif request.restart is not None and not run.is_aborting:
         return decision._replace(run=_restarted(run, request.restart), text=request.text, attention="")
-    decision = end_waits(decision, now, token)
+    decision = end_waits(decision, now, token, ends)
     run = decision.run
     if request.suspend is not None and request.seen == run.length and not run.is_aborting:
         return decision._replace(
@@ -266,27 +299,33 @@ def _restarted(run: Run, dropped: Restart) -> Run:
         locks=(),
         lock_wait="",
         is_flagged=False,
+        awaited={},
+        is_irreversible=False,
     )
 
 
 def _aborting(run: Run) -> Run:
     """A workflow that is rolled back keeps the lock that it has, and waits for none."""
     locks = () if run.lock_wait else run.locks
-    return run._replace(is_aborting=True, locks=locks, lock_wait="", rewinds_to="")
+    return run._replace(is_aborting=True, locks=locks, lock_wait="", rewinds_to="", awaited={})
 
 
 def _record(run: Run, request: Append, now: Now) -> Decision:
     """Append the owner's entries, start and drop its timers, and queue it for its lock."""
-    timers, size = dict(run.timers), run.size
+    timers, size, had_locks = dict(run.timers), run.size, bool(run.locks)
     for entry in request.entries:
         size += _ENTRY_BYTES + sum(len(field) for field in filter(None, entry) if isinstance(field, str))
         if entry.kind == "timer":
             after_ms = entry.deadline - now.unix_ms if entry.deadline else entry.after_ms
             timers[entry.id] = now.steady_ms + after_ms
         elif entry.kind == "lock" and not run.is_aborting:
-            if run.locks:
+            if had_locks or run.locks:
                 raise Conflict("a workflow locks all its keys at once")
             run = run._replace(locks=tuple(json.loads(entry.name)), lock_wait=entry.id)
+        elif entry.kind in CALL_KINDS:
+            run = _after(run, entry.kind)
+    if request.awaited is not None:
+        run = run._replace(awaited=request.awaited)
     for timer in request.dropped_timers:
         timers.pop(timer, None)
     is_rollback = run.is_aborting or request.status is Status.ABORTING
@@ -307,14 +346,40 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     return Decision(run, entries, attention=request.attention)
 
 
-def end_waits(decision: Decision, now: Now, token: int) -> Decision:
-    """Grant the lock if `token` is not 0, and fire the timers that are due."""
+def _after(run: Run, kind: Kind) -> Run:
+    """Return the state after an entry of `FORMAT_CALLS`."""
+    if kind == "unlock":
+        run = run._replace(locks=(), lock_wait="")
+    return run._replace(format=FORMAT_CALLS, is_irreversible=run.is_irreversible or kind == "pivot")
+
+
+def has_due_timer(run: Run, now: Now) -> bool:
+    return any(deadline <= now.reached_ms for deadline in run.timers.values())
+
+
+def end_waits(decision: Decision, now: Now, token: int, ends: Sequence[ChildEnd] = ()) -> Decision:
+    """Grant the lock if `token` is not 0, and append the `ends` and the timers that are due, in order."""
     run = decision.run
     if token and run.lock_wait:
         entry = Entry("granted", id=run.lock_wait, data=str(token), at=now.unix_ms)
         granted = _notify(run._replace(lock_wait=""), [entry])
         decision = decision._replace(run=granted.run, entries=[*decision.entries, entry])
+    for end in sorted(ends):
+        ended_ms = min(now.reached_ms, now.steady_ms - (now.unix_ms - end.unix_ms) - 1)
+        decision = _end_step(_fire_timers(decision, now._replace(reached_ms=ended_ms)), end)
     return _fire_timers(decision, now)
+
+
+def _end_step(decision: Decision, end: ChildEnd) -> Decision:
+    """Append the outcome of a workflow, if a step still waits for it."""
+    run = decision.run
+    step, size = run.awaited.get(end.gid), run.size + _ENTRY_BYTES + len(end.text)
+    if not step or run.is_aborting or run.rewinds_to or size > ENDS_BYTES_MAX:
+        return decision
+    entry = Entry("ended", step, end.how, end.gid, data=end.text, at=end.unix_ms)
+    awaited = {gid: each for gid, each in run.awaited.items() if gid != end.gid}
+    ended = _notify(_after(run, "ended")._replace(awaited=awaited, size=size), [entry])
+    return decision._replace(run=ended.run, entries=[*decision.entries, entry])
 
 
 def _fire_timers(decision: Decision, now: Now) -> Decision:
@@ -340,19 +405,19 @@ def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
 # --- requests of others -------------------------------------------------------------------------------------
 
 
-def send_event(run: Run, name: str, data: str, now: Now) -> Decision:
+def send_event(run: Run, name: str, data: str, now: Now, ends: Sequence[ChildEnd] = ()) -> Decision:
     """Accept an event whose name is new. Raises Conflict."""
-    return _deliver(run, Entry("event", name=name, data=data), now)
+    return _deliver(run, Entry("event", name=name, data=data), now, ends)
 
 
-def send_message(run: Run, name: str, data: str, now: Now) -> Decision:
+def send_message(run: Run, name: str, data: str, now: Now, ends: Sequence[ChildEnd] = ()) -> Decision:
     """Accept a message whose id is new, and give it the next number. Raises Conflict."""
     run = run._replace(messages=run.messages + 1)
-    return _deliver(run, Entry("message", id=str(run.messages), name=name, data=data), now)
+    return _deliver(run, Entry("message", id=str(run.messages), name=name, data=data), now, ends)
 
 
-def _deliver(run: Run, entry: Entry, now: Now) -> Decision:
-    """Timers that are due fire first."""
+def _deliver(run: Run, entry: Entry, now: Now, ends: Sequence[ChildEnd]) -> Decision:
+    """Timers that are due come first, and so do the ends of children."""
     kind, size = entry.kind, len(entry.data.encode())
     if run.is_aborting:
         raise Conflict(f"it is being rolled back, and receives no more {kind}s")
@@ -363,14 +428,19 @@ def _deliver(run: Run, entry: Entry, now: Now) -> Decision:
             f"it has reached the limit of {EVENTS_MAX} events and messages, or of"
             f" {ALL_EVENTS_BYTES_MAX >> 20} MiB for all. Received ones count until it continues as new"
         )
-    before = _fire_timers(Decision(run), now)
+    before = end_waits(Decision(run), now, 0, ends)
     run = before.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
     sent = _notify(run, [entry._replace(at=now.unix_ms)])
     return Decision(sent.run, [*before.entries, *sent.entries])
 
 
 def cancel(run: Run, reason: str) -> Decision:
-    """Begin the rollback. The owner keeps the workflow: only it can wait for the steps that are running."""
+    """Begin the rollback. The owner keeps the workflow: only it can wait for the steps that are running.
+
+    Raises Conflict.
+    """
+    if run.is_irreversible:
+        raise Conflict(_IRREVERSIBLE)
     if not run.starts:  # no worker has had it, so there is nothing to compensate
         return Decision(run, status=Status.FAILED, text=reason, attention="")
     queue = run.queue if has_slot(run) else ""  # a rollback does not wait for a slot
@@ -418,7 +488,7 @@ def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_com
     rewound = rewind.end()
     timers = {timer: now.steady_ms + deadline - now.unix_ms for timer, deadline in rewound.deadlines.items()}
     timers |= {timer: deadline for timer, deadline in run.timers.items() if timer in rewound.kept}
-    run = (_released(run) if run.process else run)._replace(rewinds_to="", timers=timers)
+    run = (_released(run) if run.process else run)._replace(rewinds_to="", timers=timers, awaited={})
     if not rewound.keeps_lock:
         run = run._replace(locks=(), lock_wait="")
     ended = _ask_owner(run, Entry("rewound", data=rewound.void, at=now.unix_ms))

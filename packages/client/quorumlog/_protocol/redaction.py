@@ -43,6 +43,11 @@ def redact(text: str, secrets: Sequence[str] = ()) -> str:
     return _WORD.sub(_redact_word, text) if "?" in text or "@" in text else text
 
 
+def is_secret_name(name: str) -> bool:
+    """Return whether a field or a parameter is named like a credential."""
+    return _SECRET_NAME.search(name) is not None
+
+
 def redact_json(text: str) -> str:
     """Return a JSON value with the credentials of its URLs masked, and the strings in fields that are named
     like credentials. Other text is masked as by `redact`, or entirely if it has such a name."""

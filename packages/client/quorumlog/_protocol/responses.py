@@ -44,9 +44,15 @@ def taken(arguments: str) -> Json:
     return {"is": "taken", "arguments": arguments}
 
 
-def ended(status: Status, text: str, *, is_stopped: bool) -> Json:
+def ended(status: Status, text: str, *, is_stopped: bool, started_by: str) -> Json:
     """`text` is the result as JSON, or the reason for the rollback."""
-    return {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
+    answer = {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
+    return {**answer, "started_by": started_by} if started_by else answer
+
+
+def over(status: Status | None = None, *, is_stopped: bool = False) -> Json:
+    """A rollback need not wait for a workflow: it has ended, is no child, or does not exist."""
+    return {"is": "over", "stopped": is_stopped, "succeeded": status is Status.SUCCEED}
 
 
 def error(status: int, text: str, *, is_retryable: bool) -> Json:

@@ -13,7 +13,10 @@ from typing import Final, NamedTuple
 from .entries import ASKED_KINDS, OUTCOME_KINDS, Entry, kinds
 from .errors import Conflict, NotFound
 
-_OF_A_STEP: Final = ASKED_KINDS | kinds("attempt", "undone", "fired", "granted", "complete", "child")
+_OF_A_STEP: Final = ASKED_KINDS | kinds(
+    "attempt", "undone", "fired", "granted", "unlock", "complete", "child", "request", "ended"
+)
+_REQUESTS: Final = kinds("call", "request")
 _VOID: Final = Entry("void")
 _WITH_EFFECTS: Final = ("step", "transaction", "post")
 _OF_A_WORKFLOW: Final = "workflow"
@@ -83,12 +86,20 @@ class Rewind:
                     f"it has run the workflow {entry.name} since, whose id cannot be used again."
                     " Choose a later step, or roll the workflow back"
                 )
-        for entry in self._later():
-            if entry.origin == _OF_A_WORKFLOW:
+        void = [self._entries[position] for position in self._void_positions()]
+        for entry in void:
+            is_request = entry.kind in _REQUESTS and entry.type != "result"
+            if (is_request and not entry.undo) or entry.origin == _OF_A_WORKFLOW:
                 raise Conflict(
                     f"step {entry.id}, {entry.name}, is a request to another workflow, which would"
                     " take it for a duplicate. Choose a later step, or roll the workflow back"
                 )
+            if entry.kind == "pivot":
+                raise Conflict("it has passed its point of no return since. Choose a later step")
+        reopened = {entry.id for entry in void if entry.kind == "closed"}
+        for entry in self._entries:
+            if entry.kind == "unlock" and entry.id in self._kept and entry.name in reopened:
+                raise Conflict(f"it has given up the lock of step {entry.id} since. Choose that step")
 
     def to_undo(self) -> list[Entry]:
         """Return the later steps that are still to be compensated, in that order."""
@@ -152,7 +163,7 @@ class Rewind:
 
     def _is_void(self, position: int, entry: Entry) -> bool:
         """Which branch of `as_finished` is the next to finish depends on the later steps in it."""
-        if position < self.position or entry.kind not in _OF_A_STEP:
+        if position < self.position or entry.kind not in _OF_A_STEP or not entry.id:
             return False
         return entry.id not in self._kept or (entry.kind == "done" and entry.type == "order")
 

@@ -87,3 +87,9 @@ class Run(NamedTuple):
     """The number of entries that this has dropped. They still count in the keys of the journal."""
     rewinds_to: str = ""
     """The step from which an operator has asked to run it again, until the later steps are compensated."""
+    format: int = 0
+    """The format of journals that a worker must know to get it; 0 if any will do that reads journals."""
+    awaited: Mapping[str, str] = MappingProxyType({})
+    """The workflows that it waits for, each with the id of the step that ends with it, or with ""."""
+    is_irreversible: bool = False
+    """Whether it is past its point of no return."""

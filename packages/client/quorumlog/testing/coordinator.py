@@ -15,11 +15,12 @@ from itertools import count
 from math import inf
 
 from .._protocol import commands, machine, responses
+from .._protocol.entries import FORMAT
 from .._protocol.errors import HTTP_STATUSES, BadRequest, Conflict, CoordinatorError, IdTaken, NotFound
 from .._protocol.fields import Fields
 from .._protocol.limits import REASON_CHARACTERS_MAX
 from .._protocol.locks import Locks
-from .._protocol.machine import Decision, Functions, Lease, Now
+from .._protocol.machine import ChildEnd, Decision, Functions, Lease, Now
 from .._protocol.state import Status
 from .._protocol.trace_context import read_trace, trace_fields
 from ..errors import Rejected
@@ -74,6 +75,7 @@ class Coordinator:
             case "append":
                 return self._append(record, worker, fields)
             case "result":
+                self._adopt(record, commands.read_parent(fields, gid))
                 return _result(record)
             case "progress":
                 return {"is": "progress", "data": record.progress}
@@ -89,7 +91,8 @@ class Coordinator:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(later) / 1000 if later else None):
                     await self._changed.wait()
-        return {**self._hints(service, worker), "suspects": [], "cluster": "test", "outdated": []}
+        cluster = {"cluster": "test", "outdated": [], "format": FORMAT}
+        return {**self._hints(service, worker), "suspects": [], **cluster}
 
     async def await_ends(self, request: Answer) -> Answer:
         """Return the awaited workflows that have ended or halted. Without any, wait for a change."""
@@ -124,7 +127,9 @@ class Coordinator:
             if record.events.get(name, value) != value:
                 raise Conflict(f"workflow {gid} already has an event {name} with different data")
             if name not in record.events:
-                self._deliver(record, machine.send_event(record.run, name, data, self._now()))
+                self._deliver(
+                    record, machine.send_event(record.run, name, data, self._now(), self._ends(record))
+                )
                 record.events[name] = value
 
     def send_message(self, gid: str, name: str, message_id: str, data: str) -> None:
@@ -136,7 +141,9 @@ class Coordinator:
             if record.messages.get(message_id, message) != message:
                 raise Conflict(f"workflow {gid} already has a different message with this id")
             if message_id not in record.messages:
-                self._deliver(record, machine.send_message(record.run, name, data, self._now()))
+                self._deliver(
+                    record, machine.send_message(record.run, name, data, self._now(), self._ends(record))
+                )
                 record.messages[message_id] = message
 
     def cancel(self, gid: str, reason: str) -> None:
@@ -178,10 +185,16 @@ class Coordinator:
         record.run = record.run._replace(parent=record.run.parent or parent)
         return self._claim(record, worker)
 
+    def _adopt(self, record: Record, parent: str) -> None:
+        if parent and not record.run.parent and self.records[parent].status is Status.SUBMITTED:
+            record.run = record.run._replace(parent=parent)
+
     def _claim(self, record: Record, worker: str) -> Answer:
         if self._is_free(record, worker):
             claimed = machine.claim(record.run, worker, Lease.RELEASED, gets_slot=True, takes_suspect=True)
-            self._store(record, machine.end_waits(claimed, self._now(), self._token(record)))
+            self._store(
+                record, machine.end_waits(claimed, self._now(), self._token(record), self._ends(record))
+            )
         run = record.run
         if record.has_ended or run.process != worker:
             return _result(record)
@@ -196,7 +209,8 @@ class Coordinator:
         if not record.has_ended:
             is_new, now = request.number == record.run.appended + 1, self._now()
             is_alive = self._functions.__contains__
-            self._store(record, machine.append(record.run, request, now, is_alive, self._token(record)))
+            ends = self._ends(record) if machine.has_due_timer(record.run, now) else ()
+            self._store(record, machine.append(record.run, request, now, is_alive, self._token(record), ends))
             if progress and is_new:
                 record.progress = progress
             if record.run.process and (token := self._token(record)):  # it has just asked for a free lock
@@ -209,9 +223,12 @@ class Coordinator:
 
     def _cancel_child(self, gid: str, parent: str) -> Answer:
         child = self.records.get(gid)
-        if child is None or child.has_ended or child.run.parent != parent:
-            return {"is": "over", "stopped": child is not None and child.is_stopped}
-        self.cancel(gid, f"its parent {parent} is rolled back")
+        if child is None:
+            return responses.over()
+        if child.has_ended or child.run.parent != parent:
+            return responses.over(child.status, is_stopped=child.is_stopped)
+        with suppress(Rejected):  # it is past its point of no return
+            self.cancel(gid, f"its parent {parent} is rolled back")
         return responses.busy()
 
     def _journal(self, record: Record, seen: int) -> Answer:
@@ -250,6 +267,14 @@ class Coordinator:
         """Return the fencing token if a workflow waits for a lock that it can have now; otherwise 0."""
         return self._locks[record.service].token(record.gid, record.locks) if record.run.lock_wait else 0
 
+    def _ends(self, record: Record) -> list[ChildEnd]:
+        """Return how the workflows have ended for which one waits."""
+        return [
+            ChildEnd.of(each.changed_unix_ms, gid, each.status, each.text, is_stopped=each.is_stopped)
+            for gid in record.run.awaited
+            if (each := self.records.get(gid)) and each.has_ended
+        ]
+
     def ahead_of(self, record: Record) -> list[str]:
         """Return the other workflows that are first for the keys for which this one has asked."""
         return self._locks[record.service].ahead_of(record.gid, record.locks)
@@ -259,6 +284,7 @@ class Coordinator:
     def _store(self, record: Record, decision: Decision) -> None:
         locks = record.locks
         record.apply(decision)
+        record.changed_unix_ms = self._unix_ms()
         if record.locks != locks:
             tickets = dict.fromkeys(locks) | dict.fromkeys(record.locks, next(self._tickets))
             for key, ticket in tickets.items():
@@ -290,7 +316,10 @@ class Coordinator:
 
 def _result(record: Record) -> Answer:
     if record.has_ended:
-        return responses.ended(record.status, record.text, is_stopped=record.is_stopped)
+        started_by = record.start.get("started_by", "")
+        return responses.ended(
+            record.status, record.text, is_stopped=record.is_stopped, started_by=started_by
+        )
     trouble = record.attention if _is_halted(record) else ""
     return responses.busy(trouble, needs_attention=bool(record.attention))
 

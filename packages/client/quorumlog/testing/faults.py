@@ -47,6 +47,10 @@ _ENTRIES: Final = {
     "message": "a message {name} for the next round",
     "closed": "the end of concurrent branches",
     "child": "the wait for workflow {name}",
+    "call": "the call to {type} workflow {name}",
+    "request": "the request to {type} workflow {name}",
+    "unlock": "the withdrawal of the request for a lock",
+    "pivot": "the point of no return",
     "rollback": "the decision to roll back",
 }
 

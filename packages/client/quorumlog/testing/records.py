@@ -26,6 +26,7 @@ class Record:
     text: str = ""
     """Its result as JSON, or the reason for its rollback."""
     is_stopped: bool = False
+    changed_unix_ms: int = 0
     attention: str = ""
     progress: str = "null"
     events: dict[str, str] = field(default_factory=dict)

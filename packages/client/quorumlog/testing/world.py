@@ -19,7 +19,7 @@ from .._protocol.signing import VerifiedQuery
 from ..http import NO_ANSWER_IN_TIME, Reply
 from ..responses import Response
 from ..workflows.branches import Branch
-from ..workflows.children import CALLER
+from ..workflows.callers import CALLER
 from .io_loop import IoLoop
 
 Result = TypeVar("Result")

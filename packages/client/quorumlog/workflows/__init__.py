@@ -16,18 +16,22 @@ One workflow:
 
     execution.py   runs its function, and ends, rolls back or halts it
     replay.py      hands the entries of its journal to the function, in order
-    journal.py     appends and fetches entries; entries.py defines them
+    journal.py     appends and fetches entries
     scopes.py      what the function has asked for
     branches.py    the ids of its steps; forks.py runs concurrent branches
     finishing.py   the order in which they finish
     calls.py       what a step does that calls a function, a database or a service
     attempts.py    executes and retries a step; timeouts.py limits an attempt
+    invocations.py calls its function; executors.py tracks the jobs that this gives to threads
     inbox.py       its events and messages
     health.py      reports whether it needs attention
     identity.py    detects changed steps
+    divergence.py  detects changed arguments, by their hashes from digests.py
     arguments.py   encodes arguments and results; refusals.py does so for refusals
-    snapshots.py   keeps a step's arguments for its compensation
-    children.py    links a child workflow to its parent
+    snapshots.py   keeps a step's arguments for its compensation; sharing.py leaves out shared state
+    child_calls.py its calls of other workflows; callers.py says which part of it is calling
+    children.py    what it knows about those workflows; outcomes.py turns their ends into outcomes
+    tasks.py       what asyncio does not say about its tasks
     signals.py     the exceptions that stop it
     legacy.py      converts what release 7a785aa has stored
 
@@ -36,6 +40,7 @@ One worker:
     worker.py      its lease and its claims
     service_client.py  starts, signals and cancels workflows; results.py waits for their ends
     suspension.py  gives up workflows that only wait, unless foreign.py finds a wait outside the journal
+    doubts.py      finds those that a replay might change; cleanup.py, their pending `finally` and `with`
     connection.py  sends the commands of all its workflows in batches
     world.py       the clock, threads and other services
     steps.py       the thread pool for steps that block

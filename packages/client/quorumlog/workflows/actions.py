@@ -21,7 +21,7 @@ class Actions:
         self.completions: dict[tuple[str, str], Entry] = {}
         """The latest request for each step id and operation."""
         self.late_children: set[str] = set()
-        """The workflows that the function came to after that request. They must not be started."""
+        """The workflows that the function came to after that request. They must not be called."""
         self._earlier_runs: dict[str, list[Entry]] = {}
         """For each step id: the last entry of each run that a rewind has made void."""
 
@@ -42,11 +42,15 @@ class Actions:
                     self.completions[entry.id, entry.type] = entry
                 case "rewind":
                     self.rewind = entry
-                case "child" if self.rewind is not None:
+                case "child" | "call" | "request" if self.rewind is not None:
                     self.late_children.add(entry.name)
                 case "rewound":
                     self.rewind = None
                     self.late_children.clear()
+
+    def reruns(self, step_id: str) -> int:
+        """Return how many runs of a step were made void."""
+        return len(self._earlier_runs.get(step_id, ()))
 
     def branch_id(self, step: Entry) -> str:
         """Return the id by which a barrier knows this run of a step.

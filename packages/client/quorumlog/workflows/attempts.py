@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
@@ -13,16 +14,18 @@ from .._protocol.entries import Entry
 from .._protocol.hints import tx_command
 from .._protocol.redaction import redact
 from ..databases import WrongUse
-from ..errors import Refused, RolledBack
+from ..errors import Refused, RolledBack, Stopped
 from ..tracing import has_tracer, span
 from ..values import NotStorable
-from .children import CALLER
+from .callers import CALLER
 from .failures import FailureReports, failure_entry
-from .identity import CHILD
+from .identity import is_call_of_workflow
 from .options import SECONDS_MAX
+from .outcomes import stopped_fields
 from .refusals import encode_class, failure_fields, text_of
 from .scopes import Operation, Work
 from .signals import Gone, Halted, ResultLost
+from .tasks import start_task
 from .timeouts import Timeout
 
 if TYPE_CHECKING:
@@ -41,13 +44,17 @@ logger = logging.getLogger("quorumlog.workflows")
 class Attempts:
     """The task that executes a step. Its result is the entry to append, or None if it was stopped first."""
 
-    def __init__(self, execution: Execution, operation: Operation, undo: Work | None = None) -> None:
-        """With `undo`, it executes that as the step's compensation."""
+    def __init__(
+        self, execution: Execution, operation: Operation, undo: Work | None = None, *, is_late: bool = False
+    ) -> None:
+        """With `undo`, it executes that as the step's compensation. With `is_late`, it makes one attempt
+        during the rollback, which is not recorded."""
         work = undo or operation.work
         assert work is not None
         self.execution = execution
         self.operation = operation
         self.is_undo = undo is not None
+        self.is_late = is_late
         self.awaited_children = 0
         self.only_waits = work.only_waits
         self.timeout: Timeout | None = None
@@ -58,11 +65,12 @@ class Attempts:
         self._work = work
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
+        self._sent: Counter[str] | None = None
         self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
         context = operation.context or Context()
-        self.task = asyncio.create_task(self._run(), context=context.copy())
+        self.task = start_task(self._run(), context.copy())
 
     @property
     def is_working(self) -> bool:
@@ -70,14 +78,19 @@ class Attempts:
         return not (self.only_waits or self._backoff or self.awaited_children)
 
     @property
-    def only_awaits_child(self) -> bool:
-        """Whether the step is `child.run`, and waits for the child. It can then be repeated at no cost."""
+    def is_only_a_call(self) -> bool:
+        """Whether the step does nothing but call a workflow, as `child.run` does, and without a limit."""
         is_plain = self._work.timeout_s is None and self._work.retry.attempts is None
-        return is_plain and self.awaited_children > 0 and self.operation.entry.origin == CHILD
+        return is_plain and not self.is_undo and is_call_of_workflow(self.operation.entry)
 
     @property
-    def has_ended(self) -> bool:
-        return self.task.done()
+    def only_awaits_child(self) -> bool:
+        """Whether it is such a step, and waits now. It can then be repeated at no cost."""
+        return self.awaited_children > 0 and self.is_only_a_call
+
+    @property
+    def can_call(self) -> bool:
+        return not self.task.done()
 
     @property
     def outcome(self) -> Entry | None:
@@ -105,15 +118,22 @@ class Attempts:
         if self._backoff is not None:
             self._backoff.set()
 
+    def count_in_attempt(self, message: str) -> int:
+        """Return how often the current attempt has sent a message, this time included."""
+        self._sent = self._sent or Counter()
+        self._sent[message] += 1
+        return self._sent[message]
+
     def note_child(self, gid: str) -> Entry:
-        """Implements `children.Caller`."""
+        """Implements `callers.Caller`."""
         step = self.operation.entry
         return Entry("child", step.id, name=gid, seen=step.seen, patches=step.patches)
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
-        """Implements `children.Caller`."""
+        """Implements `callers.Caller`."""
         self.awaited_children += 1
-        if self.execution.replay.rollback is not None and not self.is_undo:
+        is_unwanted = self.execution.replay.rollback is not None or self.execution.is_draining
+        if is_unwanted and not self.is_undo:
             self.stop(interrupt=True)
         self.execution.progressed()
         try:
@@ -124,11 +144,16 @@ class Attempts:
     async def _run(self) -> Entry | None:
         CALLER.set(self)
         try:
-            return await self._retry()
+            return await (self._attempt_late() if self.is_late else self._retry())
         finally:
             CALLER.set(None)  # this object and its task would keep each other in memory
             if self._reports is not None:
                 self._reports.close()
+
+    async def _attempt_late(self) -> Entry | None:
+        with suppress(Exception, Gone):  # the step's outcome then stays unknown
+            return self._outcome(0, 1, await self._attempt(1, is_unsure=True))
+        return None
 
     async def _retry(self) -> Entry | None:
         operation, world, limit = self.operation, self.execution.world, self._work.retry.attempts
@@ -151,7 +176,8 @@ class Attempts:
                     self.execution.withdraw_attempt(operation, attempts)
                 break
             except Halted as error:
-                if isinstance(error, ResultLost):  # an operator can complete only a step that the story has
+                # An operator can complete only a step or a compensation that the story has.
+                if isinstance(error, ResultLost) or self.is_undo:
                     self._report(error, began, None)
                 raise
             except Exception as error:
@@ -174,14 +200,16 @@ class Attempts:
 
     async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
-        step = f"{self.operation.entry.type} {self._name}"
+        step, self._sent = f"{self.operation.entry.type} {self._name}", None
         try:
             with self._span(number) if has_tracer() else nullcontext():
                 result = await self._call()
         except (Refused, RolledBack) as error:
             if self.is_undo:
                 raise
-            is_child = self.operation.entry.origin == CHILD  # all attempts have asked the same workflow
+            if isinstance(error, Stopped):  # nothing was compensated, so this is no refusal
+                return stopped_fields(error)
+            is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
             is_unsure = (is_unsure and not is_child) or self._is_interrupted
             undo = self.operation.entry.undo * is_unsure
             return {
@@ -195,6 +223,8 @@ class Attempts:
             raise Halted(f"{step} in step {self.operation.id}: {error}") from error
         if self.is_undo:
             return {}
+        if isinstance(result, Entry):  # the outcome of a call of another workflow
+            return {"kind": result.kind, "data": result.data, "error": result.error}
         try:
             return {
                 "kind": "done",

@@ -67,23 +67,25 @@ class Step(NamedTuple):
         entry = Entry(
             "begun", self.id, kind, *identify(function, options.name), undo=identify(undo)[0] if undo else ""
         )
-        branch_id = self.execution.actions.branch_id(entry)
+        branch_id = partial(self.execution.branch_id, entry)
 
         def act() -> Awaitable[Any]:
-            return call(bind(function, *arguments), partial(Barrier, gid, KIND, branch_id, "action"), returns)
+            return call(
+                bind(function, *arguments), partial(Barrier, gid, KIND, branch_id(), "action"), returns
+            )
 
         invocation = Invocation(self.execution, entry.name, function, arguments, act)
         if undo is not None:
             invocation.keep_arguments()
-            if kind == "step" and _wants_result(undo):
+            if kind == "step" and wants_result(undo):
                 invocation.keep_result(returns)
 
         def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
-            barrier = Barrier(gid, KIND, branch_id, "compensate", action_done=is_done)
+            barrier = Barrier(gid, KIND, branch_id(), "compensate", action_done=is_done)
             kept = invocation.arguments_for(undo)
 
             def named(late_result: str) -> dict[str, Any]:
-                if not _wants_result(undo):
+                if not wants_result(undo):
                     return {}
                 return {
                     "result": decode_result(data if is_done else late_result, undo_result_type(undo, returns))
@@ -123,9 +125,9 @@ class Step(NamedTuple):
         assert timeout_s is not None
         identity = (name, NAMED) if name else (_without_query(url), "")
         entry = Entry("begun", self.id, "post", *identity, undo=undo and _without_query(undo))
-        branch_id = self.execution.actions.branch_id(entry)
 
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
+            branch_id = self.execution.branch_id(entry)
             params = {"gid": self.execution.gid, "trans_type": KIND, "branch_id": branch_id, "op": op}
             params |= {ACTION_DONE: "1"} if action_done else {}
             reply = await self.execution.world.post(url, params, content, timeout_s)
@@ -153,7 +155,7 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
     """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
     if not callable(function):
         raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
-    named = {"result": None} if is_undo and _wants_result(function) else {}
+    named = {"result": None} if is_undo and wants_result(function) else {}
     try:
         signature_of(function, follow_wrapped=False).bind(*arguments, **named)
     except TypeError as error:
@@ -161,7 +163,7 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
         raise TypeError(f"the {role} {identify(function)[0]} cannot take these arguments: {error}") from None
 
 
-def _wants_result(undo: Callable[..., object]) -> bool:
+def wants_result(undo: Callable[..., object]) -> bool:
     parameter = signature_of(undo).parameters.get("result")
     return parameter is not None and parameter.kind is parameter.KEYWORD_ONLY
 

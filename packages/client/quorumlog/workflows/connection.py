@@ -12,6 +12,7 @@ from contextvars import Context
 from math import ceil
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
+from .._protocol.entries import FORMAT_STEPS
 from .._protocol.limits import COMMANDS_MAX
 from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, WorkflowNotFound
 from ..http import Reply
@@ -19,9 +20,12 @@ from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..nodes import content_of, message_of
 from ..tls import TlsFiles
+from .tasks import start_task
 
 Answer: TypeAlias = Mapping[str, Any]
 """The answer to a command. Its field `is` says which kind."""
+Home: TypeAlias = str | Sequence[str] | None
+"""The URLs with which a worker or a client was created. They identify its cluster."""
 
 BATCHES_MAX: Final = 2
 """Batches in flight. Commands that come meanwhile wait for the next one, which makes it larger."""
@@ -88,6 +92,8 @@ class Connection:
     """Sends the requests of one worker. Its methods raise TransactionError. All are idempotent."""
 
     def __init__(self, transport: Transport, service: str) -> None:
+        self.format = FORMAT_STEPS
+        """The newest format of journals that all coordinators know, as of the last heartbeat."""
         self._transport = transport
         self._service = service
         self._worker = _new_worker_id()
@@ -118,6 +124,7 @@ class Connection:
             self._worker, self._has_lease = _new_worker_id(), False
             raise
         self._cluster, self._has_lease = news["cluster"], True
+        self.format = news.get("format", FORMAT_STEPS)
         return news
 
     def command(
@@ -138,7 +145,7 @@ class Connection:
     def _add_sender(self) -> None:
         if len(self._senders) < BATCHES_MAX and not self._is_gathering:
             self._is_gathering = True
-            sender = asyncio.create_task(self._send_batches(), context=Context())
+            sender = start_task(self._send_batches(), Context())
             self._senders.add(sender)
 
     async def _send_batches(self) -> None:

@@ -13,7 +13,9 @@ from threading import get_ident
 from types import FrameType
 from typing import Final
 
+from .._protocol.redaction import redact
 from .cleanup import frames_of, pending_cleanup
+from .digests import random_values_in
 from .execution import Execution
 from .foreign import owner_of
 from .invocations import Invocation
@@ -27,6 +29,8 @@ _ENGINE: Final = ("quorumlog", "asyncio", "threading")
 def doubts_about(executions: Collection[Execution]) -> dict[Execution, str]:
     """Return those that should stay in memory, each with the reason."""
     _note_opaque_objects([each for each in executions if not each.replay_doubt])
+    for execution in executions:
+        execution.replay_doubt = execution.replay_doubt or _random_argument(execution)
     doubts = {each: each.replay_doubt for each in executions if each.replay_doubt}
     threads = _waiting_threads()
     for task in asyncio.all_tasks():
@@ -48,6 +52,20 @@ def _note_opaque_objects(executions: Collection[Execution]) -> None:
     for execution, step in steps:
         if own := [value for key, value in step.opaque.items() if key not in shared]:
             execution.replay_doubt = f"the step {step.name} may have changed its {type(own[0]).__name__}"
+
+
+def _random_argument(execution: Execution) -> str:
+    """Look for a compensation that a replay would give another id, and that would halt it then."""
+    steps = [each for each in execution.replay.operations.values() if each.digest and each.entry.undo]
+    found = [(step, value) for step in steps if step.digest for value in step.digest.random_values()]
+    if not found:
+        return ""
+    results = (each.result for each in execution.replay.operations.values())
+    entries = (result.result() for result in results if result.done() and not result.cancelled())
+    texts = [execution.gid, execution.claimed["arguments"], *(entry.data for entry in entries if entry)]
+    known = {value for text in texts for value in random_values_in(text)}
+    name = next((step.entry.name for step, value in found if value not in known), "")
+    return name and f"the step {redact(name)} got an id that is not in the journal"
 
 
 def _invocations(execution: Execution) -> list[Invocation]:

@@ -15,41 +15,42 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import suppress
 from math import inf
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 from weakref import proxy
 
 from .._protocol.entries import Entry
+from .._protocol.limits import AWAITED_MAX
 from .._protocol.redaction import redact
 from ..errors import NeedsAttention
 from ..values import InvalidValue, NotStorable, from_json_strict, to_json
 from .actions import Actions
 from .attempts import Attempts, uncancelled
-from .children import CALLER
-from .connection import Answer, Connection
+from .children import Children
+from .connection import Answer, Connection, Home
+from .divergence import Divergence
 from .failures import failure_entry
 from .health import Health
+from .identity import is_call_of_workflow
 from .journal import Ended, Journal
 from .options import Definition
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
-from .scopes import Operation, Work
+from .scopes import Lock, Operation, Work
 from .signals import Cancelled, Continued, Gone, Halted, ResultLost
+from .tasks import start_task
 from .world import World
 
 Result = TypeVar("Result")
+CancelChild: TypeAlias = Callable[[str], Coroutine[Any, Any, Ended]]
 
 DATA_BYTES_MAX: Final = 400_000
 """The limit of one result. The coordinator accepts requests of 1 MiB, and escaping may double it."""
 ALL_DATA_BYTES_MAX: Final = 6 << 20
 STEPS_MAX: Final = 10_000
-AWAITED_MAX: Final = 1_000
-"""A workflow that waits for more children is not suspended."""
 STALL_S: Final = 10.0
 """A replay that waits this long for its function needs attention. It goes on waiting."""
 UNWIND_S: Final = 5.0
@@ -61,6 +62,12 @@ _OVERDUE: Final = (
     "it waits for the step {name}, which has timed out but is still running. A thread cannot be"
     " stopped: end what it waits for, or restart the worker"
 )
+
+_IRREVERSIBLE: Final = (
+    "it has failed after its point of no return, and cannot be rolled back. Let the function handle this, run"
+    " it again from a later step, or stop it. The reason: {reason}"
+)
+_DROPPED: Final = "workflow %s has succeeded without its %s %s, which never ran. Await all its tasks"
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -91,7 +98,7 @@ class Execution:
         self.journal = Journal(connection, gid, claimed, proxy(self))
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
         self.actions = Actions()
-        self.home: object = None
+        self.home: Home = None
         """Identifies the cluster. Only a workflow with the same one can be its child."""
         self.function: Callable[..., Any] | None = None
         """The workflow's function."""
@@ -100,12 +107,10 @@ class Execution:
         """The tasks of the function and of its branches."""
         self.awaited_children = 0
         """How many workflows its function is waiting for outside steps."""
-        self.awaited: Counter[str] = Counter()
-        """The children that it is waiting for, also in steps. "" stands for any other workflow."""
+        self.children = Children(proxy(self))
         self.overdue: dict[asyncio.Task[Any], str] = {}
         """The attempts that have timed out but not ended, each with the name of its step."""
-        self.lock: tuple[frozenset[str], int] | None = None
-        """The keys that the function has asked to lock, and its fencing token once it has them."""
+        self.lock: Lock | None = None
         self.hides_values = False
         """Whether to keep the messages of exceptions out of the reason why it needs attention."""
         self.may_suspend = True
@@ -116,11 +121,15 @@ class Execution:
         self.is_suspending = False
         """Whether it has asked to be suspended, and that has not been declined."""
         self.on_progress: Callable[[Execution], None] = lambda _: None
-        self._is_open = self._is_leaving = self._has_begun = self._has_ended = False
+        self.is_leaving = False
+        self.has_ended = False
+        """Whether the function has ended, or gets no further step because of a cancel or a rewind."""
+        self.is_draining = False
+        """Whether it waits for its steps before it ends. They then wait for no other workflow."""
+        self._is_open = self._has_begun = False
         self._must_rewind = False
         self._halted: Exception | None = None
-        self._children: dict[str, bool] = {}
-        """The workflows that it has waited for, and whether the journal has each."""
+        self._divergence: Divergence | None = None
         self._undone: set[str] = set()
         self._bytes = 0
         self._computing = 0
@@ -157,9 +166,10 @@ class Execution:
     @property
     def can_suspend(self) -> bool:
         """Whether a replay would bring a waiting workflow to where it is, as far as the engine can tell."""
-        if not self.may_suspend or self._is_leaving or self.replay.is_paused or self.replay.rollback:
+        if not self.may_suspend or self.is_leaving or self.replay.is_paused or self.replay.rollback:
             return False
-        if self.overdue or self.health.is_flagged or "" in self.awaited or len(self.awaited) > AWAITED_MAX:
+        awaited = self.children.awaited
+        if self.overdue or self.health.is_flagged or "" in awaited or len(awaited) > AWAITED_MAX:
             return False
         return self.journal.is_idle and all(
             each.only_waits or each.only_awaits_child for each in self.running.values()
@@ -172,22 +182,19 @@ class Execution:
         legacy, recorded = await self.journal.open()
         if recorded:
             recorded = self.actions.open(recorded)
+            self.children.receive(recorded)
+            self._divergence = Divergence(recorded, self.claimed.get("arguments", "[[], {}]"))
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
                 self._bytes += len(entry.data)
             elif entry.kind == "undone":
                 self._undone.add(entry.id)
-            elif entry.kind == "child":
-                self._children[entry.name] = True
         self.replay, self._is_open = Replay(legacy, recorded, proxy(self)), True
-        self.replay.is_paused = self._is_leaving
+        self.replay.is_paused = self.is_leaving
         self.progressed()
 
     async def run(
-        self,
-        function: Callable[[], Awaitable[Any]],
-        returns: Any,
-        cancel_child: Callable[[str], Coroutine[Any, Any, bool]],
+        self, function: Callable[[], Awaitable[Any]], returns: Any, cancel_child: CancelChild
     ) -> Ended:
         """Run a function whose result is annotated as `returns`, and store how it ended.
 
@@ -207,13 +214,10 @@ class Execution:
             self.journal.close()
 
     async def _run(
-        self,
-        function: Callable[[], Awaitable[Any]],
-        returns: Any,
-        cancel_child: Callable[[str], Coroutine[Any, Any, bool]],
+        self, function: Callable[[], Awaitable[Any]], returns: Any, cancel_child: CancelChild
     ) -> Ended:
         replay = self.replay
-        await self._until(lambda: True)
+        await self.until(lambda: True)
         task, self._has_begun = self.spawn(uncancelled(function)), True
         replay.schedule()
         if replay.is_replaying:
@@ -226,66 +230,76 @@ class Execution:
             await self._rewind()
             await self._end(task, returns, cancel_child)
 
-    async def _end(
-        self, task: asyncio.Task[Any], returns: Any, cancel_child: Callable[[str], Coroutine[Any, Any, bool]]
-    ) -> NoReturn:
+    async def _end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
         """Wait for the function or for a cancel, and end the workflow. Raises Gone once that is stored."""
         replay = self.replay
-        await self._until(lambda: task.done() or replay.rollback is not None)
-        self._has_ended = replay.is_paused = True
-        await self._until(lambda: replay.is_caught_up)
+        await self.until(lambda: task.done() or replay.rollback is not None)
+        self.has_ended = replay.is_paused = True
+        await self.until(lambda: replay.is_caught_up)
         if replay.rollback is not None:
             reason = replay.rollback.data
         elif error := (RuntimeError("its task was cancelled") if task.cancelled() else task.exception()):
-            reason_or_none = (
-                await self._continue(error) if isinstance(error, Continued) else reason_to_roll_back(error)
-            )
+            request = _request_to_continue(error)
+            reason_or_none = await self._continue(request) if request else reason_to_roll_back(error)
             if reason_or_none is None:
                 raise error if isinstance(error, Exception) else RuntimeError(f"it has raised {error!r}")
             reason = reason_or_none
+            if replay.is_irreversible and replay.rollback is None:
+                raise Halted(_IRREVERSIBLE.format(reason=reason))
         else:
             result = self.encode(task.result(), "the result of the workflow", returns)
             await self._end_steps_under_lock()
             self.journal.set_status("succeed", result)
-            await self._until(lambda: replay.rollback is not None)  # raises Gone once it has ended
+            await self.until(lambda: replay.rollback is not None)  # raises Gone once it has ended
             reason = ""
         await self._end_steps(task, reason)
-        were_stopped = await self._unless_over(asyncio.gather(*map(cancel_child, self._children)))
+        children = [*self.children.ids]
+        ends = await self._unless_over(asyncio.gather(*map(cancel_child, children)))
+        succeeded = {gid for gid, ended in zip(children, ends, strict=True) if ended.succeeded}
         for operation, data, is_done in self._compensations():
-            await self._compensate(operation, data, is_done=is_done)
-        if any(were_stopped):
+            late = None if is_done else await self._late_result(operation, succeeded)
+            await self._compensate(operation, late or data, is_done=is_done or late is not None)
+        if self.children.is_any_stopped or any(ended.is_stopped for ended in ends):
             self.journal.mark_stopped()
         self.journal.set_status("failed", reason)
-        await self._until(lambda: False)
+        await self.until(lambda: False)
         raise AssertionError
 
     async def _continue(self, request: Continued) -> str:
         """Begin a new journal. Raises Gone once that is stored, and returns "" if a cancel came first."""
         replay = self.replay
-        self._stop_steps(interrupt=False)  # the losers of a race
+        self._drain()  # the losers of a race
         await self._end_steps_under_lock()
-        await self._until(
+        await self.until(
             lambda: (
                 replay.rollback is not None
                 or (not self.running and self.journal.is_written and replay.is_caught_up)
             )
         )
         if replay.rollback is None:
+            for entry in self.children.to_hand_on():
+                self.journal.append(entry)
             self.journal.continue_as_new(request.arguments, replay.inbox)
-            await self._until(lambda: replay.rollback is not None)
+            await self.until(lambda: replay.rollback is not None)
         return ""
 
     async def _end_steps_under_lock(self) -> None:
         """Keep a lock until no step runs: neither the loser of a race, nor one that has timed out."""
         if self.lock is not None:
-            self._stop_steps(interrupt=False)
-            await self._until(lambda: not self.running or self.replay.rollback is not None)
+            self._drain()
+            await self.until(lambda: not self.running or self.replay.rollback is not None)
             await self._wait_for_overdue()
+
+    def _drain(self) -> None:
+        """Let running steps end, but not wait for other workflows, which may take any time."""
+        self.is_draining = True
+        for attempts in self.running.values():
+            attempts.stop(interrupt=attempts.awaited_children > 0)
 
     def suspend(self) -> None:
         """Ask to give up a workflow that only waits. No step starts until the coordinator has answered."""
         self.is_suspending = self.replay.is_paused = True
-        self.journal.suspend([*self.awaited])
+        self.journal.suspend([*self.children.awaited])
 
     async def _halt(self, error: Exception) -> NoReturn:
         """Give the workflow up, after its running steps have ended. Raises what its callers get."""
@@ -302,10 +316,10 @@ class Execution:
             self.journal.append(failure_entry(error)._replace(began=now, ended=now))
         self.journal.flag(self._for_operators(text))
         with suppress(Gone):
-            await self._until(lambda: not (self.running or self.overdue), unless_halted=False)
+            await self.until(lambda: not (self.running or self.overdue), unless_halted=False)
             self.journal.flag(self._for_operators(text))
             self.journal.release("everywhere" if isinstance(error, ResultLost) else "here")
-            await self._until(lambda: False, unless_halted=False)
+            await self.until(lambda: False, unless_halted=False)
         if is_bug:
             raise error
         raise NeedsAttention(self.gid, text) from error.__cause__
@@ -317,7 +331,7 @@ class Execution:
 
     def leave(self) -> None:
         """Start no further step, because the worker is shutting down."""
-        self._is_leaving = True
+        self.is_leaving = True
         self._pause()
 
     def _pause(self) -> None:
@@ -332,12 +346,21 @@ class Execution:
     def abandon(self) -> None:
         """Stop at once, because the claim is over. Steps that outlive a successful workflow may finish."""
         ended = self.journal.ended
+        if ended is not None and ended.succeeded and self._is_open and not self.journal.is_closed:
+            for operation in self.replay.root.unfinished():
+                self._warn_if_dropped(operation)
         self.journal.close()
         self._stop_steps(interrupt=ended is None or not ended.succeeded)
         self._stop_function()
         if self._is_open:
             self.replay.discard()
         self.progressed()
+
+    def _warn_if_dropped(self, operation: Operation) -> None:
+        """Log a step that a task has asked for, and that the workflow's success keeps from running."""
+        if operation.work and not (operation.is_running or operation.work.only_waits):
+            step = operation.entry
+            logger.warning(_DROPPED, self.gid, step.type, redact(step.name))
 
     def halt(self, error: Halted) -> None:
         self._halted = self._halted or error
@@ -365,20 +388,20 @@ class Execution:
         """Store the decision to roll back, and wait until no step runs and the function has ended."""
         replay = self.replay
         if replay.rollback is None:
-            is_busy = self.running or self.overdue or self._children or not self.journal.is_idle
+            is_busy = self.running or self.overdue or self.children.ids or not self.journal.is_idle
             if not (is_busy or self._compensations()):
                 return
             replay.record_closures()
             self.journal.append(Entry("rollback", data=reason))
             self.journal.set_status("aborting", reason)
-            await self._until(lambda: replay.rollback is not None)
+            await self.until(lambda: replay.rollback is not None)
         assert replay.rollback is not None
         for attempts in self.running.values():
             attempts.stop(interrupt=replay.rollback.kind == "cancel" or attempts.awaited_children > 0)
-        await self._until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
+        await self.until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
         with suppress(TimeoutError):
             async with asyncio.timeout(UNWIND_S):
-                await self._until(lambda: not self.tasks)
+                await self.until(lambda: not self.tasks)
         self._stop_function()
         await self._wait_for_overdue()
 
@@ -386,10 +409,10 @@ class Execution:
         """Wait for the threads of attempts that have timed out. They could overtake their compensation."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STALL_S):
-                await self._until(lambda: not self.overdue)
+                await self.until(lambda: not self.overdue)
         if self.overdue:
             self.health.flag("overdue", _OVERDUE.format(name=next(iter(self.overdue.values()))))
-            await self._until(lambda: not self.overdue)
+            await self.until(lambda: not self.overdue)
             self.health.flag("overdue", "")
 
     def _compensations(self) -> list[tuple[Operation, str, bool]]:
@@ -420,17 +443,44 @@ class Execution:
                 )
         return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
 
-    async def _compensate(self, operation: Operation, data: str, *, is_done: bool) -> None:
+    async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
+        """If all children of an unfinished step have succeeded: run it again, for its compensation's sake.
+
+        Without the result, the compensation would take the children for rolled back.
+        """
         assert operation.work is not None
-        assert operation.work.undo is not None
-        await self._until(lambda: not self._is_leaving)
-        self._track(Attempts(self, operation, Work(partial(operation.work.undo, data, is_done))))
-        await self._until(lambda: operation.id in self._undone and self.journal.is_idle)
+        children = self.children.of_step(operation.id)
+        may_repeat = operation.work.retry.attempts is None or is_call_of_workflow(operation.entry)
+        if not (operation.undo_needs_result and may_repeat and children and children <= succeeded):
+            return None
+        await self.until(lambda: not self.is_leaving)
+        self._track(attempts := Attempts(self, operation, is_late=True))
+        await self.until(lambda: operation.id not in self.running)
+        await self._wait_for_overdue()
+        return attempts.outcome.data if attempts.outcome and attempts.outcome.kind == "done" else None
+
+    async def _compensate(self, operation: Operation, data: str, *, is_done: bool) -> None:
+        operations = self.replay.operations.values()
+        moved = (each for each in operations if each.twin and each.twin.id == operation.id)
+        work = (next(moved, operation) if operation.twin else operation).work
+        assert work is not None
+        undo = work.undo
+        assert undo is not None
+
+        def compensate() -> Awaitable[Any]:
+            _, outcome = self.replay.outcomes.get(operation.id, (0, None))
+            if self._divergence and not (outcome and outcome.arguments == operation.entry.arguments):
+                self._divergence.check_compensation(operation.entry, self.function)
+            return undo(data, is_done)
+
+        await self.until(lambda: not self.is_leaving)
+        self._track(Attempts(self, operation, Work(compensate)))
+        await self.until(lambda: operation.id in self._undone and self.journal.is_idle)
 
     # --- what operators ask for -----------------------------------------------------------------------------
 
     def _begin_rewind(self) -> None:
-        self._must_rewind = self._has_ended = True
+        self._must_rewind = self.has_ended = True
         self._pause()
         for waiter in self._waiters:
             if not waiter.done():
@@ -441,11 +491,11 @@ class Execution:
         replay, self._must_rewind = self.replay, False
         for attempts in self.running.values():  # an earlier step may have no further attempt
             attempts.stop(interrupt=self._is_later(attempts.operation))
-        await self._until(
+        await self.until(
             lambda: replay.rollback is not None or not any(each.is_working for each in self.running.values())
         )
         self._stop_steps(interrupt=True)
-        await self._until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
+        await self.until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
         self._stop_function()
         for operation in replay.operations.values():  # or the function's end would stop their compensations
             replay.give_up(operation)
@@ -454,7 +504,7 @@ class Execution:
             if replay.rollback is None and self._is_later(operation):
                 await self._compensate(operation, data, is_done=is_done)
         self.journal.end_rewind()
-        await self._until(lambda: replay.rollback is not None)
+        await self.until(lambda: replay.rollback is not None)
 
     def _is_later(self, operation: Operation) -> bool:
         assert self.actions.rewind is not None
@@ -491,7 +541,7 @@ class Execution:
 
     def spawn(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Run the function, or a branch of it, in a task."""
-        task = asyncio.create_task(coroutine)
+        task = start_task(coroutine)
         self.tasks[task] = None
         task.add_done_callback(self._forget_task)
         return task
@@ -504,15 +554,20 @@ class Execution:
 
     async def perform(self, operation: Operation) -> Entry:
         """Return the entry that ends an operation, once the journal has it. Raises Cancelled and Gone."""
+        replay = self.replay
         if not self.is_over:
             try:
-                if len(self.replay.operations) >= STEPS_MAX and not self.replay.has_rollback:
+                if len(replay.operations) - replay.calls >= STEPS_MAX and not replay.has_rollback:
                     raise Halted(
                         f"it has {STEPS_MAX} steps, which is the limit. Split it into several workflows"
                     )
-                self.replay.ask(operation)
+                replay.ask(operation)
+                if self._divergence and operation.digest:
+                    operation.twin = self._divergence.check(operation.entry, operation.digest, replay.patches)
             except Halted as error:
                 self.halt(error)
+        elif self.journal.ended is not None and self.journal.ended.succeeded:
+            self._warn_if_dropped(operation)
         if not self.is_over:
             try:
                 if entry := await operation.result:
@@ -524,6 +579,11 @@ class Execution:
                 raise
         await asyncio.sleep(0)  # a function that catches everything in a loop must not block the event loop
         raise Gone if self.is_over else Cancelled
+
+    def branch_id(self, step: Entry) -> str:
+        """Return the id by which a barrier knows a step. Its compensation may be that of its twin."""
+        operation = self.replay.operations.get(step.id)
+        return self.actions.branch_id((operation and operation.twin) or step)
 
     def fail(self, error: Halted) -> NoReturn:
         """Halt the workflow from within its function, which must not be able to catch the reason."""
@@ -544,31 +604,10 @@ class Execution:
         if not (self.is_over or self.replay.has_later_step):
             self.journal.set_progress(data)
 
-    async def record_child(self, entry: Entry) -> None:
-        """Store that this workflow waits for another one, before that is created. Raises Gone."""
-        gid = entry.name
-        self.replay.children_ahead.pop(gid, None)
-        if gid not in self._children:
-            self._children[gid] = False
-            self.journal.append(entry)
-        await self._until(lambda: self._children[gid], unless_halted=False)
-        if gid in self.actions.late_children and (caller := CALLER.get()):  # the rewind would miss it
-            await caller.wait_for_child(self._until(lambda: False, unless_halted=False))
-
-    @contextmanager
-    def awaiting(self, child: str) -> Iterator[None]:
-        self.awaited[child] += 1
-        try:
-            yield
-        finally:
-            self.awaited[child] -= 1
-            if not self.awaited[child]:
-                del self.awaited[child]
-
     async def record_attempt(self, operation: Operation, number: int) -> None:
         """Store that another attempt of a step begins. Raises Gone."""
         self.append(Entry("attempt", operation.id, attempts=number))
-        await self._until(lambda: operation.attempts == number, unless_halted=False)
+        await self.until(lambda: operation.attempts == number, unless_halted=False)
 
     def withdraw_attempt(self, operation: Operation, number: int) -> None:
         """Store that a recorded attempt is not made after all, so that it does not count against a limit."""
@@ -593,13 +632,18 @@ class Execution:
             data = to_json(value, what, annotation)
         except NotStorable as error:
             raise Halted(str(error)) from None
-        if len(data) > DATA_BYTES_MAX or self._bytes + len(data) > ALL_DATA_BYTES_MAX:
+        if not self.take_room(data):
             raise Halted(
                 f"{what} has {len(data)} bytes as JSON. One may have {DATA_BYTES_MAX}, and all together"
                 f" {ALL_DATA_BYTES_MAX}. Store it elsewhere, and return a reference"
             )
-        self._bytes += len(data)
         return data
+
+    def take_room(self, data: str) -> bool:
+        """Return whether the journal has room for a result, and count it then."""
+        has_room = len(data) <= DATA_BYTES_MAX and self._bytes + len(data) <= ALL_DATA_BYTES_MAX
+        self._bytes += len(data) * has_room
+        return has_room
 
     def attempt(self, attempts: Attempts, action: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         """Make one attempt of a step. `quorumlog.testing` overrides this to inject faults."""
@@ -609,6 +653,10 @@ class Execution:
 
     def append(self, entry: Entry) -> None:
         self.journal.append(entry if entry.kind == "closed" else entry._replace(began=self.world.unix_ms()))
+
+    @property
+    def records_calls(self) -> bool:
+        return self.journal.records_calls
 
     def drop_timers(self, timers: Sequence[str]) -> None:
         if not self.replay.is_replaying:  # otherwise an earlier worker has done that, or they fire unnoticed
@@ -627,14 +675,14 @@ class Execution:
             attempts.retry_now()
 
     def receive(self, entries: Sequence[Entry]) -> None:
-        self._children |= {entry.name: True for entry in entries if entry.kind == "child"}
+        self.children.receive(entries)
         if any(entry.kind in _CLEARING_KINDS for entry in entries):
             self.health.note_cleared()
             self._receive_actions(entries)
         elif self.actions.rewind is not None:
             self.actions.receive(entries)
         if self.is_suspending and not self.is_over:  # the coordinator has declined
-            self.is_suspending, self.replay.is_paused = False, self._is_leaving or self._has_ended
+            self.is_suspending, self.replay.is_paused = False, self.is_leaving or self.has_ended
             self.replay.schedule()
         if entries and not self.is_over:
             self.replay.receive(entries)
@@ -665,6 +713,8 @@ class Execution:
                 if isinstance(error, Halted)
                 else Halted(f"step {operation.id} has raised {type(error).__name__}: {error}")
             )
+        elif attempts.is_late or (operation.id in self.replay.outcomes and not attempts.is_undo):
+            pass  # the coordinator has recorded the end of its child
         elif entry := attempts.outcome:
             self.journal.append(entry)
             if attempts.is_undo:
@@ -673,7 +723,7 @@ class Execution:
                 self.health.note_progress()
         elif operation.scope.is_closed and not attempts.is_undo:
             self.replay.give_up(operation)
-        if not (self.is_over or self._is_leaving):
+        if not (self.is_over or self.is_leaving):
             self.health.flag(operation.id, "")
         self.progressed()
 
@@ -701,7 +751,7 @@ class Execution:
             not (each.only_waits or each.awaited_children) for each in self.running.values()
         )
 
-    async def _until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None:
+    async def until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None:
         """Wait for a condition. Raises Gone once the claim is over, and the error that halts the workflow."""
         while True:
             if self.journal.is_closed:
@@ -722,7 +772,7 @@ class Execution:
     async def _unless_over(self, work: asyncio.Future[Result]) -> Result:
         work.add_done_callback(lambda _: self.progressed())
         try:
-            await self._until(work.done)
+            await self.until(work.done)
             return work.result()
         finally:
             work.cancel()
@@ -743,3 +793,10 @@ class Execution:
             self._stall_check = asyncio.get_running_loop().call_later(
                 delay_s, self._check_for_stall, replay.position
             )
+
+
+def _request_to_continue(error: BaseException) -> Continued | None:
+    """Return the exception of `continue_as_new`. `asyncio.TaskGroup` wraps it in a group."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error if isinstance(error, Continued) else None

@@ -15,7 +15,7 @@ from contextvars import Context
 from typing import Any, Final
 
 from .branches import Branch
-from .children import CALLER
+from .callers import CALLER
 from .cleanup import frames_of
 from .execution import Execution
 from .forks import Fork, Race

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from threading import Lock
 from typing import Any, Final
 
-from .children import CALLER
+from .callers import CALLER
 
 REMEMBERED_WORKFLOWS_MAX: Final = 10_000
 """Workflows whose application is remembered. That matters only in a process with several applications."""

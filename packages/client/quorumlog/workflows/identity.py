@@ -10,9 +10,10 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from .._protocol.entries import Entry
+from .._protocol.entries import ORIGINS_OF_CALLS, Entry
 from ..values import NotStorable, to_json
 from .arguments import workflow_of
+from .digests import Digest
 
 NAMED: Final = "named"
 """The origin of a step that was given a name. Only that identifies it."""
@@ -41,6 +42,11 @@ def identify(function: Callable[..., Any], given_name: str = "") -> tuple[str, s
         return name, f"{kind.__module__}:{kind.__qualname__}"
     defined = function if hasattr(function, "__qualname__") else type(function)
     return name, f"{getattr(defined, '__module__', '')}:{defined.__qualname__}"
+
+
+def is_call_of_workflow(step: Entry) -> bool:
+    """Return whether a step or a call is nothing but a method of another workflow, or of a client."""
+    return step.kind == "call" or step.origin in ORIGINS_OF_CALLS
 
 
 def is_same_step(recorded: Entry, asked: Entry) -> bool:
@@ -75,13 +81,15 @@ def look_up(origin: str) -> object:
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
 
 
-def digest_of(arguments: tuple[object, ...]) -> str:
-    """Return a short hash of a step's arguments, which tells apart the first steps of the user's tasks."""
-    try:
-        text = to_json(arguments, "an argument")
-    except NotStorable:  # only plain arguments count then
-        text = repr([part for part in arguments if isinstance(part, str | int)])
-    return sha256(text.encode()).hexdigest()[:8]
+def is_same_task(recorded: Entry, name: str, digest: Digest) -> bool:
+    """Return whether a recorded step is the first one of the task that now asks for this step."""
+    if recorded.name != name or recorded.arguments or not recorded.data:
+        return (recorded.name, recorded.arguments) == (name, digest.text())
+    try:  # release 0.4.0 has stored a hash of the arguments as JSON
+        text = to_json(tuple(digest.arguments), "an argument")
+    except NotStorable:
+        text = repr([part for part in digest.arguments if isinstance(part, str | int)])
+    return recorded.data == sha256(text.encode()).hexdigest()[:8]
 
 
 def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:

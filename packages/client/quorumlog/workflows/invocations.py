@@ -14,6 +14,7 @@ from .execution import Execution
 from .executors import Jobs, wait_for_jobs
 from .sharing import nonlocal_ids, shared_among
 from .snapshots import SCALARS, Snapshot
+from .tasks import start_task
 
 WATCHED_PARTS_MAX: Final = 5_000
 """The items and attributes that are compared before and after an attempt. More would slow a step down."""
@@ -64,7 +65,7 @@ class Invocation:
         finally:
             self._note_changes(before)
             if running := jobs.unfinished(has_succeeded=has_succeeded):
-                ending = self._execution.loop.create_task(wait_for_jobs(running), context=Context())
+                ending = start_task(wait_for_jobs(running), Context())
                 ending.add_done_callback(lambda _: self._note_changes(before))
                 self._execution.note_overdue(ending, self.name)
         if self._keeps_result and (task := asyncio.current_task()) and task.cancelling():

@@ -8,18 +8,20 @@ import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import Context
+from itertools import islice
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from .._protocol.backoff import backoff_s
-from .._protocol.entries import Entry
-from .._protocol.limits import FAILURES_MAX
+from .._protocol.entries import FORMAT_CALLS, Entry
+from .._protocol.limits import AWAITED_MAX, FAILURES_MAX
 from ..errors import TransactionError
 from . import legacy
 from .connection import Answer, Connection
 from .inbox import Inbox
 from .legacy import Legacy
 from .signals import Gone, Halted
+from .tasks import start_task
 
 ENTRIES_MAX: Final = 500
 BYTES_MAX: Final = 400_000
@@ -77,6 +79,8 @@ class Journal:
         self._entries: deque[Entry] = deque()
         self._fields: dict[str, Any] = {}
         """What else to send, once all entries are sent."""
+        self._awaited: Mapping[str, str] | None = None
+        """What to send with the next write, if it has changed (`set_awaited`)."""
         self._is_stale = False
         """Whether to ask for new entries, even if there is nothing to send."""
         self._is_open = self._is_sending = False
@@ -98,6 +102,11 @@ class Journal:
     def seen(self) -> int:
         """How many entries have come from the coordinator."""
         return self._seen
+
+    @property
+    def records_calls(self) -> bool:
+        """Whether all coordinators know the entries of `FORMAT_CALLS`."""
+        return self._connection.format >= FORMAT_CALLS
 
     @property
     def timer_s(self) -> float:
@@ -143,6 +152,12 @@ class Journal:
     def drop_timers(self, timers: Sequence[str]) -> None:
         if timers:
             self._send(dropped_timers=[*self._fields.get("dropped_timers", ()), *timers])
+
+    def set_awaited(self, awaited: Mapping[str, str], *, is_urgent: bool) -> None:
+        """Say which workflows this one waits for (`Append.awaited`). Unless urgent, that needs no write."""
+        self._awaited = awaited
+        if is_urgent:
+            self._send(awaited={})
 
     def flag(self, attention: str) -> None:
         """Say why the workflow needs attention; "" if it no longer does."""
@@ -209,7 +224,7 @@ class Journal:
         has_work = self._entries or self._fields or self._is_stale
         if has_work and self._is_open and not (self._is_sending or self.is_closed):
             self._is_sending = True
-            self._sender = asyncio.create_task(self._send_next())
+            self._sender = start_task(self._send_next())
 
     async def _send_next(self) -> None:
         command = self._next_command()
@@ -242,7 +257,7 @@ class Journal:
         size = 0
         while self._entries and len(entries) < ENTRIES_MAX:
             size += _size_of(self._entries[0])
-            if entries and size > BYTES_MAX:
+            if entries and (size > BYTES_MAX or entries[-1]["kind"] == "unlock"):  # a new lock comes later
                 break
             entries.append(self._entries.popleft().to_request())
         if entries:
@@ -254,6 +269,8 @@ class Journal:
             self._fields = {}
         if len(command) > 3:
             self._number = command["number"] = self._number + 1
+            if self._awaited is not None and not self._entries and "awaited" not in self._fields:
+                command["awaited"], self._awaited = dict(islice(self._awaited.items(), AWAITED_MAX)), None
         return command
 
     async def _ask(self, command: Mapping[str, Any]) -> Answer:

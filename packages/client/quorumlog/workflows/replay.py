@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -24,6 +24,7 @@ from .._protocol.entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
 from .identity import describe, is_same_step
 from .inbox import Inbox
 from .legacy import Frontier, Legacy
+from .outcomes import outcome_of
 from .scopes import Operation, Place, Scope
 from .signals import Halted
 
@@ -35,6 +36,10 @@ class Effects(Protocol):
 
     def append(self, entry: Entry) -> None: ...
     def drop_timers(self, timers: Sequence[str]) -> None: ...
+
+    @property
+    def records_calls(self) -> bool:
+        """Whether the entries of `FORMAT_CALLS` may be appended."""
 
     def start(self, operation: Operation) -> None:
         """Execute a step, and append its outcome. Call `Replay.give_up` if it ends without one."""
@@ -61,6 +66,8 @@ class Replay:
         """The outcomes that were handed over, with their positions."""
         self.rollback: Entry | None = None
         """The entry `cancel` or `rollback`, once it has been handed over."""
+        self.is_irreversible = False
+        """Whether the entry `pivot` has been handed over."""
         self.position = 0
         """How many entries have been handed over."""
         self.is_paused = False
@@ -70,6 +77,8 @@ class Replay:
         recorded, so that a replay gives each id to the same task. The steps do not wait for that."""
         self.patches: dict[str, bool] = {}
         """The patches that the function has come to, and whether any branch has taken the new path."""
+        self.calls = 0
+        """How many of the operations are calls of other workflows."""
         self._effects = effects
         self._unread = deque([*legacy.entries, *recorded])
         self._offset, self._recorded_length = len(legacy.entries), len(self._unread)
@@ -86,6 +95,11 @@ class Replay:
         self._closures_in_flight = 0
         self._deferred: dict[object, Operation] = {}
         """For each task whose cancellation is deferred: what it has last waited for."""
+        self._passed: set[str] = set()
+        """The places at which the function has done something else than ask for a step."""
+        self._early: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
+        """For each call that the function has not asked for: the entries that were handed over."""
+        self._given_up_locks: list[tuple[str, Scope]] = []
         self._frontier = Frontier(legacy)
         self._index(self._unread)
 
@@ -95,6 +109,7 @@ class Replay:
         self.children_ahead = {entry.name: entry for entry in entries if entry.kind == "child"}
         """The recorded waits for other workflows to which the function has not come yet, by their ids."""
         self._has_result: set[str] = set()
+        self._unlocked = {entry.id for entry in entries if entry.kind == "unlock"}
         self._attempts: dict[str, int] = {}
         self._recorded_branches: dict[str, Entry] = {}
         self._closures: dict[str, Entry] = {}
@@ -162,7 +177,14 @@ class Replay:
         return gate[-1] if gate else None
 
     def _is_asked(self, entry: Entry) -> bool:
-        return entry.id in (self._closing if entry.kind == "closed" else self.operations)
+        """Nothing waits for a call that the function has gone past, since a deploy may remove one."""
+        if entry.id in self.operations or not (place := self.recorded.get(entry.id, entry).place):
+            return entry.id in (self._closing if entry.kind == "closed" else self.operations)
+        return place in self.operations or place in self._passed
+
+    def has(self, step_id: str) -> bool:
+        """Return whether the journal had a trace of a step, or of a branch with this id, at the claim."""
+        return step_id in self.recorded or step_id in self._recorded_branches or step_id in self._closures
 
     def _is_due(self, scope: Scope) -> bool:
         """Return whether to close a scope now. Its branches must have asked for their steps at this position.
@@ -180,22 +202,22 @@ class Replay:
     def ask(self, operation: Operation) -> None:
         """Register an operation. Its result comes from the journal. Raises Halted for nondeterminism."""
         recorded = self.recorded.get(operation.id) or self._recorded_branches.get(operation.id)
+        if operation.id in self.operations:
+            raise Halted(f"nondeterminism: two tasks ask for step {operation.id}. Use run.gather")
         if recorded is None:
             operation.entry = operation.entry._replace(seen=self.seen)
             self._ready.append(operation)
         elif recorded.id != operation.id or not is_same_step(recorded, operation.entry):
             before, now = describe(recorded, operation.entry)
             raise Halted(f"nondeterminism: step {recorded.id} was {before}, and now it is {now}. {_RESUME}")
-        elif self._is_of_another_task(recorded, operation.entry):
-            raise Halted(
-                f"nondeterminism: the task that asks for step {recorded.id}, {recorded.name}, is another one"
-                " than in the first run. Use run.gather if tasks await other things before their first step"
-            )
         operation.may_have_run = (
             self._frontier.may_have_run(operation.id) if recorded is None else recorded.kind == "begun"
         )
         operation.attempts = self._attempts.get(operation.id, 0)
         self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
+        operation.is_recorded = recorded is not None
+        if operation.entry.kind == "call":
+            self._take_early(operation)
         if operation.scope.is_closed:
             self._cancel(operation)
         if self.position < self._recorded_length or self._deferred:
@@ -205,12 +227,25 @@ class Replay:
                 operation.result.cancel()
         self.schedule()
 
-    def _is_of_another_task(self, recorded: Entry, asked: Entry) -> bool:
-        """Return whether a step has the arguments of another task's first step. Others may differ freely."""
-        if recorded.kind != "begun" or asked.data in ("", recorded.data):
-            return False
-        begun = (each for each in self.recorded.values() if each.kind == "begun")
-        return any((each.name, each.data) == (asked.name, asked.data) for each in begun)
+    def _take_early(self, call: Operation) -> None:
+        self.calls += 1
+        if call.id not in self.recorded:
+            self._passed.add(call.entry.place)
+        for position, entry in self._early.pop(call.id, ()):
+            self._hand_to(call, position, entry)
+
+    def id_for_task(self, next_id: str, is_own: Callable[[Entry], bool] | None) -> str:
+        """Return the id for the first step of a task: the next one, unless tasks come in another order."""
+        self.task_ids.add(next_id)
+        recorded = self.recorded.get(next_id)
+        if recorded is None or is_own is None or (next_id not in self.operations and is_own(recorded)):
+            return next_id
+        prefix = next_id.rstrip("0123456789")
+        for entry in self.recorded.values():
+            is_free = entry.id not in self.operations and entry.id.removeprefix(prefix).isdigit()
+            if is_free and entry.kind == "begun" and entry.id.startswith(prefix) and is_own(entry):
+                return entry.id
+        return next_id
 
     def _defer_cancel(self, task: object, operation: Operation) -> bool:
         """Defer a cancellation that the journal does not have, until the replay is over.
@@ -234,18 +269,41 @@ class Replay:
             own: The place of the branch's next step.
             outer: Where each of the branches around it went on after it had started the inner one.
         """
-        entries = [*self.recorded.values(), *self.children_ahead.values()]
+        entry, is_own = self._next_entry(own, outer)
+        if entry is None:
+            return not self._frontier.may_have_run(f"{own.prefix}{own.number:02}")
+        return name in entry.patches.split() or (not is_own and ELSEWHERE + name in entry.patches.split())
+
+    def is_past(self, gid: str, own: Place, outer: Sequence[Place], scope: Scope) -> bool:
+        """Return whether an earlier execution has gone past a call of the workflow `gid`, unrecorded.
+
+        The replay may then depend on the call's outcome, which therefore cannot come from the journal's end.
+        """
+        if self.legacy.has_run or gid in self.children_ahead:
+            return True
+        if self.position >= self._recorded_length:
+            return False
+        is_closed = any(each.id in self._closures for each in scope.outwards())
+        return is_closed or self._next_entry(own, outer)[0] is not None
+
+    def _next_entry(self, own: Place, outer: Sequence[Place]) -> tuple[Entry | None, bool]:
+        """Return the first recorded entry from a branch's place on, and whether it is of that branch."""
+        ahead = (each for each in self.recorded.values() if not (each.place and each.id in self.operations))
+        entries = [*ahead, *self.children_ahead.values()]
         for entry in entries:
-            if own.precedes(entry.id):
-                return name in entry.patches.split()
+            if own.precedes(entry.place or entry.id):
+                return entry, True
         for entry in entries:
             is_later = entry.seen + self._offset >= self.position
-            if is_later and any(place.precedes(entry.id, in_tasks=False) for place in outer):
-                return not {name, ELSEWHERE + name}.isdisjoint(entry.patches.split())
-        return not self._frontier.may_have_run(f"{own.prefix}{own.number:02}")
+            if is_later and any(place.precedes(entry.place or entry.id, in_tasks=False) for place in outer):
+                return entry, False
+        return None, False
 
     def check_unused(self, step_id: str, instead: str, *, may_be_a_branch: bool = False) -> None:
         """Raise Halted if the journal has a step with this id, although the function does something else."""
+        if self.position < self._recorded_length:
+            self._passed.add(step_id)
+            self.schedule()
         recorded = self.recorded.get(step_id) or (
             None if may_be_a_branch else self._recorded_branches.get(step_id)
         )
@@ -314,6 +372,16 @@ class Replay:
             seen = max(0, scope.closed_at - self._offset)
             self._effects.append(Entry("closed", scope.id, seen=seen, data=str(scope.cause)))
             self._effects.drop_timers(scope.timers)
+        for lock_id, scope in [*self._given_up_locks]:
+            if scope.is_left and self._effects.records_calls:
+                self._given_up_locks.remove((lock_id, scope))
+                self._effects.append(Entry("unlock", lock_id, name=scope.id))
+
+    def record_beginning(self, operation: Operation) -> None:
+        """Append the first entry of an operation, unless that is done."""
+        if not operation.is_recorded:
+            operation.is_recorded = True
+            self._effects.append(operation.entry)
 
     def schedule(self) -> None:
         """Go on in the next iteration of the event loop, after the tasks that are ready now."""
@@ -353,16 +421,17 @@ class Replay:
         """Some steps, and any after a closure, run only once the journal has their beginning."""
         if operation.result.done():
             return
-        if self._to_record:
+        if self._to_record or self._given_up_locks:
             self.record_closures()
         needs_entry = operation.needs_record or self._closures_in_flight > 0
         if needs_entry and not operation.is_begun:
+            operation.is_recorded = True
             self._effects.append(operation.entry)
         elif not operation.is_running:
-            if operation.id in self.task_ids and not operation.is_begun:
-                self._effects.append(operation.entry)
             operation.is_running = True
             self._effects.start(operation)
+            if operation.id in self.task_ids or operation.entry.kind == "call":
+                self.record_beginning(operation)
 
     def _hand_over(self, entry: Entry) -> None:
         position, self.position = self.position, self.position + 1
@@ -370,14 +439,15 @@ class Replay:
         if position >= self._offset and entry.kind in ("done", "refused", "failed", "fired", "wait"):
             self._frontier.note(entry.id)
         match entry.kind:
-            case "begun":
-                self.operations[entry.id].is_begun = True
-                self._ready.append(self.operations[entry.id])
+            case "begun" | "call" | "done" | "refused" | "failed" | "ended":
+                if entry.id in self.operations:
+                    self._hand_to(self.operations[entry.id], position, entry)
+                else:
+                    self._early[entry.id].append((position, entry))
             case "attempt" if is_new:
                 self.operations[entry.id].attempts = entry.attempts
-            case "done" | "refused" | "failed":
-                self.outcomes[entry.id] = position, entry
-                self.operations[entry.id].is_running = False
+            case "pivot":
+                self.is_irreversible = True
                 self._resolve(self.operations[entry.id], entry)
             case "timer" if entry.type == "timer":  # the timeout of a wait, which follows
                 self._resolve(self.operations[entry.id], entry)
@@ -399,6 +469,22 @@ class Replay:
                 self._effects.retry_now()
         if entry.kind in ("wait", "event", "message", "fired"):
             self._end_waits()
+
+    def _hand_to(self, operation: Operation, position: int, entry: Entry) -> None:
+        """Hand over the beginning or the outcome of a step. Its first outcome counts."""
+        if entry.kind in ("begun", "call"):
+            operation.is_begun = True
+            self._ready.append(operation)
+            return
+        # The coordinator does not know of closures, and a replay could not wait for what it adds after one.
+        if entry.id in self.outcomes or (entry.kind == "ended" and operation.scope.is_closed):
+            return
+        if entry.kind == "ended":
+            entry = outcome_of(operation.entry, entry)
+            self._effects.stop(operation, interrupt=True)
+        self.outcomes[entry.id] = position, entry
+        operation.is_running = False
+        self._resolve(operation, operation.twin or entry)
 
     def _end_waits(self) -> None:
         """A wait ends with its event or message, or with its timer: whichever is first in the journal."""
@@ -423,6 +509,12 @@ class Replay:
         for operation in scope.close():
             if timer := operation.id if operation.entry.kind == "timer" else operation.entry.timer:
                 scope.timers.append(timer)
+            if (
+                operation.entry.kind == "lock"
+                and operation.is_recorded
+                and operation.id not in self._unlocked
+            ):
+                self._given_up_locks.append((operation.id, scope))
             self._cancel(operation)
         if scope.id in self._closures:
             self._effects.drop_timers(scope.timers)

@@ -22,14 +22,15 @@ from ..values import InvalidValue, from_json_strict
 from .arguments import check_name, decode_result, encode_arguments, encode_progress
 from .attempts import Attempts
 from .branches import Branch
-from .calls import Step, check_call
-from .children import CALLER
+from .callers import CALLER
+from .calls import Step, check_call, wants_result
+from .digests import Digest, digest_of, digest_of_call
 from .execution import DATA_BYTES_MAX, Execution
 from .forks import Fork, Race
-from .identity import digest_of
+from .identity import identify, is_same_task
 from .options import FOREVER, SECONDS_MAX, Retry, StepOptions
 from .refusals import decode_failure, decode_refusal
-from .scopes import Operation, Work
+from .scopes import Lock, Operation, Work
 from .signals import Continued, Halted
 
 logger = logging.getLogger("quorumlog.workflows")
@@ -114,7 +115,7 @@ class Run:
         Args:
             function: The function to call. One defined with `def` runs in a thread. Its name identifies the
                 step on replay.
-            *arguments: Its arguments. They are not recorded.
+            *arguments: Its arguments. Only a digest is recorded, by which a replay notices other ones.
             undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
                 keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
                 whether the step took effect. By default there is no compensation.
@@ -138,8 +139,9 @@ class Run:
         check_call(function, arguments)
         if undo is not None:
             check_call(undo, arguments, is_undo=True)
-        step = self._next_step(timeout_s, retry, name)
-        return await self._step(*step.of_function(function, arguments, undo), arguments)
+        digest = digest_of_call(self.id, function, arguments)
+        step = self._next_step(timeout_s, retry, name, digest, function)
+        return await self._step(*step.of_function(function, arguments, undo), digest, undo)
 
     @overload
     async def transaction(
@@ -200,8 +202,9 @@ class Run:
         check_call(work, (None, *arguments))
         if undo is not None:
             check_call(undo, (None, *arguments), is_undo=True)
-        step = self._next_step(timeout_s, retry, name)
-        return await self._step(*step.of_transaction(connect, work, arguments, undo), arguments)
+        digest = digest_of_call(self.id, work, arguments, skipped=1)
+        step = self._next_step(timeout_s, retry, name, digest, work)
+        return await self._step(*step.of_transaction(connect, work, arguments, undo), digest, undo)
 
     async def post(
         self,
@@ -241,8 +244,9 @@ class Run:
         for called in filter(None, (url, undo)):
             split_url(called)
         content = to_payload(payload)
-        step = self._next_step(POST_TIMEOUT_S if timeout_s is None else timeout_s, retry, name)
-        return await self._step(*step.of_post(url, content, undo, returns), (url, content))
+        digest = digest_of(self.id, [("payload", payload)])
+        step = self._next_step(POST_TIMEOUT_S if timeout_s is None else timeout_s, retry, name, digest, url)
+        return await self._step(*step.of_post(url, content, undo, returns), digest)
 
     async def sleep(self, seconds: float) -> None:
         """Sleep durably for `seconds`: the coordinator keeps the deadline, so it survives restarts."""
@@ -402,16 +406,41 @@ class Run:
             check_name(key, "the key of a lock")
         if not 0 < len(wanted := frozenset(keys)) <= LOCK_KEYS_MAX:
             raise ValueError(f"lock takes 1 to {LOCK_KEYS_MAX} keys")
-        if self._execution.lock is not None:
-            held, token = self._execution.lock
-            if token and wanted <= held:
-                return token
+        execution, held = self._execution, self._execution.lock
+        if held is not None and not (held.is_given_up and execution.records_calls):
+            if held.token and wanted <= held.keys:
+                return held.token
             raise RuntimeError("a workflow locks all its keys with one call: one by one, they could deadlock")
         entry = Entry("lock", self._next_id(), "lock", json.dumps(sorted(wanted)))
-        self._execution.lock = wanted, 0
-        token = int((await self._perform(entry)).data)
-        self._execution.lock = wanted, token
+        lock = execution.lock = Lock(wanted, self._branch.scope)
+        try:
+            token = int((await self._perform(entry)).data)
+        except BaseException:
+            if execution.lock is lock and execution.records_calls:
+                execution.lock = None
+            raise
+        execution.lock = lock._replace(token=token)
         return token
+
+    async def point_of_no_return(self) -> None:
+        """Commit the workflow to going forward, before a step that cannot be undone.
+
+            await run.step(charge, order, undo=refund)
+            await run.point_of_no_return()
+            await run.step(ship, order)
+
+        Either a cancel comes first, and this does not return, or every later one is refused. The steps so far
+        are never compensated. If the workflow fails afterwards, it halts and needs attention. This holds
+        until it continues as new.
+        """
+        if not self._branch.is_root:
+            raise RuntimeError("only the workflow's function has a point of no return, and not its branches")
+        entry, execution = Entry("pivot", self._next_id(), "pivot", "point of no return"), self._execution
+        if not (execution.records_calls or entry.id in execution.replay.recorded):
+            execution.fail(
+                Halted("point_of_no_return needs newer coordinators. Upgrade all, and then retry it")
+            )
+        await self._perform(entry)
 
     async def patched(self, name: str) -> bool:
         """Return whether to take the new path of a change, so that one function serves old and new workflows.
@@ -471,24 +500,48 @@ class Run:
         if isinstance(caller, Attempts) and caller.execution is self._execution:
             raise WrongUse(STEP_IN_STEP)
 
-    def _next_id(self) -> str:
+    def _next_id(self, is_own: Callable[[Entry], bool] | None = None) -> str:
         self._check_outside_step()
-        return self._branch.next_id()
+        return self._branch.next_id(is_own)
 
-    def _next_step(self, timeout_s: float | None, retry: Retry, name: str) -> Step:
+    def _next_step(
+        self,
+        timeout_s: float | None,
+        retry: Retry,
+        name: str,
+        digest: Digest,
+        called: Callable[..., Any] | str,
+    ) -> Step:
+        """`called` is its function or its URL."""
+
+        def is_own(recorded: Entry) -> bool:
+            own_name = name or (called.partition("?")[0] if isinstance(called, str) else identify(called)[0])
+            return is_same_task(recorded, own_name, digest)
+
         options = StepOptions.checked(timeout_s, retry, name)
-        return Step(self._execution, self._next_id(), options)
+        return Step(self._execution, self._next_id(is_own), options)
 
-    def _perform(self, entry: Entry, work: Work | None = None) -> Awaitable[Entry]:
+    def _operation(self, entry: Entry, work: Work | None = None) -> Operation:
         if patches := self._branch.patches:
             entry = entry._replace(patches=patches)
-        return self._execution.perform(Operation(entry, self._branch.scope, work))
+        return Operation(entry, self._branch.scope, work)
 
-    async def _step(self, entry: Entry, work: Work, arguments: Sequence[Any] = ()) -> Any:
+    def _perform(self, entry: Entry) -> Awaitable[Entry]:
+        return self._execution.perform(self._operation(entry))
+
+    async def _step(
+        self,
+        entry: Entry,
+        work: Work,
+        digest: Digest | None = None,
+        undo: Callable[..., object] | None = None,
+    ) -> Any:
         """Return the result of a step from the journal, or raise its refusal."""
-        if arguments and entry.id in self._execution.replay.task_ids:
-            entry = entry._replace(data=digest_of(tuple(arguments)))
-        outcome = await self._perform(entry, work)
+        if digest and digest.arguments:
+            entry = entry._replace(arguments=digest.text())
+        operation = self._operation(entry, work)
+        operation.digest, operation.undo_needs_result = digest, undo is not None and wants_result(undo)
+        outcome = await self._execution.perform(operation)
         try:
             if outcome.kind == "done":
                 return decode_result(outcome.data, work.returns)

@@ -9,6 +9,7 @@ from contextvars import Context, copy_context
 from typing import Any, NamedTuple, TypeVar
 
 from .._protocol.entries import Entry
+from .digests import Digest
 from .options import FOREVER, Retry
 from .signals import Cancelled
 
@@ -60,11 +61,11 @@ class _Result(asyncio.Future[Entry | None]):
 
 
 class Operation:
-    """A step, timer, wait or lock that the function has asked for."""
+    """A step, call, timer, wait or lock that the function has asked for."""
 
     def __init__(self, entry: Entry, scope: Scope, work: Work | None = None) -> None:
         self.entry = entry
-        """Its first entry in the journal: `begun`, `timer`, `wait` or `lock`."""
+        """Its first entry in the journal: one of `ASKED_KINDS`."""
         self.id = entry.id
         self.scope = scope
         self.work = work
@@ -74,12 +75,19 @@ class Operation:
         """What the function gets: the entry that ends it, or None if its scope was closed first."""
         self.is_begun = False
         """Whether the journal says that it has begun."""
+        self.is_recorded = False
+        """Whether its first entry is in the journal, or on its way there."""
         self.is_running = False
         """Whether this worker is executing it, or its outcome is on its way to the journal."""
         self.may_have_run = False
         """Whether an attempt may have had an effect, even if no outcome says so."""
         self.attempts = 0
         """How many attempts the journal has. Only a step with a limit records more than its first."""
+        self.digest: Digest | None = None
+        """That of its arguments, if it has any."""
+        self.undo_needs_result = False
+        self.twin: Entry | None = None
+        """If it has changed places with another step: that one's outcome (`divergence.py`)."""
 
     @property
     def needs_record(self) -> bool:
@@ -87,6 +95,19 @@ class Operation:
         keep its id. That is the key of its barrier, which a patch could otherwise give to another step."""
         work, has_barrier = self.work, self.entry.type in ("transaction", "post")
         return work is None or work.undo is not None or work.retry.attempts is not None or has_barrier
+
+
+class Lock(NamedTuple):
+    """The keys that a function has asked to lock."""
+
+    keys: frozenset[str]
+    scope: Scope
+    token: int = 0
+    """Its fencing token, once it has them."""
+
+    @property
+    def is_given_up(self) -> bool:
+        return not self.token and any(scope.is_left or scope.is_closed for scope in self.scope.outwards())
 
 
 class Scope:
@@ -112,6 +133,20 @@ class Scope:
         self._closing: asyncio.Future[None] | None = None
         if parent is not None:
             parent._inner[self] = None
+
+    def outwards(self) -> Iterator[Scope]:
+        """Yield this scope, and those around it."""
+        scope: Scope | None = self
+        while scope is not None:
+            yield scope
+            scope = scope._parent
+
+    def unfinished(self) -> Iterator[Operation]:
+        """Yield the operations without a result, unless their scope is closed."""
+        if not self.is_closed:
+            yield from self.waiting.values()
+            for inner in self._inner:
+                yield from inner.unfinished()
 
     def close(self) -> Iterator[Operation]:
         """Close it and the scopes inside it, and yield their operations that have no result."""

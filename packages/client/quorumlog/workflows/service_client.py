@@ -9,7 +9,6 @@ import asyncio
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context
 from functools import partial
 from math import inf
@@ -28,18 +27,19 @@ from ..errors import (
     TransactionError,
     Unavailable,
 )
-from ..initiator import TIMEOUT_S
+from ..initiator import TIMEOUT_S, urls_of
 from ..tracing import current_trace
 from ..values import to_json
 from .arguments import are_equal_arguments, check_name, decode_result, encode_arguments, fingerprint, untyped
 from .branches import Branch
-from .children import Caller, current_caller
-from .connection import AccessDenied, Answer, Connection, Transport, rejection
+from .callers import current_caller
+from .child_calls import ChildCall
+from .connection import Answer, Connection, Home, Transport, rejection
 from .journal import Ended
 from .options import Limits
 from .places import Places
 from .results import Results
-from .signals import Gone
+from .tasks import start_task
 
 Value = TypeVar("Value")
 
@@ -90,21 +90,21 @@ class ServiceClient:
     """Its public methods raise TransactionError."""
 
     def __init__(
-        self, service: str, transport: Transport, home: object, context: Context, places: float = inf
+        self, service: str, transport: Transport, home: Home, context: Context, places: float = inf
     ) -> None:
         """`home` identifies the cluster. All tasks run with a copy of `context`."""
         self.connection = Connection(transport, service)
         self._service = service
-        self._home = home
+        self.home = home
         self._context = context
         self._places = Places(places)
         self._results = Results(self.connection, self._spawn, self._runs_here)
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._is_closed = False
+        self.is_closed = False
 
     async def close(self) -> None:
         """End all requests. Their callers get RuntimeError."""
-        self._is_closed = True
+        self.is_closed = True
         for task in self._tasks:
             task.cancel()
         self._results.close()
@@ -125,8 +125,10 @@ class ServiceClient:
 
     async def start(self, call: Call) -> Ack:
         """Start a workflow unless it exists, even if the caller is cancelled."""
-        _begin_unrecorded()
-        return _ack((await self._ask_to_start(call, "")).get("ack"), call.gid)
+        if child := self._child(call.gid):
+            await child.start(call)
+            return Ack()
+        return read_ack((await self.ask_to_start(call)).get("ack"), call.gid)
 
     async def run(self, call: Call, returns: Any) -> Any:
         """Start a workflow unless it exists, and return its result."""
@@ -134,74 +136,47 @@ class ServiceClient:
 
     async def result(self, gid: str, returns: Any) -> Any:
         """Wait for the end of a workflow, and return its result."""
-        caller = current_caller()
-        with self._places.lent(gid), _awaiting(caller, ""):
-            ended = await self._until_ended(gid, partial(self._ask, gid, {"do": "result"}), caller)
+        with self._places.lent(gid):
+            if child := self._child(gid):
+                ended = await child.result()
+            else:
+                ended = await self._until_ended(gid, partial(self.ask, gid, {"do": "result"}))
         return _result(gid, ended, returns)
 
     async def outcome(self, call: Call) -> Ended:
         """Start a workflow unless it exists, and wait for its end."""
-        caller, parent = current_caller(), ""
-        entry = caller and caller.note_child(call.gid)
         with self._places.lent(call.gid):
-            if caller and entry and not caller.is_undo and caller.execution.home == self._home:
-                parent = caller.execution.gid
-                await caller.execution.record_child(entry)
-            with _awaiting(caller, parent and call.gid):
-                return await self._until_ended(call.gid, partial(self._ask_to_start, call, parent), caller)
+            if child := self._child(call.gid):
+                return await child.run(call)
+            return await self._until_ended(call.gid, partial(self.ask_to_start, call))
 
-    async def _until_ended(
-        self, gid: str, ask: Callable[[], Awaitable[Answer]], caller: Caller | None
-    ) -> Ended:
-        if isinstance(caller, Branch):
-            try:
-                return await self._result_for_function(gid, ask, caller)
-            finally:
-                _note_unrecorded(caller)
-        while True:
-            if ended := await self._outcome(gid, await ask(), caller):
-                return ended
-
-    async def _result_for_function(
-        self, gid: str, ask: Callable[[], Awaitable[Answer]], caller: Branch
-    ) -> Ended:
-        """Wait through outages and halts of a child. A function must not see them: its replay would not."""
-        flag, retries = partial(caller.execution.health.flag, f"child {gid}"), 0
-        try:
-            while True:
-                try:
-                    answer = await ask()
-                    if not answer.get("trouble"):
-                        flag("")
-                    if ended := await self._outcome(gid, answer, caller):
-                        return ended
-                except Exception as error:
-                    is_final = isinstance(error, Rejected) and not isinstance(error, AccessDenied)
-                    if is_final or self._is_closed:
-                        raise
-                    if isinstance(error, NeedsAttention):
-                        flag(f"it waits for a child that has halted: {error}")
-                    await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
-                    retries += 1
-        finally:
-            if not caller.execution.is_over:
-                flag("")
-
-    async def _outcome(self, gid: str, answer: Answer, caller: Caller | None) -> Ended | None:
-        """Return the outcome that follows from the answer to a start. None means: ask again."""
-        if answer["is"] == "ended":
-            return Ended.of(answer)
-        if caller is None:
+    async def _until_ended(self, gid: str, ask: Callable[[], Awaitable[Answer]]) -> Ended:
+        while (answer := await ask())["is"] != "ended":
             read_ack(answer.get("ack"), gid)
-        if answer.get("trouble"):
-            raise NeedsAttention(gid, answer["trouble"])
-        return await (caller.wait_for_child(self._wait(gid)) if caller else self._wait(gid))
+            if answer.get("trouble"):
+                raise NeedsAttention(gid, answer["trouble"])
+            if ended := await self.wait(gid):
+                return ended
+        return Ended.of(answer)
 
-    async def _wait(self, gid: str) -> Ended | None:
+    def _child(self, gid: str) -> ChildCall | None:
+        """Return what makes a call if it comes from a workflow, whose journal records it."""
+        caller = current_caller()
+        if caller is None:
+            return None
+        check_gid(gid)
+        return ChildCall(self, caller, gid)
+
+    def is_in(self, home: Home) -> bool:
+        """Return whether this client's cluster is the one at these URLs."""
+        return home == self.home or not {*urls_of(home)}.isdisjoint(urls_of(self.home))
+
+    async def wait(self, gid: str) -> Ended | None:
+        """Return the outcome of a workflow that ends in this process. None means: ask the coordinator."""
         self._check_open()
         return await self._results.wait(gid)
 
-    async def _ask_to_start(self, call: Call, parent: str) -> Answer:
+    async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
         self._check_open()
         command = {
             "do": "start",
@@ -212,6 +187,8 @@ class ServiceClient:
             **call.limits._asdict(),
             **trace_fields(current_trace()),
         }
+        if started_by:
+            command["started_by"] = started_by
         first: asyncio.Future[Answer | TransactionError | None] = asyncio.get_running_loop().create_future()
         self._spawn(self._start(call.gid, command, first)).add_done_callback(lambda _: _settle(first, None))
         answer = await first
@@ -225,7 +202,8 @@ class ServiceClient:
             raise Rejected(
                 call.gid, f"409: there is another transaction with the id {call.gid}: other arguments"
             )
-        return await self._ask_to_start(call._replace(arguments=answer["arguments"]), parent)
+        same = call._replace(arguments=answer["arguments"])
+        return await self.ask_to_start(same, parent=parent, started_by=started_by)
 
     async def _start(
         self, gid: str, command: Answer, first: asyncio.Future[Answer | TransactionError | None]
@@ -254,37 +232,45 @@ class ServiceClient:
     # --- other requests -------------------------------------------------------------------------------------
 
     async def send_event(self, gid: str, event: str, value: Any) -> Ack:
-        return await self._tell(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
+        return await self._send(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
 
     async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
         if message_id is None and isinstance(current_caller(), Branch):
-            raise WrongUse(
-                "each replay would send this again: pass a message_id, or send the message in a step"
-            )
-        return await self._tell(gid, "message", message_fields(name, value, message_id))
+            raise WrongUse("a replay may send this again: pass a message_id, or send the message in a step")
+        fields = message_fields(name, value, message_id)
+        return await self._send(gid, "message", fields, has_id=message_id is not None)
+
+    async def _send(self, gid: str, route: str, body: Mapping[str, str], *, has_id: bool = True) -> Ack:
+        if child := self._child(gid):
+            await child.send(route, body, has_id=has_id)
+            return Ack()
+        return read_ack((await self.tell(gid, route, body)).get("ack"), gid)
 
     async def cancel(self, gid: str, reason: str) -> Ack:
-        return await self._tell(gid, "cancel", {"data": reason})
+        if child := self._child(gid):
+            await child.cancel(reason)
+            return Ack()
+        return read_ack((await self.tell(gid, "cancel", {"data": reason})).get("ack"), gid)
 
     async def status(self, gid: str) -> Status:
-        answer = await self._ask(gid, {"do": "result"})
+        answer = await self.ask(gid, {"do": "result"})
         if answer["is"] != "ended":
             return "needs attention" if answer.get("needs_attention") else "running"
         ended = Ended.of(answer)
         return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
 
     async def progress(self, gid: str, returns: Any) -> Any:
-        return decode_result((await self._ask(gid, {"do": "progress"}))["data"], returns)
+        return decode_result((await self.ask(gid, {"do": "progress"}))["data"], returns)
 
-    async def _tell(self, gid: str, route: str, body: Mapping[str, str]) -> Ack:
+    async def tell(self, gid: str, route: str, body: Mapping[str, str]) -> Answer:
+        """Send a request that appends to a workflow's journal."""
         self._check_open()
-        _begin_unrecorded()
         answer = await self.connection.request(route, {"gid": gid, **body})
         self.refresh(gid)
-        return _ack(answer.get("ack"), gid)
+        return answer
 
-    async def _ask(self, gid: str, command: Mapping[str, str]) -> Answer:
-        """Send a command that changes nothing."""
+    async def ask(self, gid: str, command: Mapping[str, str]) -> Answer:
+        """Send a command that need not wait for the others of its workflow."""
         check_gid(gid)
         self._check_open()
         asked = self.connection.command(gid, command, is_read=True)
@@ -301,16 +287,17 @@ class ServiceClient:
         return answer
 
     def _spawn(self, coroutine: Coroutine[Any, Any, Value]) -> asyncio.Task[Value]:
-        return self._track(asyncio.create_task(coroutine, context=self._context.copy()))
+        return self._track(start_task(coroutine, self._context.copy()))
 
     def _track(self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
         """Have a task cancelled by `close`."""
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        if task not in self._tasks:  # an attempt that has timed out may outlive several executions
+            self._tasks[task] = None
+            task.add_done_callback(self._tasks.pop)
         return task
 
     def _check_open(self) -> None:
-        if self._is_closed:
+        if self.is_closed:
             raise not_running(self._service)
 
 
@@ -323,34 +310,10 @@ def _settle(future: asyncio.Future[Any], result: object) -> None:
         future.set_result(result)
 
 
-def _awaiting(caller: Caller | None, child: str) -> AbstractContextManager[None]:
-    return nullcontext() if caller is None else caller.execution.awaiting(child)
-
-
-def _begin_unrecorded() -> None:
-    """Raise Gone if a function makes a request while it is unwound, as in `finally` at a suspension."""
-    caller = current_caller()
-    if isinstance(caller, Branch) and caller.execution.is_over and caller.execution.journal.ended is None:
-        raise Gone
-    _note_unrecorded(caller)
-
-
-def _note_unrecorded(caller: Caller | None) -> None:
-    """Keep a workflow in memory once its function has made a request outside a step.
-
-    Each replay repeats that, and a late one would find that the cluster has forgotten the other workflow.
-    """
-    if isinstance(caller, Branch):
-        caller.execution.may_suspend = False
-
-
 def _result(gid: str, ended: Ended, returns: Any) -> Any:
+    """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
     if not ended.succeeded:
         raise (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
-    _ack(ended.ack, gid)
+    if current_caller() is None:
+        read_ack(ended.ack, gid)
     return decode_result(ended.text, returns)
-
-
-def _ack(field: Mapping[str, str] | None, gid: str) -> Ack:
-    """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
-    return read_ack(field, gid) if current_caller() is None else Ack()

@@ -16,7 +16,7 @@ from threading import Thread, local
 from typing import Any, Final, TypeVar
 
 from .attempts import Attempts
-from .children import CALLER
+from .callers import CALLER
 from .frameworks import close_connections, like_a_request
 from .signals import Gone
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from .tasks import start_task
+
 Result = TypeVar("Result")
 
 
@@ -28,7 +30,7 @@ class Timeout:
         A thread cannot be cancelled, so `on_overdue` then gets the task, which ends when the attempt does.
         A cancellation is passed on to the attempt, and waits for it until the timeout.
         """
-        task, cancellation = asyncio.create_task(attempt), None
+        task, cancellation = start_task(attempt), None
         try:
             while not (task.done() or self._expired.done()):
                 try:

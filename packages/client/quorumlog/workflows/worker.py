@@ -18,13 +18,14 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from .._protocol.backoff import backoff_s
+from .._protocol.entries import FORMAT
 from .._protocol.trace_context import read_trace
 from ..errors import TransactionError
 from ..tracing import resume_trace
 from ..values import result_type
 from .arguments import decode_arguments
 from .branches import Branch
-from .connection import AccessDenied, Answer, Restored, Transport
+from .connection import AccessDenied, Answer, Home, Restored, Transport
 from .execution import Execution
 from .journal import Ended
 from .options import Definition
@@ -63,7 +64,7 @@ class Settings(NamedTuple):
     functions: Mapping[str, Definition]
     patience_s: float
     attempts_max: int
-    home: object
+    home: Home
     """Identifies the cluster."""
     grace_s: float = GRACE_S
     running_max: int = RUNNING_MAX
@@ -117,7 +118,7 @@ class Worker(ServiceClient):
             await self._leave()
 
     async def _leave(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         steps = [task for execution in self.executions.values() for task in execution.steps]
         for execution in [*self.executions.values()]:
             execution.abandon()
@@ -179,6 +180,7 @@ class Worker(ServiceClient):
             "own": own,
             "functions": {name: each.limits for name, each in settings.functions.items()},
             "capacity": capacity,
+            "format": FORMAT,
             "host": socket.gethostname(),
         }
         if settings.hide_values:
@@ -252,7 +254,7 @@ class Worker(ServiceClient):
     def _accept(self, gid: str, answer: Answer) -> None:
         """Run a workflow if the answer is a claim that this worker does not use yet."""
         earlier = self.executions.get(gid)
-        if answer["is"] != "claimed" or self._is_closed:
+        if answer["is"] != "claimed" or self.is_closed:
             return
         if earlier is not None:
             if earlier.claimed["claim"] == answer["claim"] and not earlier.journal.is_closed:
@@ -261,7 +263,7 @@ class Worker(ServiceClient):
         execution = self.execution_class(
             gid, answer, self.connection, self.world, self._settings.attempts_max
         )
-        execution.home, execution.on_progress = self._home, self._suspender.note_progress
+        execution.home, execution.on_progress = self.home, self._suspender.note_progress
         self._suspender.note_progress(execution)
         if self._is_leaving:
             execution.leave()
@@ -333,18 +335,18 @@ class Worker(ServiceClient):
 
     # --- children -------------------------------------------------------------------------------------------
 
-    async def _cancel_child(self, parent: str, gid: str) -> bool:
-        """Roll back a child workflow, and wait until it has ended. Return whether it was stopped instead."""
+    async def _cancel_child(self, parent: str, gid: str) -> Ended:
+        """Roll back a child workflow, and wait until it has ended. Its result is left out."""
         retries, last_problem = 0, ""
         while True:
             try:
                 answer = await self.connection.command(gid, {"do": "cancel_child", "parent": parent})
                 if answer["is"] == "over" or answer.get("status") == 400:  # no workflow can have this id
-                    return bool(answer.get("stopped"))
+                    return Ended(bool(answer.get("succeeded")), "", bool(answer.get("stopped")))
                 self.refresh(gid)
                 with self._places.lent(gid):
-                    if ended := await self._wait(gid):
-                        return ended.is_stopped
+                    if ended := await self.wait(gid):
+                        return ended
             except Exception as error:  # the coordinator is down, or the child has halted and needs attention
                 if last_problem != (last_problem := str(error)):
                     logger.warning(

@@ -1,0 +1,169 @@
+"""Digests of the arguments of steps, by which a replay notices that a step gets other ones (`divergence.py`).
+
+A digest leaves out what may differ in a correct replay, and what must not be stored in any form:
+
+    objects       whatever is not plain data, such as a connection, a client or a `SecretStr`
+    credentials   parameters, keys and fields that are named like one, and all of a URL but its path
+    times         dates and times, also as ISO strings or in Unix time, and floats with many decimals
+    order         that of the items within one argument, which may come from a set
+
+What remains is hashed together, with the workflow's id, to 32 bits.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from hashlib import blake2s
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from .._protocol.redaction import is_secret_name
+from ..values import is_model, signature_of
+
+VALUES_MAX: Final = 200
+"""The values in one argument. A larger one does not count, so that no step is slow to ask for."""
+CHARACTERS_MAX: Final = 200
+
+_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
+_URL: Final = re.compile(r"[\w+.-]+://[^/]*|\?.*")
+_RANDOM: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}")
+_UNIX_TIMES: Final = tuple((1.5e9 * unit, 4e9 * unit) for unit in (1, 1e3, 1e6, 1e9))
+
+_is_secret = lru_cache(1_024)(is_secret_name)
+
+
+class Digest(NamedTuple):
+    """What counts of a step's arguments."""
+
+    salt: str
+    arguments: Sequence[Any]
+    simple: Sequence[str]
+    """For each argument: its value, if it is a single one."""
+    nested: Sequence[Sequence[str]]
+    """For each argument: the values in it, if it is a container, a dataclass or a model."""
+
+    def text(self, count: int | None = None) -> str:
+        """Return the stored form for the first `count` arguments: their number, and a hash of each kind."""
+        simple, nested = self.simple[:count], self.nested[:count]
+        if not simple:
+            return ""
+        text = f"{len(simple)}:{self._hash(simple)}"
+        return f"{text}:{self._hash([*map(sorted, nested)])}" if any(nested) else text
+
+    def text_like(self, recorded: str) -> str:
+        """Return the stored form for as many arguments as a recorded one has. A deploy may add some."""
+        return self.text(int(recorded.partition(":")[0]))
+
+    def values(self) -> list[str]:
+        return [*self.simple, *(value for values in self.nested for value in values)]
+
+    def random_values(self) -> list[str]:
+        return [found for value in self.values() for found in random_values_in(value)]
+
+    def replaced(self, old: str, new: str) -> Digest:
+        """Return the digest of the same arguments with one value exchanged."""
+
+        def replace(values: Sequence[str]) -> list[str]:
+            return [new if value == old else value for value in values]
+
+        return self._replace(simple=replace(self.simple), nested=[*map(replace, self.nested)])
+
+    def _hash(self, values: object) -> str:
+        return blake2s(repr((self.salt, values)).encode(), digest_size=4).hexdigest()
+
+
+def digest_of_call(
+    gid: str, function: Callable[..., Any], arguments: Sequence[Any], skipped: int = 0
+) -> Digest:
+    """Return the digest of a call. `skipped` parameters come before `arguments`, such as a cursor.
+
+    What a partial has bound counts too, and so do the variables of a lambda.
+    """
+    names = [*signature_of(function).parameters][skipped:] if arguments else []
+    names += names[-1:] * (len(arguments) - len(names))  # those of *args
+    return digest_of(gid, [*_bound(function), *zip(names, arguments, strict=False)])
+
+
+def digest_of(gid: str, named: Iterable[tuple[str, Any]]) -> Digest:
+    """Return the digest of arguments, each with its name."""
+    arguments = [None if _is_secret(name) else value for name, value in named]
+    return Digest(gid, arguments, [*map(text_of, arguments)], [*map(_values_in, arguments)])
+
+
+def _bound(function: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(function, partial):
+        yield from zip(signature_of(function.func).parameters, function.args, strict=False)
+        yield from function.keywords.items()
+    elif getattr(function, "__name__", "") == "<lambda>":
+        code, defaults = function.__code__, function.__defaults__ or ()
+        yield from zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False)
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            try:
+                yield name, cell.cell_contents
+            except ValueError:  # it has no value yet
+                continue
+
+
+def text_of(value: Any) -> str:
+    """Return a single value as text, which is the same after a round trip through JSON; "" if none counts."""
+    if isinstance(value, Enum):
+        value = value.value
+    if isinstance(value, str):
+        text = value[:CHARACTERS_MAX]
+        return "" if _TIME.search(text) else _URL.sub("", text) if "://" in text else text
+    if isinstance(value, float):
+        return f"{value + 0.0:.15g}" if abs(value - round(value, 4)) < 1e-9 and not _is_time(value) else ""
+    if isinstance(value, int):
+        return "" if value.bit_length() > 1_000 or _is_time(value) else str(value)
+    return str(value) if isinstance(value, Decimal | UUID) else ""
+
+
+def random_values_in(text: str) -> list[str]:
+    """Return the parts of a text that look like random ids."""
+    return [found.replace("-", "") for found in _RANDOM.findall(text)]
+
+
+def _is_time(number: float) -> bool:
+    return number > 1e9 and any(first < number < last for first, last in _UNIX_TIMES)
+
+
+def is_container(value: Any) -> bool:
+    """Return whether a digest covers the values in an argument."""
+    is_dataclass = dataclasses.is_dataclass(value) and not isinstance(value, type)
+    return isinstance(value, list | tuple | set | frozenset | dict) or is_dataclass or is_model(value)
+
+
+def _values_in(argument: Any) -> list[str]:
+    if argument is None or isinstance(argument, str | int | float):
+        return []
+    found: list[Any] = [argument]
+    for value in found:
+        parts = _parts(value)
+        if len(found) + len(parts) > VALUES_MAX:
+            return []
+        found += parts
+    return [*filter(None, map(text_of, found[1:]))]
+
+
+def _parts(value: Any) -> Sequence[Any]:
+    """Each container is copied in one operation, since another thread may be changing it."""
+    fields: list[tuple[Any, Any]]
+    if isinstance(value, list | tuple | set | frozenset):
+        return [*value] if len(value) <= VALUES_MAX else range(len(value))
+    if isinstance(value, dict):
+        if len(value) > VALUES_MAX:
+            return range(len(value))
+        fields = [*value.items()]
+        return [part for key, each in fields if not _is_secret(str(key)) for part in (key, each)]
+    if is_model(value):
+        fields = [*vars(value).items()]
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        fields = [(field.name, getattr(value, field.name, None)) for field in dataclasses.fields(value)]
+    else:
+        return ()
+    return [each for name, each in fields if not _is_secret(name)]

@@ -1,0 +1,34 @@
+"""Converts between the end of a workflow and the outcome of a step that has awaited it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .._protocol.entries import Entry
+from ..errors import Stopped
+from .journal import Ended
+
+
+def entry_of(gid: str, ended: Ended) -> Entry:
+    """A workflow that an operator has stopped may have had effects, so it has failed and not refused."""
+    if ended.is_stopped:
+        return Entry(**stopped_fields(Stopped(gid, ended.text)))
+    return Entry("done" if ended.succeeded else "refused", data=ended.text)
+
+
+def ended_of(gid: str, outcome: Entry) -> Ended:
+    if outcome.kind == "failed":
+        return Ended(False, outcome.data.removeprefix(str(Stopped(gid, ""))), is_stopped=True)
+    return Ended(outcome.kind == "done", outcome.data)
+
+
+def stopped_fields(error: Stopped) -> dict[str, Any]:
+    return {"kind": "failed", "data": str(error), "error": f"{Stopped.__module__}:Stopped", "unsure": 1}
+
+
+def outcome_of(step: Entry, ended: Entry) -> Entry:
+    """Return the outcome for which the coordinator's entry `ended` stands."""
+    outcome = entry_of(ended.name, Ended(ended.type == "succeeded", ended.data, ended.type == "stopped"))
+    return step._replace(
+        kind=outcome.kind, data=outcome.data, error=outcome.error, unsure=outcome.unsure, attempts=1
+    )
