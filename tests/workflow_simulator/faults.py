@@ -20,7 +20,8 @@ class Faults:
         kinds = random.sample(kinds, random.randint(1, 3))
         faults = random.choices(kinds, k=random.randint(1, 5))
         faults += [] if self._simulation.is_patched else [self.upgrade]
-        return faults + random.choices(([], [self.change_code], [self.restore]), (6, 1, 1))[0]
+        changes = 8 if "Each" in repr(self._simulation.history.programs) else 1
+        return faults + random.choices(([], [self.change_code], [self.restore]), (6, changes, 1))[0]
 
     def _worker(self):
         """Return a worker, preferably one that has workflows; None if none is running."""
@@ -86,17 +87,21 @@ class Faults:
         await asyncio.shield(worker.died)
 
     async def change_code(self):
-        """Replace a worker by one whose code differs in a recorded step of each workflow, for a while."""
+        """For a while, replace a worker by one whose code differs in a recorded step of each workflow."""
         if worker := self._worker():
-            changed = []
-            for record in self._simulation.history.records.values():
-                done = [each["data"] for each in record.journal if each["kind"] == "done"]
-                names = [data.strip('"').partition("-")[0] for data in done if data.startswith('"s')]
-                changed += self._random.sample(names, min(1, len(names)))
-            new = self._simulation.start_worker(worker.functions, changed)
+            simulation, changed = self._simulation, {}
+            for gid, record in simulation.history.records.items():
+                done = [
+                    each for each in record.journal if each["kind"] == "done" and each["data"][:2] == '"s'
+                ]
+                if steps := [each for each in done if each["name"].endswith("do_item")] or done:
+                    changed[gid] = self._random.choice(steps)["data"].strip('"').partition("-")[0]
+            new = simulation.start_worker(worker.functions, [*changed.values()])
             await self._shut_down(worker)
+            for gid in changed if self._random.random() < 0.5 else ():
+                simulation.later(0, simulation.clients.cancel, gid)
             await asyncio.sleep(self._seconds())
-            self._simulation.start_worker(worker.functions)
+            simulation.start_worker(worker.functions)
             await self._shut_down(new)
 
     async def retry(self):

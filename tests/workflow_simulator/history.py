@@ -190,7 +190,8 @@ class History:
             record.result = value.decode()
         elif "/journal/" in key:
             for entry in encoding.decode(value):
-                shown = (f"{name}={entry[name]}" for name in _SHOWN if entry.get(name))
+                hidden = "data" * (entry["kind"] == "request")  # it is random
+                shown = (f"{name}={entry[name]}" for name in _SHOWN if entry.get(name) and name != hidden)
                 self.note(f"{gid} [{len(record.journal)}] {entry['kind']} {' '.join(shown)}")
                 record.journal.append(entry)
                 record.entries.append(entry)

@@ -70,6 +70,11 @@ class ProcessLoop(VirtualLoop):
     def call_at(self, when, callback, *arguments, context=None):
         return super().call_at(when, callback, *arguments, context=_in_this_process(context))
 
+    def run_in_executor(self, executor, function, *arguments):
+        if executor is None:
+            return super().run_in_executor(None, function, *arguments)
+        return asyncio.wrap_future(executor.submit(function, *arguments))
+
     def _write_to_self(self):
         pass
 

@@ -17,6 +17,9 @@ from quorumlog.outbox.workflows import WorkflowRequests
 from quorumlog.workflows import attempts, execution, signals, suspension, transactional
 from quorumlog.workflows.actions import Actions
 from quorumlog.workflows.attempts import Attempts
+from quorumlog.workflows.branches import Branch
+from quorumlog.workflows.divergence import Divergence
+from quorumlog.workflows.executors import Jobs
 from quorumlog.workflows.inbox import Inbox
 from quorumlog.workflows.journal import Journal
 from quorumlog.workflows.replay import Replay
@@ -154,8 +157,8 @@ def event_lost_after_timeout():
 def late_event_in_time():
     """An event is stored before the timers that were due when it arrived."""
 
-    def deliver(original, run, entry, now):
-        return original(run, entry, now._replace(reached_ms=0))
+    def deliver(original, run, entry, now, ends):
+        return original(run, entry, now._replace(reached_ms=0), ends)
 
     return _wrapped(machine, "_deliver", deliver)
 
@@ -199,6 +202,46 @@ def failed_step_not_undone():
 def undo_overtakes_thread():
     """A rollback does not wait for the thread of an attempt that has timed out."""
     return patch.object(execution.Execution, "_wait_for_overdue", lambda _: asyncio.sleep(0))
+
+
+@plant
+def undo_overtakes_executor():
+    """A rollback does not wait for the job that an async step has given to an executor."""
+    return patch.object(Jobs, "submit", lambda jobs, submit, executor, function: submit(executor, function))
+
+
+@plant
+def moved_steps_unnoticed():
+    """A replay does not compare the arguments of a step with those of the first run."""
+    return patch.object(Divergence, "check", lambda *_: None)
+
+
+@plant
+def undo_gets_other_arguments():
+    """An undo runs although a replay has given its step other arguments."""
+    return patch.object(Divergence, "check_compensation", lambda *_: None)
+
+
+@plant
+def child_result_lost():
+    """The undo of an unfinished step gets no result, although the step's child has succeeded."""
+    return patch.object(execution.Execution, "_late_result", lambda *_: asyncio.sleep(0))
+
+
+@plant
+def calls_unrecorded():
+    """The journal does not record the calls of other workflows that the function itself makes."""
+    return patch.object(Branch, "call", lambda *_: None)
+
+
+@plant
+def cancel_after_pivot():
+    """A cancel is accepted after the point of no return."""
+
+    def cancel(original, run, reason):
+        return original(run._replace(is_irreversible=False), reason)
+
+    return _wrapped(machine, "cancel", cancel)
 
 
 @plant

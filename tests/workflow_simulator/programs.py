@@ -16,7 +16,7 @@ SPECIAL = ("special",)
 class Step:
     name: str
     how: str
-    """async, thread, transaction or post."""
+    """async, thread, executor, transaction or post."""
     has_undo: bool = False
     refuses: bool = False
     failures: int = 0
@@ -242,7 +242,7 @@ class Generator:
         random = self._random
         step = Step(
             f"s{next(self._numbers)}",
-            random.choice(("async", "async", "thread", "thread", "transaction", "post")),
+            random.choice(("async", "async", "thread", "thread", "executor", "transaction", "post")),
             has_undo=random.random() < 0.6,
             refuses=random.random() < self._refusals,
             failures=random.choices((0, 1, 2), (30, 3, 1))[0],

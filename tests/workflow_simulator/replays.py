@@ -110,6 +110,11 @@ async def check_replays(simulation):
     return len(tasks)
 
 
+def _is_interruption(entry):
+    """A replay that has seen this, and not a later call, makes that call without recording it."""
+    return entry["kind"] in ("closed", "cancel")
+
+
 def _differences(history, number, replay):
     record, length = history.records[replay.gid], replay.claimed["length"]
     journal, is_rewound = record.generations[number].journal, replay.gid in history.rewound
@@ -123,7 +128,10 @@ def _differences(history, number, replay):
             break  # what follows may depend on a timeout, an order or a deploy that this prefix lacks
         label = replay.labels.get(entry.get("id"))
         if entry["kind"] in ASKED_KINDS and first.setdefault(entry["id"], entry) is entry:
-            if entry.get("seen", 0) <= length and entry["id"] not in replay.replay.operations:
+            is_unrecorded = entry["kind"] == "call" and any(map(_is_interruption, journal[:position]))
+            if entry.get("seen", 0) <= length and not (
+                is_unrecorded or entry["id"] in replay.replay.operations
+            ):
                 yield f"does not ask for step {entry['id']}"
         if label and entry["kind"] == "done" and entry["type"] != "order" and not is_rewound:
             if entry["data"] != f'"{label}"':

@@ -129,6 +129,11 @@ def undo_in_thread(call, *, result):
     call.shop.apply(call, "undo", result)
 
 
+async def do_in_executor(call):
+    threads = call.execution.world.threads
+    return await asyncio.get_running_loop().run_in_executor(threads, do_in_thread, call)
+
+
 def do_in_database(cursor, call):
     call.shop.begin(call)
     return call.shop.apply(call, "do")
@@ -154,7 +159,11 @@ async def changed(call):
     call.shop.history.fail("changed code", f"it has executed another step in place of {call.step.name}")
 
 
-PLAIN = {"async": (do_async, undo_async), "thread": (do_in_thread, undo_in_thread)}
+PLAIN = {
+    "async": (do_async, undo_async),
+    "thread": (do_in_thread, undo_in_thread),
+    "executor": (do_in_executor, undo_async),
+}
 
-for _function in (*PLAIN["async"], *PLAIN["thread"], do_in_database, undo_in_database):
+for _function in (*PLAIN["async"], *PLAIN["thread"], do_in_executor, do_in_database, undo_in_database):
     _function.__signature__ = inspect.signature(_function)  # saves a tenth of a run's time

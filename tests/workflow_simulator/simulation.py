@@ -81,7 +81,7 @@ class Simulation(logging.Handler):
         self._lacks_a_function = False
         """Whether a function gets its first worker only when a workflow needs attention for that."""
         self.outbox = Outbox(self)
-        self._clients = Clients(self)
+        self.clients = Clients(self)
 
     @contextmanager
     def isolated(self):
@@ -145,11 +145,11 @@ class Simulation(logging.Handler):
         await end_all(self._processes)
 
     def _plan(self):
-        self._clients.plan()
+        self.clients.plan()
         cancels = self.random.choice((0, 0.3, 0.6))
         for gid in self.history.programs:
             if self.random.random() < cancels:
-                self._amid(self._clients.cancel, gid)
+                self._amid(self.clients.cancel, gid)
         for fault in Faults(self).choose():
             self._amid(fault)
         if self._with_actions:
@@ -282,7 +282,7 @@ class Simulation(logging.Handler):
             worker.may_lose_claims = True
         self._start_cluster(cluster)
         self.outbox.gids.clear()  # a message there would hold up a new start of a workflow that was lost
-        self._clients.plan()
+        self.clients.plan()
 
     async def operate(self, path, body=""):
         """Send an operator's request, and return its status; 0 if the node has died."""

@@ -197,6 +197,10 @@ class Threads(StepThreads):
         self.running = Counter()
         """How many there are for each workflow and step id."""
 
+    def submit(self, function):
+        """Serve as the executor of an async step."""
+        return self._begin(None, function)
+
     def _begin(self, step, function):
         loop, ended = asyncio.get_running_loop(), Future()
         ended.set_running_or_notify_cancel()

@@ -144,10 +144,11 @@ class ChildCall:
         if verb == "run":
             self._place = caller.note_child(self._gid)
         if operation is not None:
+            is_cleanup = caller.scope.is_closed
             try:
                 outcome = await execution.perform(operation)
             except Cancelled:  # a function may still tell others, as in a `finally` block
-                if is_wait:
+                if is_wait or (verb == "start" and not is_cleanup):
                     raise
             else:
                 if outcome.kind != "done" or outcome.data:
