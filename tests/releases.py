@@ -11,6 +11,8 @@ ROOT = Path(__file__).parents[1]
 FIRST = "c576c7b"
 BEFORE_JOURNALS = "7a785aa"
 """The last release whose workflows have no journal."""
+BEFORE_CALLS = "9eb008a"
+"""Release 0.4.0, whose journals have no calls between workflows."""
 
 
 def unpack(commit: str, directory: Path, *paths: str) -> None:

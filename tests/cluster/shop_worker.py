@@ -1,11 +1,12 @@
-"""A worker for the library of any release: `shop_worker URLS DATABASE NAME RELEASE`.
+"""A worker for the library of any release: `shop_worker URLS DATABASE NAME RELEASE KIND...`.
 
-It starts workflows of several kinds until the file DATABASE.enough exists. Each effect is a row.
+It starts workflows of these kinds until the file DATABASE.enough exists. Each effect is a row.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sqlite3
 import sys
 from contextlib import closing, suppress
@@ -14,9 +15,9 @@ from pathlib import Path
 
 from quorumlog import Refused, Schedule, TransactionError, Workflows
 
-URLS, DATABASE, NAME, RELEASE = sys.argv[1:]
-KINDS = ("plain", "refused", "event", "cancel", "parent", "limited")
-flows = Workflows("shop", URLS)
+URLS, DATABASE, NAME, RELEASE, *KINDS = sys.argv[1:]
+can_suspend = "suspend_after_s" in inspect.signature(Workflows).parameters
+flows = Workflows("shop", URLS, **({"suspend_after_s": 1} if can_suspend else {}))
 
 
 def connect() -> sqlite3.Connection:
@@ -33,6 +34,14 @@ def undo(cursor, gid: str, name: str) -> None:
     add(cursor, gid, f"undo {name}")
 
 
+def undo_child(gid: str, kind: str) -> None:
+    """It has no barrier, so it must be idempotent."""
+    with closing(connect()) as connection, connection:
+        row = (gid.rpartition(".")[0], "undo child")
+        if not connection.execute("SELECT 1 FROM effect WHERE gid = ? AND name = ?", row).fetchall():
+            add(connection, *row)
+
+
 def note_start(gid: str) -> None:
     with closing(connect()) as connection, connection:
         connection.execute("INSERT INTO started VALUES (?)", (gid,))
@@ -47,7 +56,12 @@ async def work(run, kind: str) -> None:
     await run.gather(lambda run: run.sleep(0.3 if kind == "limited" else 2), lambda run: do(run, "b"))
     if kind == "refused":
         raise Refused("sold out")
-    if kind in ("event", "cancel"):
+    if kind == "regretful":
+        await run.step(order.run, f"{run.id}.plain", "plain", undo=undo_child)
+        raise Refused("sold out")
+    if kind == "caller":
+        await order.run(f"{run.id}.plain", "plain")
+    if kind in ("event", "cancel", "caller"):
         assert await run.event("go", timeout_s=3600) == run.id
     if kind == "parent":
         await run.step(limited.run, f"{run.id}.limited", "limited")
