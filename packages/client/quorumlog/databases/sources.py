@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import Any, Final, Protocol, TypeAlias
 
 from ..io import run
+from ..values import signature_of
 from .base import Database, Result, WrongUse
 from .drivers import completed
 
@@ -72,11 +73,7 @@ def check_source(source: Source) -> None:
                 f"each request needs its own connection, but this one would be shared. Pass {SUPPORTED}"
             )
         return
-    opener = _opener(source)
-    try:
-        parameters = inspect.signature(opener).parameters.values()
-    except ValueError:  # some functions written in C have no signature
-        return
+    parameters = signature_of(_opener(source)).parameters.values()
     if any(
         each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
         for each in parameters

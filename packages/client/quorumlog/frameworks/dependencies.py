@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from inspect import Parameter
-from typing import Annotated, Any, Final, get_args, get_origin
+from typing import Annotated, Any, Final, ForwardRef, get_args, get_origin
 
 from starlette.background import BackgroundTasks
 from starlette.exceptions import HTTPException
@@ -115,7 +115,8 @@ class Dependencies:
             if _marker(each, "Body") is not None:
                 raise TypeError(f"the body is the payload of {function.name}, so {each.name} cannot have it")
         for each in function.parameters:
-            if isinstance(each.annotation, str) and _MARKER_CALL.search(each.annotation):
+            is_lazy = isinstance(getattr(_marker(each), "dependency", None), ForwardRef)  # in Python 3.14
+            if is_lazy or (isinstance(each.annotation, str) and _MARKER_CALL.search(each.annotation)):
                 raise TypeError(self._undefined(each.name))
         if hidden := _hidden_function(function):
             raise TypeError(

@@ -154,6 +154,6 @@ def _resolve(work: Callable[..., Any], annotation: Any, local_names: Mapping[str
     annotated = SimpleNamespace(__annotations__={"value": annotation})
     try:
         found = get_type_hints(annotated, names, {**local_names, **names}, include_extras=True)["value"]
+        return found.__value__ if type(found).__name__ == "TypeAliasType" else found
     except (AttributeError, NameError, SyntaxError, TypeError):
         return str(annotation)
-    return found.__value__ if type(found).__name__ == "TypeAliasType" else found

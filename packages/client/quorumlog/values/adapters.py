@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 _JSON_TYPES: Final = (Any, object, None, NoneType, bool, int, float, str, list, tuple, dict, Ellipsis)
 _JSON_CONTAINERS: Final = (list, tuple, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
+_UNDEFINED: Final = (NameError, AttributeError)
+"""What evaluating an annotation raises if a name or a submodule is imported only under TYPE_CHECKING."""
 
 
 def adapter_for(annotation: Any) -> TypeAdapter[list[Any]] | None:
@@ -76,7 +78,7 @@ def checker_for(annotation: Any) -> TypeAdapter[list[Any]] | None:
 def _build_checker(annotation: Any) -> TypeAdapter[list[Any]] | None:
     from pydantic import PydanticUserError, TypeAdapter
 
-    with suppress(PydanticUserError):  # an unknown class, or an undefined name
+    with suppress(PydanticUserError, *_UNDEFINED):  # an unknown class, or an undefined name
         adapter = TypeAdapter(_for_pydantic(list[annotation], ()))
         adapter.validate_python([])
         return adapter
@@ -88,7 +90,7 @@ def _for_pydantic(annotation: Any, around: tuple[Any, ...]) -> Any:
     from pydantic import BeforeValidator
 
     if is_typeddict(annotation) and sys.version_info < (3, 12) and annotation not in around:
-        with suppress(NameError):
+        with suppress(*_UNDEFINED):
             return _backported(annotation, (*around, annotation))
     if isinstance(annotation, type) and overrides(annotation, "model_validate"):
         model: Any = annotation  # a table of SQLModel is validated by nothing else
@@ -132,10 +134,11 @@ def _is_json(annotation: Any, around: tuple[Any, ...]) -> bool:
             return False
     elif hasattr(annotation, "__supertype__"):  # a NewType
         parts = (annotation.__supertype__,)
-    elif hasattr(annotation, "__value__"):  # an alias from a `type` statement
-        parts = (annotation.__value__, *parts)
+    elif type(origin or annotation).__name__ == "TypeAliasType":  # from a `type` statement
+        with suppress(*_UNDEFINED):
+            parts = (annotation.__value__, *parts)
     elif hasattr(annotation, "__required_keys__"):  # a TypedDict
-        with suppress(NameError):
+        with suppress(*_UNDEFINED):
             parts = tuple(get_type_hints(annotation).values())
     elif origin not in (*_JSON_CONTAINERS, Union, UnionType):
         return False
