@@ -8,17 +8,21 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from quorumlog import outbox
+from quorumlog.outbox.kafka import Kafka
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.producer import Producer, largest_payload, until
 from tests.ports import free_port
 
 kafka = pytest.importorskip("confluent_kafka")
 QUIET = {"log_level": 0}
+RECORD: Any = SimpleNamespace(id="1", url="kafka://orders", message_key="k", payload="1", trace=None)
 
 
 @pytest.fixture
@@ -77,6 +81,36 @@ async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.Mon
     monkeypatch.delenv("QUORUMLOG_KAFKA", raising=False)
     async with producer.relay():
         await until(lambda: "set QUORUMLOG_KAFKA to HOST:PORT" in producer.status().stuck[0].reason)
+
+
+async def test_records_that_wait_share_one_poll_that_slows_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, reports, polled = asyncio.get_running_loop(), [], []
+
+    class Silent:
+        """A producer that reports nothing before its twentieth poll."""
+
+        def produce(self, topic: str, *, on_delivery: Any, **record: Any) -> None:
+            reports.append(on_delivery)
+
+        def poll(self, timeout_s: float) -> None:
+            polled.append(loop.time())
+            while len(polled) >= 20 and reports:
+                reports.pop()(None, None)
+
+    monkeypatch.setattr(kafka, "Producer", lambda *_, **__: Silent())
+    transport = Kafka("unused", timeout_s=10)
+    results = await asyncio.gather(*(transport.deliver(RECORD) for _ in range(50)))
+    assert {result.verdict for result in results} == {"SUCCESS"}
+    assert len(polled) == 20
+    assert polled[-1] - polled[-2] > 0.09
+
+
+async def test_an_error_of_a_poll_fails_the_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    error = kafka.KafkaException(kafka.KafkaError(kafka.KafkaError._FATAL, "fenced"))
+    monkeypatch.setattr(kafka, "Producer", Mock(return_value=Mock(poll=Mock(side_effect=error))))
+    transport = Kafka("unused", timeout_s=10)
+    results = await asyncio.gather(transport.deliver(RECORD), transport.deliver(RECORD))
+    assert [result.reason for result in results] == ["kafka://orders: fenced"] * 2
 
 
 @pytest.mark.slow

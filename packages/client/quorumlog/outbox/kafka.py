@@ -18,7 +18,9 @@ from .destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER, kafka_batch_by
 from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_KAFKA"
-_POLL_S: Final = 0.005
+_POLL_S_MIN: Final = 0.005
+_POLL_S_MAX: Final = 0.1
+"""How late a delivery report may be noticed after a long silence, such as an outage."""
 _TRACE_BYTES_MAX: Final = 600
 """What the headers of a trace context can add to a record."""
 
@@ -34,7 +36,7 @@ class Kafka:
         self._settings = {"message.max.bytes": KAFKA_BATCH_BYTES_MAX, **_parse(settings), **fixed}
         if "@" in str(self._settings.get("bootstrap.servers")):  # librdkafka would log it
             raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")
-        self._producer: Any = None
+        self._producer: _Producer | None = None
 
     async def close(self) -> None:
         self._producer = None
@@ -43,10 +45,10 @@ class Kafka:
         from confluent_kafka import KafkaError, KafkaException, Producer
 
         if self._producer is None:
-            self._producer = Producer(self._settings, logger=logger)
+            self._producer = _Producer(Producer(self._settings, logger=logger))
         producer = self._producer
         try:
-            error = await _produce(producer, message)
+            error = await producer.send(message)
         except KafkaException as raised:
             error = raised.args[0]
         if error is None:
@@ -56,20 +58,59 @@ class Kafka:
         return AttemptResult("", f"{message.url}: {error.str()}")
 
 
-async def _produce(producer: Any, message: Message) -> Any:
-    """Send a record, and return the error of its delivery report: None if the broker has acknowledged it."""
-    reports: list[Any] = []
-    producer.produce(
-        message.url.removeprefix("kafka://"),
-        value=message.payload,
-        key=message.message_key,
-        headers=[(name, value.encode()) for name, value in _headers(message).items()],
-        on_delivery=lambda error, record: reports.append(error),
-    )
-    while not reports:  # the producer also reports a timeout, so this ends
-        await asyncio.sleep(_POLL_S)
-        producer.poll(0)
-    return reports[0]
+class _Producer:
+    """Makes librdkafka's producer awaitable.
+
+    Its delivery reports arrive only during a poll. One timer polls for all records in flight, and slows down
+    while nothing is sent or reported.
+    """
+
+    def __init__(self, producer: Any) -> None:
+        self._producer = producer
+        self._waiting: set[asyncio.Future[Any]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._pause_s = _POLL_S_MIN
+
+    async def send(self, message: Message) -> Any:
+        """Send a record, and return the error of its delivery report: None if the broker has it."""
+        report: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._producer.produce(
+            message.url.removeprefix("kafka://"),
+            value=message.payload,
+            key=message.message_key,
+            headers=[(name, value.encode()) for name, value in _headers(message).items()],
+            on_delivery=lambda error, record: report.done() or report.set_result(error),
+        )
+        self._waiting.add(report)
+        if self._timer is None or self._pause_s > _POLL_S_MIN:
+            self._poll_after(_POLL_S_MIN)
+        try:
+            return await report  # the producer also reports a timeout, so this ends
+        finally:
+            self._waiting.remove(report)
+            if not self._waiting:
+                self._stop_polling()
+
+    def _poll(self) -> None:
+        self._poll_after(min(self._pause_s * 1.25, _POLL_S_MAX))
+        try:
+            self._producer.poll(0)
+        except Exception as error:  # a fatal error, or one from a callback in the service's settings
+            for report in self._waiting:
+                if not report.done():
+                    report.set_exception(error)
+        if any(report.done() for report in self._waiting):
+            self._poll_after(_POLL_S_MIN)
+
+    def _poll_after(self, pause_s: float) -> None:
+        self._stop_polling()
+        self._pause_s = pause_s
+        self._timer = asyncio.get_running_loop().call_later(pause_s, self._poll)
+
+    def _stop_polling(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
 
 def _headers(message: Message) -> dict[str, str]:
