@@ -48,6 +48,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, overload
 from ._protocol.answers import CONFLICT
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
+from .databases.errors import RowExists
 from .errors import Refused
 from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
@@ -72,6 +73,7 @@ _CREATE_TABLE: Final = (
     "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
     " migration: `python -m quorumlog tables` prints the DDL."
 )
+_OR_UPDATE: Final = " ON CONFLICT (gid, branch_id, op, barrier_id) DO UPDATE SET reason = excluded.reason"
 _FORGET_ROWS: Final = 500
 """Rows to delete per transaction, so that calls do not wait long for its locks."""
 
@@ -234,6 +236,27 @@ class Barrier:
             *self._key(self._op),
         )
 
+    # At SERIALIZABLE, PostgreSQL takes a read of this table as a conflict with other branches' inserts, and
+    # refuses to prepare some of them. So these two only write: a check of the primary key is not a read.
+
+    async def can_begin(self, database: Database) -> bool:
+        """Internal: return whether `begin` would succeed, and leave no row."""
+        await database.limit_lock_waits()
+        await database.set_savepoint()
+        try:
+            await self.begin(database)
+        except Exception as error:
+            if not isinstance(error, RowExists) and not may_be_missing(database, error):
+                raise
+            return False
+        finally:
+            await database.roll_back_to_savepoint()
+        return True
+
+    async def end_without_reading(self, database: Database) -> None:
+        """Internal: record the success of this operation, in PostgreSQL."""
+        await self._insert(database, self._op, _Row(self._op), _OR_UPDATE)
+
     async def outcome(self, database: Database) -> _Row | None:
         """Internal: return what a duplicate of this call would find; None if it would run. Raises Refused."""
         return self._recorded(await self._rows(database))
@@ -322,11 +345,11 @@ class Barrier:
                 )
         return rows
 
-    async def _insert(self, database: Database, op: str, row: _Row) -> None:
+    async def _insert(self, database: Database, op: str, row: _Row, on_conflict: str = "") -> None:
         await database.execute(
-            "INSERT INTO dtm_barrier"
+            "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){on_conflict}",
             *(*self._key(op), self._trans_type, *row, int(time.time())),
         )
 

@@ -54,6 +54,8 @@ class Branch:
         """The name of the prepared transaction in the database, the same as with DTM's clients."""
         self._op = parameter(query, "op")
         self._decision_url = parameter(query, "phase2_url")
+        self._avoids_reads = False
+        """Whether reading the barrier's table would make this branch conflict with unrelated ones."""
         if self._ids["trans_type"] != "xa" or self._op not in ("action", "commit", "rollback"):
             raise ValueError("trans_type must be xa, and op must be action, commit or rollback")
         if not self._ids["branch_id"].isalnum():  # else two branches could have the same name
@@ -81,7 +83,8 @@ class Branch:
                 async with _savepoint(database):
                     yield database.handle
                 await work.end_work()
-                await self._barrier.end(database)
+                end = self._barrier.end_without_reading if self._avoids_reads else self._barrier.end
+                await end(database)
                 database.check_preparable()
                 await work.prepare()
             except BaseException:
@@ -95,7 +98,9 @@ class Branch:
         try:
             work = prepared(database, self._name)
             database.check_preparable()
-            if row := await self._barrier.find(database, "action"):
+            self._avoids_reads = await work.tracks_reads()
+            is_new = self._avoids_reads and await self._barrier.can_begin(database)
+            if not is_new and (row := await self._barrier.find(database, "action")):
                 raise Refused(f"too late, after {row.reason}")
             await work.check_setup()  # before the coordinator expects this service to finish the branch
             try:
@@ -115,7 +120,8 @@ class Branch:
         try:
             work = prepared(database, self._name)
             found = await work.find()
-            row = await self._barrier.find(database, "action")
+            # At SERIALIZABLE, MySQL would wait for the lock that the prepared branch has on this row.
+            row = None if found else await self._barrier.find(database, "action")
         finally:
             await database.rollback()
             database.close()

@@ -47,6 +47,10 @@ class Prepared(ABC):
         self._database = database
         self._name = name
 
+    async def tracks_reads(self) -> bool:
+        """Return whether what the transaction reads can keep it, or another one, from being prepared."""
+        return False
+
     @abstractmethod
     async def check_setup(self) -> None:
         """Raise Unsupported unless this server and user can prepare the transaction, and finish it later."""

@@ -15,6 +15,9 @@ class OnPostgres(Prepared):
 
     name_bytes_max = 199
 
+    async def tracks_reads(self) -> bool:
+        return await self._database.select("SHOW transaction_isolation") == [("serializable",)]
+
     async def check_setup(self) -> None:
         [[self._role, login, limit, other_database]] = await self._database.select(
             "SELECT current_user, session_user, current_setting('max_prepared_transactions'),"
