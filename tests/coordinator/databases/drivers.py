@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 from quorumlog import Barrier, outbox, reservations
 from quorumlog.databases.drivers import completed, set_autocommit
 from tests.coordinator.databases.servers import Mariadb, Mysql, Pgbouncer, Postgres
+from tests.coordinator.databases.servers.mysql import MysqlWithFilteredLog, MysqlWithoutLog
 
 TAKE = "UPDATE wallet SET euros = euros - 30"
 DATABASE = "drivers"
@@ -55,6 +56,8 @@ DATABASES: dict[str, tuple[Any, dict[str, Driver]]] = {
     "pgbouncer": (Pgbouncer, POSTGRES),
     "mariadb": (Mariadb, MYSQL),
     "mysql": (Mysql, MYSQL),
+    "mysql-no-log": (MysqlWithoutLog, MYSQL),
+    "mysql-filtered": (MysqlWithFilteredLog, MYSQL),
 }
 QUICK = {
     "sqlite sqlite3 alone",

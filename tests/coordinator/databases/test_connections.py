@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -263,28 +262,6 @@ async def test_a_connection_that_has_only_read(way: Way) -> None:
         await completed(execute(connection, "SELECT * FROM wallet"))
         assert await way.call(connection) == "done"
     assert way.euros() == 70
-
-
-@ways("mysql", layers="alone", drivers="pymysql")
-@pytest.mark.parametrize(("has_log", "privilege"), [(1, "USAGE"), (0, "PROCESS"), (0, "USAGE")])
-async def test_what_mysql_reveals_of_a_transaction(way: Way, has_log: int, privilege: str) -> None:
-    way.sql("DROP USER IF EXISTS teller", "CREATE USER teller", f"GRANT ALL ON {DATABASE}.* TO teller")
-    way.sql(f"GRANT {privilege}, SESSION_VARIABLES_ADMIN ON *.* TO teller")
-    with closing(way.connect(user="teller")) as connection:
-        for statement in (f"SET sql_log_bin = {has_log}", "SELECT * FROM wallet"):
-            execute(connection, statement)
-        assert await way.call(connection, gid="first") == "done"
-        execute(connection, TAKE)
-        with pytest.raises(ValueError, match="has a transaction open"):
-            await way.call(connection)
-        connection.commit()
-        execute(connection, "SELECT * FROM wallet")
-        if not has_log and privilege != "PROCESS":
-            with pytest.raises(ValueError, match="does not tell whether it has written"):
-                await way.call(connection)
-            connection.rollback()
-        assert await way.call(connection) == "done"
-    assert way.euros() == 10
 
 
 @ways("postgres", layers="alone", drivers="psycopg")

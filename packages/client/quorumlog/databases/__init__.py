@@ -10,7 +10,7 @@ connection or session with SQLAlchemy, and a connection with asyncpg. docs/datab
     prepared/     prepared transactions, for XA
     text.py       refuses text that an encoding would change
     borrowed.py   keeps the caller's settings in every transaction, with settings.py for PostgreSQL's
-    open_work.py  refuses a connection with uncommitted writes
+    open_work.py  refuses a connection with uncommitted writes, with mysql_writes.py for MySQL's
     drivers.py    asks any driver about autocommit and open transactions
     dbapi.py, psycopg.py, asyncpg.py, sqlalchemy.py, django.py: the adapters, each imported on first use
 """

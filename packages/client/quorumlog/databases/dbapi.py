@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from types import ModuleType
 from typing import Any
 
+from . import mysql_writes
 from .base import Values, bind
 from .borrowed import Borrowed
 from .drivers import (
@@ -26,7 +27,7 @@ from .drivers import (
     set_autocommit,
 )
 from .errors import RowExists, WrongUse
-from .open_work import TRANSACTION_OPEN, is_open, refuse_writes
+from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, is_open, refuse_writes
 from .settings import Settings, is_continuable
 
 
@@ -42,6 +43,8 @@ class DbApi(Borrowed):
         self.is_postgres = name.startswith(("psycopg", "pg8000"))
         self._has_savepoint = False
         """Whether the caller's transaction in PostgreSQL is open, with a savepoint after its settings."""
+        self._has_taken_over = False
+        """Whether the caller's transaction in MySQL has been ended, or there was none."""
 
     def _attach(self, connection: Any) -> None:
         self._driver_connection = connection
@@ -55,10 +58,23 @@ class DbApi(Borrowed):
             await self._lock_sqlite()
         elif self.is_postgres:
             await self._begin_in_postgres()
+        elif self.is_mysql:
+            await self._begin_in_mysql()
         else:
-            if self.is_mysql and await is_open(self, connection):
-                await refuse_writes(self, connection)
             connection.rollback()  # an old snapshot would hide what others have committed since
+
+    async def _begin_in_mysql(self) -> None:
+        """End the caller's transaction, whose old snapshot would hide what others have committed since."""
+        connection = self._driver_connection
+        has_just_written = not self.disconnects and await mysql_writes.has_just_written(self)
+        if await is_open(self, connection):
+            if has_just_written:
+                raise WrongUse(UNCOMMITTED_WRITES)
+            await refuse_writes(self, connection)
+            connection.commit()  # a rollback would lose a write that the server has not revealed
+        else:
+            connection.rollback()  # the probe would otherwise override the session's access mode
+        self._has_taken_over = True
 
     async def _lock_sqlite(self) -> None:
         """Take the write lock up front. A transaction that has already read cannot wait for it."""
@@ -119,6 +135,8 @@ class DbApi(Borrowed):
             with suppress(self._driver.Error):  # the outcome is known, and a lost connection has no settings
                 await self._commit()  # only the caller's settings are left in it
         await super().release()
+        if self._has_taken_over and not self.disconnects:
+            await mysql_writes.note_idle(self, self._driver_connection)
         self.close()
 
     @asynccontextmanager

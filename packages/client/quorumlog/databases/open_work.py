@@ -6,10 +6,10 @@ may be ended. One with uncommitted writes is refused, since only the caller know
 
 from __future__ import annotations
 
-import re
 from contextlib import closing, suppress
 from typing import Any, Final
 
+from . import mysql_writes
 from .base import Database, WrongUse
 from .drivers import completed, has_failed, is_in_transaction
 
@@ -20,7 +20,6 @@ UNCOMMITTED_WRITES: Final = (
 )
 
 _MYSQL_IN_TRANSACTION: Final = 1568
-_MYSQL_ACCESS_DENIED: Final = 1227
 
 
 async def is_open(database: Database, connection: Any) -> bool:
@@ -47,45 +46,12 @@ async def refuse_writes(database: Database, connection: Any) -> None:
 
 
 async def has_written(database: Database, connection: Any) -> bool:
-    """Return whether the open transaction has written. Raises WrongUse if the database does not tell."""
+    """Return whether the open transaction has written. MySQL does not always tell: see mysql_writes.py."""
     if database.is_postgres:
         return bool(await database.select("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"))
     if database.is_mysql:
-        return await _has_written_to_mysql(database)
+        return await mysql_writes.has_written(database, connection)
     return database.is_sqlite and await _has_written_to_sqlite(database, connection)
-
-
-async def _has_written_to_mysql(database: Database) -> bool:
-    """MySQL has no function for this, and the reliable way needs a privilege that few services have."""
-    if not await _count(database, "Handler_write", "Handler_update", "Handler_delete"):
-        return False  # this session has never written
-    if await database.select("SELECT 1 FROM DUAL WHERE @@log_bin AND @@sql_log_bin"):
-        # Each engine in the transaction counts a savepoint. The binary log joins InnoDB at the first write.
-        before = await _count(database, "Handler_savepoint")
-        await database.execute("SAVEPOINT quorumlog_probe")
-        await database.execute("RELEASE SAVEPOINT quorumlog_probe")
-        return await _count(database, "Handler_savepoint") - before > 1
-    try:  # information_schema.innodb_trx would be simpler, but it is a cache, and may be out of date
-        [(_, _, status)] = await database.select("SHOW ENGINE INNODB STATUS")
-    except Exception as error:
-        if _MYSQL_ACCESS_DENIED not in database.error_codes(error):
-            raise
-        raise WrongUse(
-            f"{TRANSACTION_OPEN}. Without the binary log or the privilege PROCESS, the server does not tell"
-            " whether it has written"
-        ) from None
-    [(thread,)] = await database.select("SELECT CONNECTION_ID()")
-    text = status.decode(errors="replace") if isinstance(status, bytes) else status
-    return (
-        re.search(rf"undo log entries \d+\n\w+ thread id {thread},|\.\.\. truncated\.\.\.", text) is not None
-    )
-
-
-async def _count(database: Database, *counters: str) -> int:
-    """Return the sum of some status variables of a MySQL session."""
-    names = ", ".join(f"'{name}'" for name in counters)
-    rows = await database.select(f"SHOW SESSION STATUS WHERE Variable_name IN ({names})")
-    return sum(int(value) for _, value in rows)
 
 
 async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:

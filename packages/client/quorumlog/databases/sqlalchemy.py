@@ -86,7 +86,7 @@ class Alchemy(Borrowed):
             await refuse_writes(self, self._driver_connection)
         self._has_setup, self._continued = True, self._inner
         if self.is_mysql:
-            await self.restart()
+            await self.execute("COMMIT")  # a rollback would lose a write that the server has not revealed
         await self._lock_sqlite()
 
     def _check_not_bound_to_transaction(self) -> None:

@@ -92,3 +92,15 @@ class Mysql(_MysqlFamily):
         # The logs are written at each commit, but not synced. That is enough to survive `kill`.
         unsynced = ["--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0"]
         return [*super()._command(), "--mysqlx=OFF", *unsynced]
+
+
+class MysqlWithoutLog(Mysql):
+    def _command(self) -> list[str]:
+        return [*super()._command(), "--skip-log-bin"]
+
+
+class MysqlWithFilteredLog(Mysql):
+    """Its binary log is on, but records no database that tests use."""
+
+    def _command(self) -> list[str]:
+        return [*super()._command(), "--binlog-do-db=reports"]
