@@ -61,6 +61,9 @@ class Client:
     kvstore.client.failover). Each method has a parameter to override it. All methods raise ClientError (see
     kvstore.client.errors). You may make any number of concurrent calls on one event loop.
 
+    `response_bytes_max` bounds the memory that a response takes. A read with a larger one raises
+    RequestRefused.
+
     Keys and values are bytes; a str is encoded as UTF-8.
     """
 
@@ -75,6 +78,7 @@ class Client:
         key: str = "",
         user: str = "",
         password: str = "",
+        response_bytes_max: int = wire.MESSAGE_BYTES_MAX,
     ) -> None:
         parts = split_list(endpoints) if isinstance(endpoints, str) else endpoints
         self.endpoints = check_endpoints(parts, prefers_tls=bool(cacert or cert or key))
@@ -84,20 +88,24 @@ class Client:
             credentials = ngrpc.channel_credentials(cacert, cert, key)
         self._timeout_s = timeout_s
         self._connect_timeout_s = connect_timeout_s
+        self._response_bytes_max = response_bytes_max
         self._calls = Failover(
             self.endpoints,
             timeout_s=timeout_s,
             connect_timeout_s=connect_timeout_s,
             credentials=credentials,
             login=Login(user, password) if user or password else None,
+            response_bytes_max=response_bytes_max,
         )
 
-    def elsewhere(self, endpoints: str | Iterable[str]) -> Client:
-        """Return a new, unopened client for other endpoints, with the settings of this one."""
+    def elsewhere(self, endpoints: str | Iterable[str], *, response_bytes_max: int = 0) -> Client:
+        """Return a new, unopened client for other endpoints, with the settings of this one. A
+        `response_bytes_max` other than 0 replaces that setting."""
         return Client(
             endpoints,
             timeout_s=self._timeout_s,
             connect_timeout_s=self._connect_timeout_s,
+            response_bytes_max=response_bytes_max or self._response_bytes_max,
             **self._identity,
         )
 

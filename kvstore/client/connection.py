@@ -32,9 +32,9 @@ _KEEPALIVE_INTERVAL_MS = 10_000
 _KEEPALIVE_TIMEOUT_MS = 5_000
 """etcd disconnects clients that ping more often than every 5 s (its --grpc-keepalive-min-time)."""
 
-_MESSAGE_BYTES_MAX = 2**31 - 1
-"""As in etcd's Go client, the server alone decides how much a read may return, and which requests are too
-large. A limit here would only hide its message."""
+MESSAGE_BYTES_MAX = 2**31 - 1
+"""As in etcd's Go client, by default the server alone decides how much a read may return, and which requests
+are too large. A limit here would only hide its message."""
 
 
 Response = TypeVar("Response", bound=Message)
@@ -117,7 +117,13 @@ class NoConnection(Unavailable):
 class Connection:
     """A channel to one endpoint. It belongs to the event loop on which it was created."""
 
-    def __init__(self, endpoint: str, connect_timeout_s: float, credentials: Any = None) -> None:
+    def __init__(
+        self,
+        endpoint: str,
+        connect_timeout_s: float,
+        credentials: Any = None,
+        response_bytes_max: int = MESSAGE_BYTES_MAX,
+    ) -> None:
         """`credentials`: ngrpc.channel_credentials, for an endpoint with TLS."""
         self.endpoint = endpoint
         self._connect_timeout_s = connect_timeout_s
@@ -129,8 +135,8 @@ class Connection:
             ("grpc.enable_http_proxy", 0),
             ("grpc.service_config_disable_resolution", 1),
             ("grpc.use_local_subchannel_pool", 1),
-            ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
-            ("grpc.max_send_message_length", _MESSAGE_BYTES_MAX),
+            ("grpc.max_receive_message_length", response_bytes_max),
+            ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
             ("grpc.initial_reconnect_backoff_ms", _RECONNECT_BACKOFF_MS_MAX // 5),
             ("grpc.max_reconnect_backoff_ms", _RECONNECT_BACKOFF_MS_MAX),
             # Despite its name, this is the timeout for one attempt.

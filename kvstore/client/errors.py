@@ -144,6 +144,8 @@ def _reason(text: str, code: str, endpoint: str) -> str:
         return f"{text}{where}, perhaps the cluster has no quorum"
     if text == "etcdserver: no leader":
         return f"{text}{where}: no quorum, or an election is in progress"
+    if RESPONSE_TOO_LARGE in text:
+        return f"the response is larger than this client accepts: {text}{where}"
     if "larger than max" in text or text == "etcdserver: request is too large":
         return f"the request is larger than the server takes: {text}{where}"
     if code == "UNIMPLEMENTED":
@@ -183,6 +185,8 @@ stopped" and "leader changed" are not among them: they also end requests that ar
 
 _MESSAGE_TOO_LARGE = "received message larger than max"
 """Part of the message of every gRPC server that refuses a request for its size."""
+RESPONSE_TOO_LARGE = "received answer larger than max"
+"""Part of the message with which this client refuses a response for its size."""
 
 
 def classify(
@@ -231,7 +235,7 @@ def refusal_for(message: str) -> type[RequestRefused]:
 def _classify_read(code: str, message: str) -> type[ClientError]:
     if message in _REFUSED_BEFORE_PROPOSAL:
         return Unavailable
-    if code in _REFUSALS or code in _PROXY_REFUSALS:
+    if code in _REFUSALS or code in _PROXY_REFUSALS or RESPONSE_TOO_LARGE in message:
         return RequestRefused
     if code == "DATA_LOSS" or (code == "RESOURCE_EXHAUSTED" and not _is_transient(code, message)):
         return RequestRefused

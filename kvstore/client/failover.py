@@ -21,7 +21,15 @@ from typing import Any, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from kvstore.client.arguments import check_seconds
-from kvstore.client.connection import REQUIRE_LEADER, Connection, Deadline, Metadata, Method, NoConnection
+from kvstore.client.connection import (
+    MESSAGE_BYTES_MAX,
+    REQUIRE_LEADER,
+    Connection,
+    Deadline,
+    Metadata,
+    Method,
+    NoConnection,
+)
 from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
 from kvstore.client.login import AuthenticatedConnection, Login
 
@@ -58,6 +66,7 @@ class Failover:
         connect_timeout_s: float,
         credentials: Any,
         login: Login | None = None,
+        response_bytes_max: int = MESSAGE_BYTES_MAX,
     ) -> None:
         """`credentials`: ngrpc.channel_credentials, for endpoints with TLS."""
         check_seconds("timeout_s", timeout_s)
@@ -67,6 +76,7 @@ class Failover:
         self._connect_timeout_s = connect_timeout_s
         self._credentials = credentials
         self._login = login
+        self._response_bytes_max = response_bytes_max
         self._connections: dict[str, Connection] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._preferred = endpoints[0]
@@ -79,8 +89,10 @@ class Failover:
 
     def _new_connection(self, endpoint: str) -> Connection:
         if self._login is None:
-            return Connection(endpoint, self._connect_timeout_s, self._credentials)
-        return AuthenticatedConnection(endpoint, self._connect_timeout_s, self._credentials, self._login)
+            return Connection(endpoint, self._connect_timeout_s, self._credentials, self._response_bytes_max)
+        return AuthenticatedConnection(
+            endpoint, self._connect_timeout_s, self._credentials, self._login, self._response_bytes_max
+        )
 
     @property
     def is_open(self) -> bool:

@@ -23,7 +23,15 @@ from google.protobuf.message import Message
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import to_bytes
-from kvstore.client.connection import REQUIRE_LEADER, Connection, Deadline, Metadata, Method, Response
+from kvstore.client.connection import (
+    MESSAGE_BYTES_MAX,
+    REQUIRE_LEADER,
+    Connection,
+    Deadline,
+    Metadata,
+    Method,
+    Response,
+)
 from kvstore.client.errors import (
     PERMISSION_DENIED_TEXT,
     TOKEN_REJECTED_TEXTS,
@@ -66,8 +74,15 @@ class Login:
 class AuthenticatedConnection(Connection):
     """A connection that logs in when necessary, and adds the token to each request."""
 
-    def __init__(self, endpoint: str, connect_timeout_s: float, credentials: Any, login: Login) -> None:
-        super().__init__(endpoint, connect_timeout_s, credentials)
+    def __init__(
+        self,
+        endpoint: str,
+        connect_timeout_s: float,
+        credentials: Any,
+        login: Login,
+        response_bytes_max: int = MESSAGE_BYTES_MAX,
+    ) -> None:
+        super().__init__(endpoint, connect_timeout_s, credentials, response_bytes_max)
         self._login = login
         self._logins: dict[Metadata, asyncio.Task[Metadata | ClientError]] = {}
         """The latest login that requires a leader, and the latest that does not, by their metadata."""

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from kvstore.client.client import CONNECT_TIMEOUT_S, TIMEOUT_S, Client
+from kvstore.client.connection import MESSAGE_BYTES_MAX
 from kvstore.client.lock import Lock
 from kvstore.client.loop_thread import BlockingContext, Closed, LoopThread
 from kvstore.client.sync_lock import SyncLock
@@ -147,6 +148,7 @@ class SyncClient:
         key: str = "",
         user: str = "",
         password: str = "",
+        response_bytes_max: int = MESSAGE_BYTES_MAX,
     ) -> None:
         self._client = Client(
             endpoints,
@@ -157,6 +159,7 @@ class SyncClient:
             key=key,
             user=user,
             password=password,
+            response_bytes_max=response_bytes_max,
         )
         self.endpoints = self._client.endpoints
         self._lock = threading.Lock()

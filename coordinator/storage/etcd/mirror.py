@@ -6,22 +6,19 @@ import asyncio
 import heapq
 import logging
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from itertools import count
-from os.path import commonprefix
 from typing import Final, NamedTuple
 
+from coordinator.storage.etcd.pages import read_pages
 from coordinator.storage.etcd.sorted_map import SortedMap
 from coordinator.storage.keys import PREFIX
 from coordinator.storage.kv import Change, Receiver
-from kvstore.client import Client, ClientError, Header, HistoryCompacted, RangeResult, prefix_range
+from kvstore.client import Client, ClientError, Header, HistoryCompacted
 
 logger = logging.getLogger(__name__)
 
-PAGE_KEYS: Final = 2_000
-PAGE_TIMEOUT_S: Final = 60.0
-"""A page of large payloads may have hundreds of megabytes."""
 RETRY_BACKOFF_S: Final = 0.2
 STALL_S_MIN: Final = 0.5
 STALL_S_MAX: Final = 8.0
@@ -96,10 +93,11 @@ class Mirror:
         self.check(header, self.revision)
         loaded = SortedMap()
         try:
-            async for page in _pages(self._client, header.revision):
-                loaded.apply(
-                    Change(kv.key.decode(), kv.value, kv.mod_revision) for kv in page if kv.key.isascii()
-                )
+            async with aclosing(read_pages(self._client, header.revision)) as pages:
+                async for page in pages:
+                    loaded.apply(
+                        Change(kv.key.decode(), kv.value, kv.mod_revision) for kv in page if kv.key.isascii()
+                    )
             self.items, loaded = loaded, self.items
         except sqlite3.Error as error:
             raise MirrorLost.of_file(error) from error
@@ -191,24 +189,3 @@ class Mirror:
         while self._waiters and self._waiters[0][0] <= revision:
             if not (reached := heapq.heappop(self._waiters)[2]).done():
                 reached.set_result(None)
-
-
-async def _pages(client: Client, revision: int) -> AsyncIterator[RangeResult]:
-    """Yield the coordinator's keys as of a revision.
-
-    For each page, etcd counts all keys up to the end of the range, which would make loading quadratic. So a
-    request covers only the prefix that the keys of the last page have in common. When that is exhausted, it
-    is shortened.
-    """
-    start = within = PREFIX.encode()
-    while True:
-        _, end = prefix_range(within)
-        page = await client.range(start, end, limit=PAGE_KEYS, revision=revision, timeout_s=PAGE_TIMEOUT_S)
-        yield page
-        if page.more:
-            start = page.kvs[-1].key + b"\0"
-            within = commonprefix([page.kvs[0].key, page.kvs[-1].key]) or within  # noqa: RUF071
-        elif len(within) > len(PREFIX):
-            start, within = end, within[:-1]
-        else:
-            return
