@@ -1,6 +1,7 @@
 """What this process knows of its etcd: the members, their addresses, and whether one is full.
 
-It asks the members at the endpoints of --store, and at no other address.
+It asks the members at the endpoints of --store, and at no other address. Some releases of etcd tell only root
+their status, and 3.5.28 also their alarms. Whether those are full is found out by a txn that never writes.
 """
 
 from __future__ import annotations
@@ -13,9 +14,19 @@ from typing import Final
 
 from coordinator.cluster import Cluster, Member
 from coordinator.errors import NotFound
+from coordinator.storage.keys import MARKER
 from kvstore import client
-from kvstore.client import Client, ClientError, MemberStatus, RequestRefused
-from kvstore.errors import AUTH_FAILED
+from kvstore.client import (
+    Client,
+    ClientError,
+    Compare,
+    MemberStatus,
+    PermissionDenied,
+    Put,
+    RequestRefused,
+    Txn,
+)
+from kvstore.errors import AUTH_FAILED, NO_SPACE
 from raft import ConfigError, address_of
 
 logger = logging.getLogger("quorumlog.coordinator")
@@ -29,6 +40,8 @@ NO_SPACE_HELP: Final = (
     "etcd is full, so no transaction can begin or continue. Compact it, defragment it, and disarm its alarm: "
     "see `quorumlog manual etcd`"
 )
+SPACE_PROBE: Final = Txn((Compare("MOD", MARKER, "<", 0),), (Put(MARKER),))
+"""Its condition never holds. A full etcd refuses it all the same, because it contains a put."""
 
 
 class EtcdView:
@@ -64,14 +77,27 @@ class EtcdView:
         self._errors = {at: each for at, each in answers.items() if isinstance(each, ClientError)}
         self._member_at |= {at: each.header.member_id for at, each in self.statuses.items()}
         if self.statuses:
-            was_full = self.is_full
-            self.is_full = any(
-                NO_SPACE_ALARM in text for each in self.statuses.values() for text in each.errors
+            self._set_full(
+                any(NO_SPACE_ALARM in text for each in self.statuses.values() for text in each.errors)
             )
-            if self.is_full and not was_full:
-                logger.error("%s", NO_SPACE_HELP)
-            elif was_full and not self.is_full:
-                logger.info("etcd accepts writes again")
+        elif any(isinstance(error, PermissionDenied) for error in self._errors.values()):
+            await self._probe_space(timeout_s)
+
+    async def _probe_space(self, timeout_s: float) -> None:
+        try:
+            await self._client.txn(SPACE_PROBE, timeout_s=timeout_s)
+        except ClientError as error:
+            if error.message == NO_SPACE.message:
+                self._set_full(True)
+        else:
+            self._set_full(False)
+
+    def _set_full(self, is_full: bool) -> None:
+        if is_full and not self.is_full:
+            logger.error("%s", NO_SPACE_HELP)
+        elif self.is_full and not is_full:
+            logger.info("etcd accepts writes again")
+        self.is_full = is_full
 
     async def _list_members(self, timeout_s: float) -> None:
         with suppress(ClientError):
