@@ -21,6 +21,7 @@ from coordinator.errors import (
 from coordinator.execution.executor import Executor
 from coordinator.execution.membership import Leadership, Membership
 from coordinator.execution.timer_queue import TimerQueue
+from coordinator.execution.trimming import Trimmer
 from coordinator.index_repair import IndexRepair, estimated_clock
 from coordinator.participants import Participant, Reports, report
 from coordinator.storage import encoding, keys, records
@@ -117,6 +118,9 @@ class Runtime:
         self._membership = Membership(self._timers, tools, leadership)
         self._membership.report = self._report
         self._executor = Executor(self._timers, tools, self._membership, retention_s)
+        self._trimmer = tools.delete_range and Trimmer(
+            tools, tools.delete_range, retention_s, lambda: not (has_space() or self._is_foreign)
+        )
         self._reports = Reports()
         self._formats: dict[int, int] = {}
         """For each executor: the newest format of journals that it knows."""
@@ -155,6 +159,8 @@ class Runtime:
             asyncio.create_task(_supervise(work))
             for work in (self._executor.run, self._reload, self._attention.run, *repairing)
         ]
+        if self._trimmer:
+            tasks.append(asyncio.create_task(_supervise(self._trimmer.run)))
         try:
             yield
         finally:

@@ -11,7 +11,7 @@ from coordinator.acks import AckBarrier, no_policy
 from coordinator.clock import Clock
 from coordinator.counts import Counts
 from coordinator.participants import Admission, Answer, Request
-from coordinator.storage.kv import KV
+from coordinator.storage.kv import KV, DeleteRange
 from coordinator.transaction import Transaction
 from quorumlog._protocol.entries import FORMAT
 
@@ -43,6 +43,8 @@ class Tools:
     """Returns the newest format of journals that all members know, whether or not they are running."""
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
     """After how long without a heartbeat this node fences another executor."""
+    delete_range: DeleteRange | None = None
+    """Only for a store that refuses the coordinator's writes while it is full."""
 
     def set_finish_time(self, transaction: Transaction) -> None:
         """Record that a transaction has finished now."""

@@ -8,5 +8,6 @@ runner              drives one transaction: decides, writes, calls
 calls               a runner's calls in flight
 outcomes            what a call changes in its transaction, and the backoff before a retry
 retention           removes finished transactions
+trimming            frees space in a full etcd, where retention cannot run
 model_index         repairs an index after an upgrade from release c5f6273
 """

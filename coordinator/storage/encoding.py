@@ -116,6 +116,9 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
         del state["owner"]
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
+        for name in ("digest", "service", "started_by"):  # for when it is trimmed, and has no request
+            if value := getattr(transaction, name):
+                state[name] = value
     elif transaction.model in TWO_PHASE and len(transaction.branches) <= BRANCH_IDS_MAX:
         state["branches"] = [branch.branch_id for branch in transaction.branches]
     if transaction.created_steady_ms:
@@ -242,6 +245,13 @@ def has_log(state: Mapping[str, Any]) -> bool:
     return isinstance(state.get("calls"), int)
 
 
+def is_over(state: Mapping[str, Any]) -> bool:
+    """Return whether a state, which is no tombstone, has finished and has no call in flight."""
+    if "finished" not in state or has_log(state) or not Status(state["status"]).is_final:
+        return False
+    return not any("running" in call for call in state["calls"].values())
+
+
 def owner_of(state: bytes) -> int:
     """Return the owner of a transaction without decoding the rest: it is the first field, if there is one."""
     return _owner_in(state[:_OWNER_BYTES_MAX])
@@ -361,7 +371,7 @@ def reading_from(value: bytes) -> Reading:
 
 
 def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
-    """Build what is known of a removed transaction: its outcome, without branches or timeline."""
+    """Build what is known of a removed or trimmed transaction: its outcome, without branches or timeline."""
     return Transaction(
         gid=gid,
         model=fields["model"],
@@ -370,7 +380,8 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         created_unix_ms=fields["created"],
         updated_unix_ms=fields["finished"],
         finished_unix_ms=fields["finished"],
-        rollback_reason=fields["reason"],
+        finished_steady_ms=fields.get("finished_steady", 0),
+        rollback_reason=fields.get("reason", ""),
         is_stopped=_is_stopped(fields),
         digest=fields.get("digest", ""),
         service=fields.get("service", ""),

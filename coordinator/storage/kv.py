@@ -11,7 +11,7 @@ take its own registration for lost. The only exception is a feed that has report
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -83,6 +83,10 @@ class KVUnavailable(Exception):
 
 Receiver: TypeAlias = Callable[[Sequence[Change] | None], None]
 """Receives changes in their order. None means that some were lost: read the state again."""
+
+DeleteRange: TypeAlias = Callable[[str, str], Awaitable[None]]
+"""Deletes the keys in [start, end) unconditionally, even in a store that is too full for any `Write`. Raises
+KVUnavailable."""
 
 
 class KV(Protocol):

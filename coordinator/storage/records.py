@@ -28,6 +28,7 @@ from coordinator.storage.encoding import (
     encode,
     encode_request,
     has_log,
+    is_over,
     state_fields,
     tombstone_from,
     transaction_from,
@@ -86,7 +87,8 @@ class Stored:
     timeline: Sequence[Any] = ()
     """The part of the timeline that is in the state."""
     was_removed: bool = False
-    """Whether this is a tombstone, which has only the outcome."""
+    """Whether it has only the outcome. It is then a tombstone or, if it still has `indexes`, was trimmed
+    (`coordinator.execution.trimming`)."""
     log: CallLog | None = None
     """The calls, if they are stored as a log."""
     head: Any = None
@@ -217,6 +219,9 @@ def _assembled(
     """Return a transaction or its tombstone. Raises Unreadable if its records do not fit together."""
     if request is None and "calls" not in state:
         return Stored(tombstone_from(gid, state), was_removed=True)
+    if request is None and is_over(state):
+        entries = indexes(transaction_from(gid, state, {}, [], {}))
+        return Stored(tombstone_from(gid, state), revision, entries, was_removed=True)
     with suppress(LookupError, TypeError, ValueError):
         stored = request and _stored(gid, revision, state, request, parts)
         if stored and _has_its_steps(stored.transaction):

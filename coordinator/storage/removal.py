@@ -25,6 +25,7 @@ from coordinator.storage.kv import Item, Write
 from coordinator.storage.records import ATTEMPTS_IN_STATE, Stored
 from coordinator.transaction import (
     TWO_PHASE,
+    Transaction,
 )
 
 _HAS_RESULT: Final = b"result"
@@ -40,7 +41,7 @@ def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = ""
     key = state_key(gid)
     expiry = timed_key(FORGET, forget_steady_ms, gid)
     puts = {key: encode_tombstone(transaction, result or ""), expiry: _HAS_RESULT if result is None else b""}
-    entries = [*indexes(transaction)]
+    entries = [*{**indexes(transaction), **stored.indexes}]
     if result is None:
         kept = result_key(gid, WORKFLOW)
         return Write({key: stored.revision}, puts, entries, [(group(gid), kept), (kept + "\0", key)])
@@ -48,6 +49,12 @@ def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = ""
     if parts is None:
         return Write({key: stored.revision}, puts, entries, [(group(gid), key)])
     return Write({key: stored.revision}, puts, [*entries, *parts])
+
+
+def trimmed_range(transaction: Transaction) -> tuple[str, str]:
+    """Return the range of a finished transaction's keys that its tombstone will not need."""
+    gid = transaction.gid
+    return group(gid), result_key(gid, WORKFLOW) if transaction.model == "workflow" else state_key(gid)
 
 
 def forgetting_write(expiry: Item) -> Write:

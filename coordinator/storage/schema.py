@@ -118,7 +118,7 @@ _OF_EVERY_STATE: Final[dict[str, Shape]] = {
 _STATE: Final = _object(
     _OF_EVERY_STATE | _all(_MS, "began updated due") | {"attempts": int, "calls": _either(int, _map(_CALL))},
     **_HEAD,
-    **_all(str, "reason trouble"),
+    **_all(str, "reason trouble digest service started_by"),
     **_all(bool, "stopped decided"),
     owner=int,
     **_all(_MS, "finished created_steady finished_steady"),

@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
-from coordinator.storage import keys, schema
+from coordinator.storage import encoding, keys, schema
 from coordinator.storage.kv import prefix_end
 from coordinator.storage.workflows import SCHEDULES
 from kvstore.client import Client, ClientError, KeyValue
@@ -58,10 +58,13 @@ async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> 
 
 
 def _missing_request(key: str, value: bytes, last_request: str) -> str:
-    """Return the problem of a state that is no tombstone, and came without its request; "" for all else."""
+    """Return the problem of a state that needs its request, and came without it; "" for all else."""
     gid = keys.gid_in(key)
     is_alone = key == keys.state_key(gid) and last_request != keys.request_key(gid)
-    return schema.INCOMPLETE if is_alone and b'"calls":' in value else ""
+    if not is_alone or b'"calls":' not in value:  # a tombstone has no calls
+        return ""
+    state = encoding.decode(value)
+    return schema.INCOMPLETE if "calls" in state and not encoding.is_over(state) else ""
 
 
 async def _is_newer(client: Client, key: str) -> bool:

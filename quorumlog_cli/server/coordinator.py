@@ -25,7 +25,7 @@ from coordinator.cluster import Observer
 from coordinator.coordinator import Coordinator
 from coordinator.execution.membership import Leadership
 from coordinator.participants import Admission, AllowList, Participants
-from coordinator.storage.kv import KV
+from coordinator.storage.kv import KV, DeleteRange
 from coordinator.tools import HEARTBEAT_TIMEOUT_S, Tools
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
@@ -67,6 +67,7 @@ class Backend:
     outdated_members: Callable[[], Sequence[str]] = tuple
     journal_format: Callable[[], int] = lambda: FORMAT
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
+    delete_range: DeleteRange | None = None
 
 
 @asynccontextmanager
@@ -108,6 +109,7 @@ async def coordinating(
         outdated_members=backend.outdated_members,
         journal_format=backend.journal_format,
         heartbeat_timeout_s=backend.heartbeat_timeout_s,
+        delete_range=backend.delete_range,
     )
     coordinator = Coordinator(
         tools,

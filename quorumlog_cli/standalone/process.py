@@ -183,6 +183,7 @@ def _backend(config: StandaloneConfig, client: Client, view: EtcdView, kv: EtcdK
         own_urls=lambda: (*config.listen_metrics_urls, *config.etcd.urls, *view.member_urls()),
         observe_cluster=view.observe,
         heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S,
+        delete_range=kv.delete_range,
     )
 
 

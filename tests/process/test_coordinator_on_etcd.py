@@ -189,6 +189,31 @@ async def test_a_full_etcd_stops_transactions_until_it_has_room(etcd: LocalClust
         assert (await submit(cluster, "after"))[0] == 200
 
 
+async def test_a_shorter_retention_empties_a_full_etcd(etcd: LocalCluster) -> None:
+    async with started(etcd) as cluster, Client(etcd.endpoints, timeout_s=HANG_S) as client:
+        payload = json.dumps("x" * 900_000)
+        for number in range(4):
+            assert (await submit(cluster, f"old{number}", payload=payload))[0] == 200
+        await cluster.finish(HANG_S)
+        with pytest.raises(OutcomeUnknown, match="space exceeded"):
+            for number in range(100):
+                await client.put(f"foreign{number}", bytes(1 << 20))
+        assert await cluster.stop(0) == 0
+        cluster.start(coordinator_retention="1s")
+        await cluster.wait_healthy()
+
+        async def is_trimmed() -> bool:
+            return not any(kv.key.endswith(b"/request") for kv in await client.get_prefix(keys.GROUP))
+
+        await wait_until(is_trimmed, "the payloads are deleted", poll_s=0.2)
+        await client.compact((await client.range("foreign")).header.revision, physical=True)
+        await etcdctl(etcd.endpoints[0], "defrag")
+        await etcdctl(etcd.endpoints[0], "alarm", "disarm")
+        await until_it_says(f"http://{cluster.endpoints[0]}/health", '"health":"true"')
+        assert (await submit(cluster, "old0", payload="{}"))[0] == 409
+        assert (await submit(cluster, "new", payload=payload))[0] == 200
+
+
 async def test_participants_are_found_by_name_and_etcd_is_never_called(etcd: LocalCluster) -> None:
     shop = Shop()
     async with started(etcd) as cluster, Client(etcd.endpoints) as client, TestServer(shop.app) as service:

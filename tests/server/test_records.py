@@ -38,6 +38,8 @@ async def test_a_member_without_a_coordinator_reserves_its_keys_and_doctor_reads
         for key, value in {**dict.fromkeys(STRAY, "30 3 * * *"), **newer, b"quorumlog/tx/\xff": ""}.items():
             await client.put(key, value, repair=True)
         await client.put(keys.state_key("half"), json.dumps(STATE), repair=True)
+        trimmed = STATE | {"status": "succeed", "finished": 1}
+        await client.put(keys.state_key("trimmed"), json.dumps(trimmed), repair=True)
         others = {r"quorumlog/tx/\xff": schema.UNKNOWN_KEY, keys.state_key("half"): schema.INCOMPLETE}
         assert await records.find_unreadable(client) == STRAY | others
 

@@ -97,6 +97,21 @@ class EtcdKV:
         self._has_writes.set()
         return await pending.revision
 
+    async def delete_range(self, start: str, end: str) -> None:
+        """Implements `coordinator.storage.kv.DeleteRange`. A full etcd refuses even a txn that only deletes.
+
+        This cannot put the marker, so the `catch_up` of other processes does not wait for it.
+        """
+        before = self._mirror.revision
+        if self._lost is not None:
+            raise KVUnavailable(str(self._lost), may_be_applied=False)
+        try:
+            result = await self._client.delete(start, end, timeout_s=TIMEOUT_S)
+        except ClientError as error:
+            raise _failure(error) from error
+        revision = result.header.revision if result.deleted else 0  # otherwise it has no event
+        await self._reach(result.header, before, revision, is_write=True)
+
     def follow(self, prefix: str, receive: Receiver, ignored: Sequence[str] = ()) -> Callable[[], None]:
         return self._mirror.follow(prefix, receive, (*ignored, MARKER))
 

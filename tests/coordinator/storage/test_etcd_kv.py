@@ -8,12 +8,12 @@ from contextlib import aclosing, closing
 
 import pytest
 
-from coordinator.storage.etcd import EtcdKV, MirrorLost, mirror
+from coordinator.storage.etcd import EtcdKV, MirrorLost, pages
 from coordinator.storage.etcd import kv as kv_module
 from coordinator.storage.keys import MARKER
 from coordinator.storage.keys import PREFIX as P
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
-from kvstore.client import Client, Put, Txn
+from kvstore.client import Client, OutcomeUnknown, Put, Txn
 from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
 from tests.coordinator.storage.on_etcd import etcd_kv, private_etcd
 
@@ -49,7 +49,7 @@ def _patience(monkeypatch) -> None:
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[LocalCluster]:
-    async with private_etcd() as etcd:
+    async with private_etcd("--quota-backend-bytes", str(32 << 20)) as etcd:
         yield etcd
 
 
@@ -133,7 +133,7 @@ async def test_a_write_that_is_too_large_fails_alone(kv) -> None:
 
 
 async def test_loading_reads_every_key_once_and_ranges_are_in_order(other, client, monkeypatch) -> None:
-    monkeypatch.setattr(mirror, "PAGE_KEYS", 3)
+    monkeypatch.setattr(pages, "PAGE_KEYS", 3)
     names = sorted(
         f"{P}{a}{b}" for a in ("", "g/1", "g/10/", "g/2", "status/") for b in ("a", "aa", "aab", "b", "~")
     )
@@ -143,6 +143,32 @@ async def test_loading_reads_every_key_once_and_ranges_are_in_order(other, clien
         assert [item.key for item in await kv.range("", "\x7f")] == names
         assert [item.key for item in await kv.range(names[1] + "\0", names[9], limit=2)] == names[2:4]
         assert [item.key for item in await kv.range(P, names[9], limit=2, backwards=True)] == names[8:6:-1]
+
+
+async def test_pages_stay_small_when_large_values_follow_small_ones(other, monkeypatch) -> None:
+    monkeypatch.setattr(pages, "PAGE_BYTES", 10_000)
+    monkeypatch.setattr(pages, "PAGE_BYTES_MAX", 40_000)
+    sizes = [0] * 500 + [3_000] * 100 + [50_000] + [0] * 500
+    for number, size in enumerate(sizes):
+        revision = (await other.put(f"{P}g/{number:04}", bytes(size))).header.revision
+    loaded = [[len(kv.value) for kv in page] async for page in pages.read_pages(other, revision)]
+    assert [size for page in loaded for size in page] == sizes
+    assert [page for page in loaded if sum(page) > 40_000] == [[50_000]]
+    assert max(map(len, loaded[-20:])) > 100, "they grow again"
+
+
+async def test_a_full_etcd_deletes_a_range(kv, feed, other) -> None:
+    await kv.write(Write(puts={A: b"1", B: b"2"}))
+    with pytest.raises(OutcomeUnknown, match="space exceeded"):
+        for _ in range(100):
+            await other.put("foreign", bytes(1 << 20))
+    with pytest.raises(KVUnavailable, match="space exceeded"):
+        await kv.write(Write(deletes=[A]))
+    await kv.delete_range(A, B)
+    assert (feed[-1].key, feed[-1].value) == (A, None)
+    assert await kv.get(B)
+    await other.delete("foreign")
+    await kv.delete_range(A, B)  # has no event to wait for
 
 
 async def test_a_silent_watch_is_replaced(kv, feed, client) -> None:

@@ -1,0 +1,123 @@
+"""Frees space in a full store that accepts nothing but unconditional deletes, as etcd does.
+
+Retention (`coordinator.execution.retention`) cannot run there: it writes tombstones, and needs an executor,
+which must register. So, while the store is full, every node deletes what it can without a write:
+
+    a transaction past its retention    is *trimmed*: one delete removes its request, branches and journal.
+                                        Its state then reads as a tombstone, and retention replaces it by
+                                        one when there is room
+    an expired tombstone                is deleted, and then its index entry
+
+These deletes are not fenced. Trimming is safe because a finished transaction never runs again, and its id
+stays taken for another week. The delete of a tombstone could hit a new transaction only if, between the read
+and the delete, another node deleted that tombstone, the store got room, and a client reused the id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final
+
+from coordinator.errors import Unreadable
+from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, YIELD_S
+from coordinator.storage import encoding, keys, records
+from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
+from coordinator.storage.removal import trimmed_range
+from coordinator.tools import Tools
+from coordinator.transaction import Status
+
+logger = logging.getLogger(__name__)
+
+SCAN_SHARE: Final = 0.1
+PAUSE_S_MAX: Final = 60.0
+"""Each scan also reads all that were trimmed before, so a long one is followed by a longer pause."""
+
+
+class Trimmer:
+    def __init__(
+        self, tools: Tools, delete_range: DeleteRange, retention_s: int, is_needed: Callable[[], bool]
+    ) -> None:
+        """`is_needed` returns whether the store is full, and transactions are not paused."""
+        self._kv = tools.kv
+        self._tools = tools
+        self._delete_range = delete_range
+        self._retention_s = retention_s
+        self._is_needed = is_needed
+
+    async def run(self) -> None:
+        """Free space whenever the store is full, until cancelled."""
+        loop, interval_s = asyncio.get_running_loop(), min(SCAN_INTERVAL_S, max(self._retention_s, 1))
+        while True:
+            began_s = loop.time()
+            try:
+                trimmed, forgotten = await self._trim_finished(), await self._forget()
+                if trimmed or forgotten:
+                    logger.warning(
+                        "the store is full: deleted the records of %d old transactions, and %d expired ids. "
+                        "Compact and defragment it to get their space back",
+                        trimmed,
+                        forgotten,
+                    )
+            except KVUnavailable as error:
+                logger.info("cannot delete old transactions from the full store, will retry: %s", error)
+                began_s = loop.time()  # a timeout is not work
+            await asyncio.sleep(min(max(interval_s, (loop.time() - began_s) / SCAN_SHARE), PAUSE_S_MAX))
+
+    async def _trim_finished(self) -> int:
+        """Trim the transactions whose retention period has ended. Return their number."""
+        newest, count = keys.age(max(self._tools.unix_ms() - self._retention_s * 1000, 0)), 0
+        for index in (keys.status_prefix(status) for status in Status if status.is_final):
+            async for entries in self._read(index + newest, prefix_end(index)):
+                count += await self._delete([await self._to_trim(keys.gid_of(each.key)) for each in entries])
+        return count
+
+    async def _to_trim(self, gid: str) -> tuple[str, str] | None:
+        """Return the range of keys that a transaction no longer needs; None if it must stay as it is."""
+        try:
+            stored, state = await records.read(self._kv, gid), await self._kv.get(keys.state_key(gid))
+        except (encoding.UnknownVersion, Unreadable):
+            return None
+        if stored is None or state is None or stored.was_removed:
+            return None
+        transaction = stored.transaction
+        finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms
+        if finished_ms + self._retention_s * 1000 > self._tools.clock.steady.at_least():
+            return None
+        fields = encoding.decode(state.value)
+        # Up to release 0.4.0, only the request names the service, which decides who may read the outcome.
+        keeps_service = fields.get("service", "") == transaction.service
+        return trimmed_range(transaction) if keeps_service and encoding.is_over(fields) else None
+
+    async def _forget(self) -> int:
+        """Delete the expired tombstones. Return their number."""
+        end, count = keys.timed_key(keys.FORGET, self._tools.clock.steady.at_least(), ""), 0
+        async for entries in self._read(keys.FORGET, end):
+            count += await self._delete([await self._to_forget(keys.gid_of(each.key)) for each in entries])
+            await self._delete_range(entries[0].key, entries[-1].key + "\0")
+        return count
+
+    async def _to_forget(self, gid: str) -> tuple[str, str] | None:
+        """Return the range of a tombstone's keys; None if it is gone, or another transaction has its id."""
+        try:
+            stored = await records.read(self._kv, gid)
+        except (encoding.UnknownVersion, Unreadable):
+            return None
+        if stored is None or not stored.was_removed or stored.indexes:
+            return None
+        return keys.group(gid), prefix_end(keys.group(gid))
+
+    async def _read(self, first: str, end: str) -> AsyncIterator[Sequence[Item]]:
+        """Yield the current entries of an index in batches, for as long as the store is full."""
+        while self._is_needed():
+            await self._kv.catch_up()
+            entries = await self._kv.range(first, end, limit=BATCH)
+            if not entries:
+                return
+            yield entries
+            first = entries[-1].key + "\0"
+            await asyncio.sleep(YIELD_S)
+
+    async def _delete(self, ranges: Sequence[tuple[str, str] | None]) -> int:
+        return len(await asyncio.gather(*(self._delete_range(*each) for each in ranges if each)))
