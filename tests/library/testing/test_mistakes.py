@@ -14,6 +14,7 @@ import pytest
 
 from quorumlog import (
     Refused,
+    Rejected,
     Response,
     Run,
     Saga,
@@ -289,12 +290,21 @@ def test_a_workflow_runs_another_one(what) -> None:
     assert testing.everywhere(what, 3, fresh=new_shop, check=check) > 20
 
 
+def unless_ended(call, gid: str, *arguments: object) -> None:
+    """As in a cluster, a workflow that has ended or is rolled back rejects the call."""
+    try:
+        call(gid, *arguments)
+    except Rejected as error:
+        if not str(error).startswith((f"transaction {gid}: 409: workflow", f"transaction {gid}: 409: it is")):
+            raise
+
+
 @plain_flows.workflow
 def tells_another(run: SyncRun) -> None:
     gid = f"{run.id}-move"
     run.step(plain_move.start, gid, 4)
-    run.step(plain_move.send, gid, "paid", 3)
-    run.step(plain_move.cancel, gid)
+    run.step(unless_ended, plain_move.send, gid, "paid", 3)
+    run.step(unless_ended, plain_move.cancel, gid)
 
 
 @pytest.mark.slow

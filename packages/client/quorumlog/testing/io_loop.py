@@ -30,6 +30,8 @@ from functools import cache, partial
 from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple
 from weakref import WeakSet
 
+from ..workflows.signals import Gone
+
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 Ready: TypeAlias = list[tuple[selectors.SelectorKey, int]]
@@ -121,7 +123,7 @@ class IoLoop(asyncio.SelectorEventLoop):
         try:
             value = function()
         except BaseException as error:
-            if isinstance(error, WaitsForever) or not isinstance(error, Exception):
+            if isinstance(error, WaitsForever) or not isinstance(error, Exception | Gone):
                 result.cancel()
                 raise
             if not result.done():

@@ -125,7 +125,8 @@ class Process:
                 try:
                     return Reply(200, json.dumps(await self._answer(route, json.loads(body))))
                 except Rejected as error:
-                    return Reply(409, json.dumps({"error": str(error)}))
+                    text = str(error).removeprefix(f"transaction {gid}: ")  # the caller adds that again
+                    return Reply(409, json.dumps({"error": text}))
         raise Unavailable(gid, "the worker has crashed")
 
     async def close(self) -> None:
