@@ -24,6 +24,7 @@ from coordinator.workflows.inspection import Inspection, inspect, peek
 from coordinator.workflows.story import State, Step, open_steps
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.redaction import redact, redact_json
+from quorumlog._protocol.stored_text import split_stored
 
 STEPS_DEFAULT: Final = 100
 STEPS_MAX: Final = 1_000
@@ -178,7 +179,7 @@ class _View:
         }
 
     def _value(self, data: str | None) -> str | None:
-        return None if self._found.is_hidden or not data else redact_json(data)
+        return None if self._found.is_hidden or not data else redact_json(split_stored(data)[0])
 
     def _text(self, text: str) -> str | None:
         return None if self._found.is_hidden or not text else redact(text, self._secrets)

@@ -143,7 +143,17 @@ def test_the_first_answer_is_what_a_retry_will_get(bank: Bank) -> None:
     assert call(bank.connect, barrier(), lambda cursor: None) == first
 
 
-@pytest.mark.parametrize("answer", [object(), {7: 30}, float("nan"), "x" * ANSWER_BYTES_MAX])
+def test_keys_that_are_not_strings_are_restored_and_also_found_as_strings(bank: Bank) -> None:
+    """Release 0.3.0 returned the strings."""
+    for work in (lambda cursor: {7: 30, "seats": 2}, lambda cursor: None):
+        result = call(bank.connect, barrier(), work)
+        assert ([*result], result[7], result["7"]) == ([7, "seats"], 30, 30)
+    assert [each.answer for each in outcomes(bank.connect)] == [{"7": 30, "seats": 2}]
+    query = {"gid": "g", "trans_type": "saga", "branch_id": "01", "op": "action"}
+    assert answer_check_back(bank.connect, query)[:2] == (200, '{"7": 30, "seats": 2}')
+
+
+@pytest.mark.parametrize("answer", [object(), float("nan"), "x" * ANSWER_BYTES_MAX])
 def test_an_answer_that_cannot_be_kept_rolls_the_work_back(bank: Bank, answer: object) -> None:
     def work(cursor: Any) -> object:
         cursor.execute("UPDATE account SET balance = 0")

@@ -221,3 +221,11 @@ def test_a_payload_cannot_bring_corrections():
 
 def test_json_of_several_lines_has_no_corrections():
     assert from_stored("[\n[[[1]]]]", Any) == [[[[1]]]]
+
+
+@pytest.mark.parametrize("key", [7, -1, 2.5, 1e30, True, None])
+def test_restored_keys_survive_being_stored_again(key):
+    value = [{key: {8: "a"}}]
+    for _ in range(2):
+        value = from_stored(to_stored(value, "it", Any), Any)
+        assert [(each, [*inner]) for each, inner in value[0].items()] == [(key, [8])]

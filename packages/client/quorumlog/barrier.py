@@ -52,7 +52,7 @@ from .databases.errors import RowExists
 from .errors import Refused
 from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
-from .values import UNKNOWN, NotStorable, from_json, result_type, to_json
+from .values import UNKNOWN, NotStorable, from_stored, result_type, to_json, to_stored
 
 Json: TypeAlias = Any
 """Any JSON value: None, bool, int, float, str, and lists and dicts of them."""
@@ -85,7 +85,7 @@ class _Row(NamedTuple):
     """The operation itself if it succeeded, or the operation that arrived first and blocks it. `refused` if
     it was refused. `unfinished` while the work runs, which only its own transaction can see."""
     answer: str = "null"
-    """The result as JSON, or the reason for a refusal."""
+    """The result in its stored form (`values/stored.py`), or the reason for a refusal as JSON."""
 
 
 class Barrier:
@@ -132,7 +132,7 @@ class Barrier:
         self.has_worked = False
         """Internal: whether the last attempt ran the work, and did not only find an earlier outcome."""
         self.action_result = "null"
-        """Internal: while the work of a compensation runs, the recorded result of its action, as JSON."""
+        """Internal: while the work of a compensation runs, the result of its action, as it is stored."""
 
     @classmethod
     def from_query(cls, query: Mapping[str, Any]) -> Barrier:
@@ -185,7 +185,7 @@ class Barrier:
         if row.reason != self._op:
             raise Refused(f"too late, after {row.reason}")
         self._calls += 1
-        return from_json(row.answer, Any if returns is UNKNOWN or row.answer == "null" else returns)
+        return from_stored(row.answer, Any if returns is UNKNOWN else returns)
 
     @overload
     def was_committed(self, connection: AsyncSource) -> Awaitable[bool]: ...
@@ -304,7 +304,7 @@ class Barrier:
             await database.roll_back_to_savepoint()
             # Any refusal must be storable. In JSON, a character takes up to twelve bytes.
             reason = str(refusal)[: ANSWER_BYTES_MAX // 12].encode(errors="replace").decode()
-            return _Row(_REFUSED, _to_json(reason))
+            return _Row(_REFUSED, _encode(reason))
         try:
             await database.release_savepoint()
         except Exception as error:
@@ -314,7 +314,7 @@ class Barrier:
                 "the work has ended its transaction. It must neither commit nor roll back, and MySQL also"
                 " commits at CREATE, ALTER, DROP and TRUNCATE: do that elsewhere"
             ) from error
-        return _Row(self._op, _to_json(answer, returns))
+        return _Row(self._op, _encode(answer, returns))
 
     @property
     def _may_refuse(self) -> bool:
@@ -455,8 +455,9 @@ def check_name(what: str, text: str, length_max: int) -> str:
     return text
 
 
-def _to_json(answer: Any, annotation: Any = UNKNOWN) -> str:
-    text = to_json(answer, "the answer", annotation)
+def _encode(answer: Any, annotation: Any = UNKNOWN) -> str:
+    """An answer to another service must be plain JSON. A result that stays here may have corrections."""
+    text = (to_json if annotation is UNKNOWN else to_stored)(answer, "the answer", annotation)
     if len(text) > ANSWER_BYTES_MAX:
         raise NotStorable(f"the answer has {len(text)} bytes as JSON, over {ANSWER_BYTES_MAX}")
     return text

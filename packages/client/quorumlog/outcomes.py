@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, overload
 
 from .databases import AsyncSource, Database, Source, transact, use
+from .values import split_stored
 
 PAGE_MAX: Final = 1_000
 _COLUMNS: Final = "gid, branch_id, op, barrier_id, reason, answer, created_unix_s"
@@ -93,4 +94,5 @@ def state(op: str, reason: str) -> str:
 def _outcome(
     gid: str, branch_id: str, op: str, barrier_id: str, reason: str, answer: str, unix_s: int
 ) -> Outcome:
-    return Outcome(gid, branch_id, op, barrier_id, state(op, reason), json.loads(answer), unix_s)
+    value = json.loads(split_stored(answer)[0])
+    return Outcome(gid, branch_id, op, barrier_id, state(op, reason), value, unix_s)

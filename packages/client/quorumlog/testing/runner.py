@@ -16,7 +16,7 @@ from .._protocol.fields import Fields
 from .._protocol.state import Run, Status
 from ..databases import Source, check_source
 from ..errors import NeedsAttention
-from ..values import to_json
+from ..values import split_stored, to_json
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from .faults import Event, Fault
 from .io_loop import shared_loop
@@ -186,7 +186,7 @@ def _outcome_of(record: Record) -> Outcome:
     if not record.has_ended:
         return Outcome(progress=progress, is_running=True)
     if record.status is Status.SUCCEED:
-        return Outcome(json.loads(record.text), progress=progress)
+        return Outcome(json.loads(split_stored(record.text)[0]), progress=progress)
     return Outcome(None, record.text or "no reason was given", progress)
 
 

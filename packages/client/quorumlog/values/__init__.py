@@ -15,13 +15,14 @@ The sender enforces the rule by decoding what it has encoded, and comparing.
     signatures.py  reads the annotations of a function
 """
 
+from .._protocol.stored_text import join_stored, split_stored
 from .adapters import has_model, is_converted
 from .codec import UNKNOWN, from_json, from_json_strict, to_exact_json, to_json
 from .errors import InvalidValue, NotStorable
 from .parts import is_model
 from .signatures import parameter_types, result_type, signature_of
 from .stand_ins import Lost
-from .stored import STANDARD_TYPES, from_stored, join_stored, split_stored, to_stored
+from .stored import STANDARD_TYPES, from_stored, to_stored
 
 __all__ = [
     "STANDARD_TYPES",

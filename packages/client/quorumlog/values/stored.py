@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -20,6 +21,7 @@ from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
+from .._protocol.stored_text import join_stored, split_stored
 from .adapters import is_converted
 from .codec import from_json, masks_in, to_json, to_text
 from .equality import JSON_TYPES, MISSING, Difference, differences, find_difference
@@ -33,6 +35,8 @@ STANDARD_TYPES: Final[dict[str, type]] = {
 """The types that are restored by their name."""
 
 _MASKED: Final = "a secret would arrive masked"
+_CONVERTED_KEY: Final = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
+"""Matches each key in JSON that may not have been a string. Most values have none."""
 
 
 class _Correction(NamedTuple):
@@ -53,11 +57,13 @@ def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False)
     correct it, so that is refused if it has a masked secret or does not match the annotation.
     """
     try:
-        return to_json(value, what, annotation)
+        text = to_json(value, what, annotation)
+        plain = _with_plain_dicts(value) if _CONVERTED_KEY.search(text) else value
+        return text if plain is value else to_json(plain, what, annotation)
     except NotStorable as error:
         refusal = error
     try:
-        text, corrections = _encode(value, annotation)
+        text, corrections = _encode(_with_plain_dicts(value), annotation)
     except Exception:  # also from a serializer; the first refusal has the place, and shows no data
         raise refusal from None
     if is_input and any(each.kind == "unconverted" or each.detail == _MASKED for each in corrections):
@@ -77,21 +83,6 @@ def from_stored(text: str, annotation: Any) -> Any:
     for path, kind, detail in reversed(corrections):  # parts before what contains them
         value = replace(value, path, partial(_correct, kind, detail))
     return value
-
-
-def join_stored(text: str, corrections: Sequence[Any]) -> str:
-    """Return the stored form of a value from its JSON and its corrections."""
-    return f"{text}\n{json.dumps(corrections)}" if corrections else text
-
-
-def split_stored(text: str) -> tuple[str, list[Any]]:
-    """Return the JSON of a stored value, and its corrections."""
-    first, _, second = text.partition("\n")
-    if first and second.startswith("[[["):
-        with suppress(ValueError):  # JSON of several lines, from an operator
-            json.loads(first)
-            return first, json.loads(second)
-    return text, []
 
 
 def _encode(value: Any, annotation: Any) -> tuple[str, list[_Correction]]:
@@ -119,6 +110,14 @@ def _as_arrived(value: Any) -> Any:
     for path, part in walk(value):
         if isinstance(part, Lost):
             value = replace(value, path, lambda lost: _as_arrived(lost.as_arrived()))
+    return value
+
+
+def _with_plain_dicts(value: Any) -> Any:
+    """Return a value without `RestoredKeys`, which would compare equal to its JSON, and so lose its keys."""
+    for path, part in walk(value):
+        if isinstance(part, RestoredKeys):
+            value = replace(value, path, dict)
     return value
 
 

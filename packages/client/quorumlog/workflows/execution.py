@@ -26,7 +26,7 @@ from .._protocol.entries import Entry
 from .._protocol.limits import AWAITED_MAX
 from .._protocol.redaction import redact
 from ..errors import NeedsAttention
-from ..values import InvalidValue, NotStorable, from_json_strict, to_json
+from ..values import InvalidValue, NotStorable, from_json_strict, to_stored
 from .actions import Actions
 from .attempts import Attempts, uncancelled
 from .children import Children
@@ -627,9 +627,9 @@ class Execution:
         attempt.add_done_callback(forget)
 
     def encode(self, value: Any, what: str, annotation: Any) -> str:
-        """Return a result as JSON. Raises Halted if that would change it, or if it is too large."""
+        """Return a result in its stored form. Raises Halted if it has none, or is too large."""
         try:
-            data = to_json(value, what, annotation)
+            data = to_stored(value, what, annotation)
         except NotStorable as error:
             raise Halted(str(error)) from None
         if not self.take_room(data):

@@ -9,7 +9,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
-from ..values import NotStorable, to_json
+from ..values import NotStorable, to_stored
 from .execution import Execution
 from .executors import Jobs, wait_for_jobs
 from .sharing import nonlocal_ids, shared_among
@@ -70,7 +70,7 @@ class Invocation:
                 self._execution.note_overdue(ending, self.name)
         if self._keeps_result and (task := asyncio.current_task()) and task.cancelling():
             with suppress(NotStorable):
-                self.late_result = to_json(result, "the result", self._returns)
+                self.late_result = to_stored(result, "the result", self._returns)
         return result
 
     def _watch(self) -> Snapshot | None:
