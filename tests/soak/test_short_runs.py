@@ -13,7 +13,7 @@ from tests.cluster import netns, wires
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.lagging_member import SMALL_LOG
 from tests.coordinator.databases.servers import KINDS
-from tests.soak import bank, in_flight, kill_rounds, watch_and_lock
+from tests.soak import bank, etcd_space, in_flight, kill_rounds, watch_and_lock
 from tests.soak.beside_etcd import beside_etcd
 from tests.soak.common import run_briefly
 
@@ -38,6 +38,13 @@ async def test_a_round_finds_a_write_lost_in_an_earlier_one(tmp_path: Path) -> N
         before[b"lost"] = kv._replace(key=b"lost")
         with pytest.raises(AssertionError, match="the history is wrong"):
             await rounds.run(2)
+
+
+@pytest.mark.parametrize("model", ["saga", "workflow"])
+async def test_the_space_in_etcd_is_measured(tmp_path: Path, model: str) -> None:
+    arguments = argparse.Namespace(transactions=50, model=model, steps=1, payload_bytes=20_000)
+    figures = await etcd_space.measure(arguments, tmp_path)
+    assert figures["bytes_of_its_tombstone"] < 20_000 < figures["bytes_of_a_finished_transaction"]
 
 
 async def figures_of(tmp_path: Path, module: str, *arguments: str) -> dict[str, Any]:
