@@ -1,4 +1,4 @@
-"""Frees space in a full store that accepts nothing but unconditional deletes, as etcd does.
+"""Frees space in a full store that may accept nothing but unconditional deletes, as etcd does.
 
 Retention (`coordinator.execution.retention`) cannot run there: it writes tombstones, and needs an executor,
 which must register. So, while the store is full, every node deletes what it can without a write:

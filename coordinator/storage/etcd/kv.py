@@ -98,7 +98,7 @@ class EtcdKV:
         return await pending.revision
 
     async def delete_range(self, start: str, end: str) -> None:
-        """Implements `coordinator.storage.kv.DeleteRange`. A full etcd refuses even a txn that only deletes.
+        """Implements `coordinator.storage.kv.DeleteRange`. A full etcd 3.5.1 refuses even a txn of deletes.
 
         This cannot put the marker, so the `catch_up` of other processes does not wait for it.
         """

@@ -60,6 +60,7 @@ FULL = Transaction(
     owner=7,
     last_error="t",
     service="shop",
+    started_by="p",
     trace=TraceContext(f"00-{1:032}-{1:016}-01", "a=1"),
     redirects={CallKey("01", "action"): "http://c/"},
 )
