@@ -74,12 +74,17 @@ class _Producer:
     async def send(self, message: Message) -> Any:
         """Send a record, and return the error of its delivery report: None if the broker has it."""
         report: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+        def on_delivery(error: Any, record: Any) -> None:
+            if not report.done():  # the attempt may have been cancelled
+                report.set_result(error)
+
         self._producer.produce(
             message.url.removeprefix("kafka://"),
             value=message.payload,
             key=message.message_key,
             headers=[(name, value.encode()) for name, value in _headers(message).items()],
-            on_delivery=lambda error, record: report.done() or report.set_result(error),
+            on_delivery=on_delivery,
         )
         self._waiting.add(report)
         if self._timer is None or self._pause_s > _POLL_S_MIN:
