@@ -62,7 +62,7 @@ def effects(shop: Shop) -> list[tuple[str, str, str]]:
 
 async def upgrade_nodes(shop: Shop) -> None:
     """While an old node is left, even a new worker writes journals that an old one can resume."""
-    await shop.restart(0, "new")
+    await shop.restart(2, "new")  # workers ask this node first, and so learn the format from a new one
     await shop.progress("old1", "old")
     await shop.restart(1, "new")
     shop.start_worker("early", "new")
@@ -75,7 +75,7 @@ async def upgrade_nodes(shop: Shop) -> None:
     await wait_until(has_called, "a function in the new worker calls a child", poll_s=0.2)
     await hand_over(shop, "early", "old")
     assert not await new_parts(shop)
-    await shop.restart(2, "new")
+    await shop.restart(0, "new")
     await shop.progress("old1", "old")
     assert not await new_parts(shop)
 
