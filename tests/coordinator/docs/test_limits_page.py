@@ -11,7 +11,7 @@ from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, quotas, requests
 from quorumlog._protocol import limits, machine
-from quorumlog.workflows import execution
+from quorumlog.workflows import branches, children, execution
 from tests.style.rules import ROOT
 
 LIMITS = {
@@ -45,6 +45,11 @@ LIMITS = {
         execution.DATA_BYTES_MAX,
         execution.ALL_DATA_BYTES_MAX,
     ],
+    "[calls of other workflows](children.md) by one workflow, until it continues as new": [
+        branches.CALLS_MAX,
+        children.REQUESTS_MAX,
+    ],
+    "workflows that one workflow awaits at a time": [limits.AWAITED_MAX],
     "steps and compensations of a workflow that a client of DTM runs": [OUTCOMES_MAX, OUTCOMES_BYTES_MAX],
     "events and messages of one workflow, until it continues as new": [
         machine.EVENTS_MAX,
