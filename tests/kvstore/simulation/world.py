@@ -269,7 +269,7 @@ async def _until(is_true: Callable[[], bool]) -> None:
 def _virtual(world: StoreSimulation) -> Iterator[None]:
     """Let the client library connect to the members of `world`, and nothing depend on real time or chance."""
 
-    def connect(endpoint: str, connect_timeout_s: float, credentials: Any = None) -> Connection:
+    def connect(endpoint: str, *settings: Any) -> Connection:
         return Connection(world, endpoint)
 
     before = random.getstate(), sys.get_asyncgen_hooks(), logger.level
