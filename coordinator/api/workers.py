@@ -27,6 +27,7 @@ from coordinator.errors import (
     Conflict,
     CoordinatorError,
     Denied,
+    NotFound,
     Paused,
     Replaced,
     Unavailable,
@@ -34,7 +35,6 @@ from coordinator.errors import (
 )
 from coordinator.storage import encoding, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import Transaction
 from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Worker, children
 from quorumlog._protocol import responses
 from quorumlog._protocol.commands import (
@@ -196,24 +196,25 @@ class _Batch:
         parent = fields.text("parent")
         if not parent or not await self._flows.is_child(gid, parent, self._worker.service):
             child = await self._coordinator.get(gid)
-            if child is None or not await self._may_know_end(child, parent):
+            if child is None:
                 return responses.over()
-            return responses.over(child.status, is_stopped=child.is_stopped)
+            if await self._may_know_end(gid, parent):
+                return responses.over(child.status, is_stopped=child.is_stopped)
+            return responses.over(is_stopped=child.is_stopped and self._request.scope.reaches(child.service))
         with suppress(Conflict):  # it has just ended, or is past its point of no return
             await self._coordinator.roll_back(
                 gid, self._request.caller, f"its parent {parent} is rolled back", cause="cancelled"
             )
         return responses.busy()
 
-    async def _may_know_end(self, child: Transaction, parent: str) -> bool:
-        """The token of a parent need not reach the service of its child."""
-        scope = self._request.scope
-        if scope.reaches(child.service):
-            return True
-        if not parent or await children.parent_of(self._flows.tools.kv, child.gid) != parent:
+    async def _may_know_end(self, gid: str, parent: str) -> bool:
+        """Return whether a workflow is of this worker's service, or the child of one that is."""
+        is_child = bool(parent) and await children.parent_of(self._flows.tools.kv, gid) == parent
+        try:
+            await self._flows.of_service(parent if is_child else gid, self._worker.service)
+        except NotFound:
             return False
-        found = await self._coordinator.get(parent)
-        return found is not None and scope.reaches(found.service)
+        return True
 
     async def append(self, gid: str, fields: Fields) -> Json:
         request, progress, errors = read_append(fields, self._worker.id)

@@ -255,6 +255,18 @@ async def test_a_worker_with_an_unbound_token_stays_in_its_service_and_model() -
 
 
 @virtually
+async def test_only_its_parent_learns_that_a_child_of_another_service_has_succeeded() -> None:
+    async with shop() as (_, api):
+        token, end = "unbound submit", {"claim": 1, "number": 1, "status": "succeed", "data": "1"}
+        await api.work(token, "poll", "billing", patience_ms=3_600_000)
+        await api.command(token, "billing", do="start", gid="bill", parent="running", **CALL)
+        assert (await api.command(token, "billing", do="append", gid="bill", **end))["is"] == "ended"
+        for parent, may_know in ("running", True), ("ended", False):
+            answer = await api.command("shop submit", "shop", do="cancel_child", gid="bill", parent=parent)
+            assert answer.get("succeeded", False) == may_know
+
+
+@virtually
 async def test_a_worker_with_an_unbound_token_may_send_an_event_to_another_service() -> None:
     async with shop() as (_, api):
         body = {"gid": "running", "service": "billing", "process": "p", "event": "paid"}

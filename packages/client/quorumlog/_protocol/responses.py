@@ -52,7 +52,8 @@ def ended(status: Status, text: str, *, is_stopped: bool, started_by: str) -> Js
 
 def over(status: Status | None = None, *, is_stopped: bool = False) -> Json:
     """A rollback need not wait for a workflow: it has ended, is no child, or does not exist."""
-    return {"is": "over", "stopped": is_stopped, "succeeded": status is Status.SUCCEED}
+    answer = {"is": "over", "stopped": is_stopped}
+    return {**answer, "succeeded": True} if status is Status.SUCCEED else answer
 
 
 def error(status: int, text: str, *, is_retryable: bool) -> Json:
