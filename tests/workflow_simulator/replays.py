@@ -110,11 +110,6 @@ async def check_replays(simulation):
     return len(tasks)
 
 
-def _is_interruption(entry):
-    """A replay that has seen this, and not a later call, makes that call without recording it."""
-    return entry["kind"] in ("closed", "cancel")
-
-
 def _differences(history, number, replay):
     record, length = history.records[replay.gid], replay.claimed["length"]
     journal, is_rewound = record.generations[number].journal, replay.gid in history.rewound
@@ -123,12 +118,14 @@ def _differences(history, number, replay):
     if replay.replay.position < length:
         yield f"stops at entry {replay.replay.position}, and waits for {replay.replay.blocker}"
     first = {}
+    is_cancelled = any(entry["kind"] == "cancel" for entry in journal[:length])
     for position, entry in enumerate(journal):
         if (entry["kind"] == "closed" or replay.replay.patches) and position >= length:
             break  # what follows may depend on a timeout, an order or a deploy that this prefix lacks
         label = replay.labels.get(entry.get("id"))
         if entry["kind"] in ASKED_KINDS and first.setdefault(entry["id"], entry) is entry:
-            is_unrecorded = entry["kind"] == "call" and any(map(_is_interruption, journal[:position]))
+            # After a cancel, a replay does not record a call that its part of the journal lacks.
+            is_unrecorded = is_cancelled and entry["kind"] == "call" and position >= length
             if entry.get("seen", 0) <= length and not (
                 is_unrecorded or entry["id"] in replay.replay.operations
             ):
