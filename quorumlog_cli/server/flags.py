@@ -25,6 +25,7 @@ from quorumlog_cli.commands.typos import did_you_mean
 from quorumlog_cli.environment import ENV_PREFIX, given, plain_setting, stray_part, unknown_variables
 from quorumlog_cli.ids import cluster_id
 from quorumlog_cli.server.addresses import Addresses, TlsFiles
+from quorumlog_cli.server.etcd.data import check_first_start, check_restart
 from raft import NO_NODE, ConfigError, DataDirectory, InitialMember, NodeId
 
 CLIENT_PORT: Final = 2379
@@ -631,6 +632,10 @@ class Check:
         advertise_peer = addresses.peer_advertised(listen_peer)
         data_dir = self._data_dir(name)
         is_first_start = not DataDirectory.is_used(data_dir)
+        if is_first_start:
+            faults += check_first_start(data_dir, values["data-dir"] or f"{name}.etcd")
+        else:
+            addresses.warnings += check_restart(data_dir)
         members = addresses.members(name, advertise_peer, is_first_start=is_first_start)
         if not self._switch("peer-client-cert-auth"):
             faults.append("--peer-client-cert-auth=false: members always show each other certificates")

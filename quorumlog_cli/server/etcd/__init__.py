@@ -1,0 +1,1 @@
+"""What an operator brings along from etcd: its settings, and its data directory."""

@@ -1,0 +1,57 @@
+"""No member starts with an empty store in the place of etcd's data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raft import DataDirectory
+from tests.server.test_settings import faults, new_member, settings
+
+WAL = "0000000000000000-0000000000000000.wal"
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def touch(path: str) -> None:
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).touch()
+
+
+def use(data_dir: str) -> None:
+    """Make a member's directory as releases up to 0.4.0 do."""
+    member = new_member()
+    DataDirectory.open(data_dir, node_id=member.node_id, members=member.members).close()
+
+
+@pytest.mark.parametrize("file", ["member/snap/db", f"member/wal/{WAL}", "snap/db", f"wal/{WAL}", WAL])
+@pytest.mark.parametrize("state", ["new", "existing"])
+def test_a_directory_of_etcd_is_refused(file: str, state: str) -> None:
+    touch(f"data[1]/{file}")
+    [fault] = faults("--data-dir", "data[1]", "--initial-cluster-state", state)
+    assert fault.startswith("data[1] has etcd's data") and "`quorumlog snapshot restore`" in fault
+
+
+def test_so_is_the_default_directory_beside_that_of_etcd() -> None:
+    touch("n1.etcd/member/snap/db")
+    [fault] = faults("--name", "n1")
+    assert fault.startswith("n1.etcd has etcd's data")
+    assert not settings("--name", "n2").warnings
+    assert not settings("--name", "n1", "--data-dir", "n1.quorumlog").warnings
+
+
+def test_a_member_is_restored_beside_the_default_directory_of_etcd_and_runs_there() -> None:
+    touch("default.etcd/member/snap/db")
+    use(new_member().data_dir)
+    assert not settings().warnings
+
+
+def test_a_member_that_already_runs_in_a_directory_of_etcd_goes_on() -> None:
+    touch("data/member/snap/db")
+    use("data")
+    [warning] = settings("--data-dir", "data").warnings
+    assert warning.startswith("data also has etcd's data")
