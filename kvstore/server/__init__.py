@@ -26,7 +26,7 @@
     auth.py           etcdserverpb.Auth: logging in, users and roles
     access.py         authenticates and authorizes every call, by the rules in access_rules.py
     grpc_server.py    listens for clients, and calls `answer` for each request
-    gateway.py        does the same for JSON over HTTP, with gateway_json.py and the server in http1.py
+    gateway.py        does the same for JSON over HTTP, with gateway_parser.py and gateway_json.py
     client_port.py    serves both on one port
     gate.py           counts the calls of both, and drains them when the member stops
 

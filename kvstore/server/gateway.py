@@ -18,7 +18,7 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 
 from kvstore.errors import ApiError, Code, Trailers
-from kvstore.server import gateway_json
+from kvstore.server import gateway_json, gateway_parser
 from kvstore.server.calls import AnyMethod, BidiMethod, Method, error_trailers
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
 from kvstore.server.gate import Gate
@@ -191,9 +191,9 @@ class Gateway:
         self, method: AnyMethod, body: bytes, call: JsonCall, response: _Response
     ) -> Answer | None:
         if len(body) <= PARSED_IN_LOOP_BYTES_MAX:
-            requests = gateway_json.parse(body, method.request_type)
+            requests = gateway_parser.parse(body, method.request_type)
         else:
-            requests = await asyncio.to_thread(gateway_json.parse, body, method.request_type)
+            requests = await asyncio.to_thread(gateway_parser.parse, body, method.request_type)
         reply_type = _reply_type(method.path)
         if isinstance(method, BidiMethod):
             replies = answer_bidi(method, _each(requests), call)

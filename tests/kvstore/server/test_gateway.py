@@ -137,7 +137,7 @@ def test_bad_json_is_refused_as_by_etcd(ports, path, body) -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        '{"\\ud800":1}',
+        '{"compare":[{"key":"\\ud800"}]}',
         '{"compare":[' + "{}," * 30_000 + "{}]}",
         "{}{}",
         "[" * 100_000,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any, Final, NoReturn
 
 
@@ -11,6 +12,10 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 _DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
+_UNPAIRED_SURROGATE: Final = re.compile(
+    r"\\ud(?:[89ab]..(?!\\ud[c-f])|(?<!\\ud[89ab]..\\ud)[c-f])", re.IGNORECASE
+)
+"""An escaped high surrogate that no low one follows, or a low one that no high one precedes."""
 
 
 def parse(text: str) -> Any:
@@ -18,11 +23,9 @@ def parse(text: str) -> Any:
     values that are nested too deeply, and unpaired surrogates."""
     try:
         value = _DECODER.decode(text.removeprefix("\ufeff"))
-        if "\\ud" in text or "\\uD" in text:
-            # JSON can escape half a surrogate pair, which neither the store nor a database could accept.
-            json.dumps(value, ensure_ascii=False).encode()
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
-    except UnicodeEncodeError:
-        raise ValueError(r"it has an unpaired surrogate: a \ud... without its other half") from None
+    # JSON can escape half a surrogate pair, which neither the store nor a database could accept.
+    if ("\\ud" in text or "\\uD" in text) and _UNPAIRED_SURROGATE.search(text.replace("\\\\", "..")):
+        raise ValueError(r"it has an unpaired surrogate: a \ud... without its other half")
     return value
