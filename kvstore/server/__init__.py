@@ -27,6 +27,7 @@
     access.py         authenticates and authorizes every call, by the rules in access_rules.py
     grpc_server.py    listens for clients, and calls `answer` for each request
     gateway.py        does the same for JSON over HTTP, with gateway_parser.py and gateway_json.py
+    http.py           the limits of the HTTP server, for the gateway and for probes
     client_port.py    serves both on one port
     gate.py           counts the calls of both, and drains them when the member stops
 

@@ -8,7 +8,7 @@ from typing import Any
 from kvstore.server.calls import AnyMethod
 from kvstore.server.gateway import Gateway
 from kvstore.server.grpc_server import RECEIVE_SLACK_BYTES, GrpcServer, GrpcServerSettings
-from kvstore.server.http1 import Answerer, Http1Server
+from kvstore.server.http import Handler, StoreHttpServer
 
 
 class ClientPort(GrpcServer):
@@ -18,12 +18,12 @@ class ClientPort(GrpcServer):
         self,
         methods: Mapping[str, AnyMethod],
         settings: GrpcServerSettings,
-        pages: Answerer,
+        pages: Handler,
         credentials: Any = None,
     ) -> None:
         """`pages` answers the HTTP requests that are not for the gateway."""
         as_base64 = (settings.max_request_bytes + RECEIVE_SLACK_BYTES) * 4 // 3
-        self._http = Http1Server(pages, body_bytes_max=as_base64)
+        self._http = StoreHttpServer(pages, body_bytes_max=as_base64)
         super().__init__(methods, settings, http1=self._http, credentials=credentials)
         self._http.answer = Gateway(methods, self.gate, pages).answer
 
@@ -31,4 +31,4 @@ class ClientPort(GrpcServer):
         try:
             await super().stop(grace_s)
         finally:
-            self._http.close()
+            self._http.disconnect()

@@ -78,7 +78,7 @@ class Gate:
         """Let the block run until the gate closes. Raises ApiError then: whatever it has written, the
         client may retry the call at another member."""
         try:
-            async with asyncio.timeout(None) as ending:
+            async with asyncio.timeout(0 if self.is_closed else None) as ending:
                 self._endless.add(ending)
                 yield
         except TimeoutError:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, aclosing, nullcontext
 from http import HTTPStatus
-from itertools import chain
+from itertools import count
 from typing import Any, Final
 
 from google.protobuf import descriptor_pool, message_factory
@@ -22,7 +22,8 @@ from kvstore.server import gateway_json, gateway_parser
 from kvstore.server.calls import AnyMethod, BidiMethod, Method, error_trailers
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
 from kvstore.server.gate import Gate
-from kvstore.server.http1 import JSON, Answer, Answerer, Headers, Request, Stream
+from kvstore.server.http import Handler
+from ngrpc.http_messages import Request, Response, text_response
 
 _SERVICES: Final = {
     "etcdserverpb.KV": {
@@ -114,8 +115,8 @@ _STATUS: Final = {
 
 PARSED_IN_LOOP_BYTES_MAX: Final = 8 << 10
 """A larger body may take milliseconds to parse, so a thread does that."""
-CHUNK_CHARACTERS: Final = 32 << 10
-"""A large reply is sent in chunks of about this size. Other tasks run between them."""
+PART_CHARACTERS: Final = 32 << 10
+"""A large reply is converted in parts of about this size. Other tasks run between them."""
 
 _METADATA: Final = "grpc-metadata-"
 _FROM_BROWSER: Final = "requests from web pages are refused: this one has an Origin header"
@@ -124,14 +125,16 @@ _FROM_BROWSER: Final = "requests from web pages are refused: this one has an Ori
 class JsonCall:
     """Implements `kvstore.Call`."""
 
-    def __init__(self, headers: Headers) -> None:
+    def __init__(self, request: Request) -> None:
         self.request_bytes = b""
         self.trailers: Trailers = ()
+        self.is_stream = False
+        """Whether errors take the form that they have in a stream."""
         self.sending = ExitStack()
         """Closed once the response has been sent."""
         self._metadata = [
             (name.removeprefix(_METADATA), value)
-            for name, value in headers
+            for name, value in (*request.headers.items(), *request.repeated_headers)
             if name.startswith(_METADATA) or name == "authorization"
         ]
 
@@ -155,120 +158,133 @@ class JsonCall:
 
 
 class Gateway:
-    def __init__(self, methods: Mapping[str, AnyMethod], gate: Gate, other_paths: Answerer) -> None:
+    def __init__(self, methods: Mapping[str, AnyMethod], gate: Gate, other_paths: Handler) -> None:
         self._methods = methods
         self._gate = gate
         self._other_paths = other_paths
 
-    async def answer(self, request: Request) -> Answer | None:
-        """Implements `Answerer`."""
+    async def answer(self, request: Request) -> Response:
         path = ROUTES.get(request.path)
         if path is None:
             return await self._other_paths(request)
         if request.method != "POST":
-            return Answer(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", headers=[("Allow", "POST")])
-        if any(name == "origin" for name, _ in request.headers):  # any site can make a browser post here
+            return text_response(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", Allow="POST")
+        if "origin" in request.headers:  # any site can make a browser post here
             return _error(ApiError(Code.PERMISSION_DENIED, _FROM_BROWSER))
         if path not in self._methods:
             return _error(ApiError(Code.UNIMPLEMENTED, why_unimplemented(path)))
-        assert request.stream is not None
-        method, calls, call = self._methods[path], self._gate.calls[path], JsonCall(request.headers)
-        response = _Response(request.stream, call)
+        call = JsonCall(request)
+        chunks = self._counted(self._methods[path], request.body, call)
+        try:
+            whole = await anext(chunks, None)
+        except ApiError as error:
+            return _error(error, in_stream=call.is_stream)
+        if whole:
+            await chunks.aclose()
+        return Response(whole or chunks, headers=_headers(call.trailers))
+
+    async def _counted(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
+        """Yield what `_serve` does, and count the call. A late error becomes the response's last line."""
+        calls, has_begun = self._gate.calls[method.path], False
         with calls, call.sending:
             try:
-                return await self._serve(method, request.body, call, response)
-            except asyncio.CancelledError:
-                calls.fail(Code.CANCELLED)
+                async with aclosing(await self._serve(method, body, call)) as chunks:
+                    async for chunk in chunks:
+                        has_begun = True
+                        yield chunk
+            except (asyncio.CancelledError, GeneratorExit):
+                if call.is_stream or not has_begun:
+                    calls.fail(Code.CANCELLED)
                 raise
             except ApiError as error:
                 calls.fail(error.code)
-                if not response.has_begun:
-                    return _error(error, in_stream=response.is_stream)
-                await request.stream.write(_error(error, in_stream=True).text)
-                return None
+                if not has_begun:
+                    raise
+                yield _error_body(error, in_stream=True)
 
-    async def _serve(
-        self, method: AnyMethod, body: bytes, call: JsonCall, response: _Response
-    ) -> Answer | None:
+    async def _serve(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
+        """Admit a request, and return a generator. Once the first reply is ready, that yields either the
+        whole body of the response, or b"" and then its chunks. Both raise ApiError."""
         if len(body) <= PARSED_IN_LOOP_BYTES_MAX:
             requests = gateway_parser.parse(body, method.request_type)
         else:
             requests = await asyncio.to_thread(gateway_parser.parse, body, method.request_type)
-        reply_type = _reply_type(method.path)
-        if isinstance(method, BidiMethod):
-            replies = answer_bidi(method, _each(requests), call)
-        else:
+        if not isinstance(method, BidiMethod):
             if len(requests) > 1:
                 raise ApiError(Code.INVALID_ARGUMENT, "invalid JSON request: it must be a single object")
             call.request_bytes = b"".join(requests)
-            if isinstance(method, Method):
-                async with self._admitted(method):
-                    reply = await answer(method, call)
-                return await response.send_only(reply_type.FromString(reply))
-            replies = answer_stream(method, call)
-        response.is_stream = True
-        async with aclosing(replies), self._admitted(method):
-            async for reply in replies:
-                await response.send(reply_type.FromString(reply))
-        return None if response.has_begun else Answer(HTTPStatus.OK, "", JSON)
-
-    def _admitted(self, method: AnyMethod) -> AbstractAsyncContextManager[None]:
+        call.is_stream = not isinstance(method, Method)
         self._gate.admit()
+        if isinstance(method, Method):
+            return self._unary(method, call)
+        if isinstance(method, BidiMethod):
+            return self._stream(method, answer_bidi(method, _each(requests), call))
+        return self._stream(method, answer_stream(method, call))
+
+    async def _unary(self, method: Method, call: JsonCall) -> AsyncGenerator[bytes]:
+        async with self._until_stop(method):
+            reply = _reply_type(method.path).FromString(await answer(method, call))
+        if reply.ByteSize() <= gateway_json.WHOLE_BYTES_MAX:
+            yield "".join(gateway_json.pieces(reply)).encode()
+            return
+        yield b""
+        async for part in _parts(reply):
+            yield part
+
+    async def _stream(self, method: AnyMethod, replies: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+        """Each reply is one line and one chunk, as in etcd: some clients parse chunks, not lines."""
+        reply_type = _reply_type(method.path)
+        async with aclosing(replies):
+            for number in count():
+                async with self._until_stop(method):  # not around a yield: it would cancel the consumer
+                    reply = await anext(replies, None)
+                if reply is None:
+                    return
+                if number == 0:
+                    yield b""
+                parts = [part async for part in _parts(reply_type.FromString(reply))]
+                yield b"".join([b'{"result":', *parts, b"}\n"])
+
+    def _until_stop(self, method: AnyMethod) -> AbstractAsyncContextManager[None]:
         is_endless = isinstance(method, BidiMethod) or method.is_endless
         return self._gate.until_closed() if is_endless else nullcontext()
 
 
-class _Response:
-    """Sends replies as JSON."""
-
-    def __init__(self, stream: Stream, call: JsonCall) -> None:
-        self._stream = stream
-        self._call = call
-        self.is_stream = self.has_begun = False
-
-    async def send_only(self, reply: Message) -> Answer | None:
-        """Return the answer with the reply of a unary method, or send it in chunks if it is large."""
-        if reply.ByteSize() <= gateway_json.WHOLE_BYTES_MAX:
-            return self._answer("".join(gateway_json.pieces(reply)))
-        await self._write(gateway_json.pieces(reply))
-        return None
-
-    async def send(self, reply: Message) -> None:
-        """Send one reply of a stream, on a line of its own."""
-        await self._write(chain(['{"result":'], gateway_json.pieces(reply), ["}\n"]))
-
-    async def _write(self, pieces: Iterator[str]) -> None:
-        if not self.has_begun:
-            self.has_begun = True
-            self._stream.begin(self._answer(""))
-        chunk = ""
-        for piece in pieces:
-            if len(chunk) >= CHUNK_CHARACTERS:
-                await self._stream.write(chunk)
-                await asyncio.sleep(0)
-                chunk = ""
-            chunk += piece
-        await self._stream.write(chunk)
-
-    def _answer(self, text: str) -> Answer:
-        return Answer(HTTPStatus.OK, text, JSON, _headers(self._call.trailers))
+async def _parts(reply: Message) -> AsyncGenerator[bytes]:
+    """Yield a reply as JSON, and let other tasks run between its parts."""
+    part = ""
+    for piece in gateway_json.pieces(reply):
+        if len(part) >= PART_CHARACTERS:
+            yield part.encode()
+            await asyncio.sleep(0)
+            part = ""
+        part += piece
+    yield part.encode()
 
 
-def _error(error: ApiError, *, in_stream: bool = False) -> Answer:
+def _error(error: ApiError, *, in_stream: bool = False) -> Response:
+    body = _error_body(error, in_stream=in_stream)
+    return Response(body, _status_of(error), headers=_headers(error_trailers(error)))
+
+
+def _error_body(error: ApiError, *, in_stream: bool) -> bytes:
     """Return an error with the fields of etcd 3.5. In a stream it also has `code`, as from 3.6 on."""
-    status = _STATUS.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     fields: dict[str, Any] = {"code": error.code, "message": error.message}
     if in_stream:
+        status = _status_of(error)
         older = {"grpc_code": error.code, "http_code": status, "http_status": status.phrase}
         fields = {"error": older | fields}
     else:
         fields = {"error": error.message} | fields
-    text = json.dumps(fields, separators=(",", ":")) + "\n"
-    return Answer(status, text, JSON, _headers(error_trailers(error)))
+    return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
 
 
-def _headers(trailers: Trailers) -> Headers:
-    return [(f"Grpc-Trailer-{name.title()}", value) for name, value in trailers]
+def _status_of(error: ApiError) -> HTTPStatus:
+    return _STATUS.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+
+
+def _headers(trailers: Trailers) -> dict[str, str]:
+    return {f"Grpc-Trailer-{name.title()}": value for name, value in trailers}
 
 
 def _reply_type(path: str) -> type[Message]:

@@ -14,9 +14,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvstore import ApiContext, GrpcServer
-from kvstore.server.http1 import JSON, Answer, Http1Server, Request
+from kvstore.server.http import StoreHttpServer
 from kvstore.server.version import ETCD_SERIES, etcd_version
 from ngrpc.addresses import listening_sockets
+from ngrpc.http_messages import JSON, Request, Response, text_response
 from ngrpc.listener import Listener
 from quorumlog_cli.monitoring.health import CheckId, Health
 from quorumlog_cli.release import release
@@ -33,7 +34,7 @@ UNREADY_REASON: Final = "this member is starting or stopping"
 METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Query: TypeAlias = Mapping[str, Sequence[str]]
-Page: TypeAlias = Callable[[Query], Awaitable[Answer]]
+Page: TypeAlias = Callable[[Query], Awaitable[Response]]
 
 
 class Monitor:
@@ -59,40 +60,40 @@ class Monitor:
             for check in checks:
                 self._pages[f"/{kind}/{check.name}"] = partial(self._checked, [check])
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> Response:
         page = self._pages.get(request.path)
         if page is None:
-            return Answer(HTTPStatus.NOT_FOUND, "404 page not found\n")
+            return text_response(HTTPStatus.NOT_FOUND, "404 page not found\n")
         if request.method != "GET":
-            return Answer(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", headers=[("Allow", "GET")])
-        return await page(request.query)
+            return text_response(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", Allow="GET")
+        return await page(request.parameters())
 
-    async def _version(self, query: Query) -> Answer:
+    async def _version(self, query: Query) -> Response:
         versions = {
             "etcdserver": etcd_version(self.context),
             "etcdcluster": f"{ETCD_SERIES}.0",
             "quorumlog": release(),
         }
-        return Answer(HTTPStatus.OK, json.dumps(versions, separators=(",", ":")), JSON)
+        return text_response(HTTPStatus.OK, json.dumps(versions, separators=(",", ":")), JSON)
 
-    async def _health(self, query: Query) -> Answer:
+    async def _health(self, query: Query) -> Response:
         """As in etcd, `exclude` names alarms to ignore."""
         reason = await self.health.failure_reason(
             is_serializable=query.get("serializable", ("",))[0] == "true", excluded=query.get("exclude", ())
         )
         text = _health_json("false" if reason else "true", reason)
         if reason:
-            return Answer(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
-        return Answer(HTTPStatus.OK, text)
+            return text_response(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
+        return text_response(HTTPStatus.OK, text)
 
-    async def _checked(self, checks: Sequence[CheckId], query: Query) -> Answer:
+    async def _checked(self, checks: Sequence[CheckId], query: Query) -> Response:
         excluded: Collection[str] = query.get("exclude", ())
         is_well, lines = await self.health.run([check for check in checks if check.name not in excluded])
         if not is_well:
-            return Answer(HTTPStatus.SERVICE_UNAVAILABLE, lines)
-        return Answer(HTTPStatus.OK, (lines if "verbose" in query else "") + "ok\n")
+            return text_response(HTTPStatus.SERVICE_UNAVAILABLE, lines)
+        return text_response(HTTPStatus.OK, (lines if "verbose" in query else "") + "ok\n")
 
-    async def _show_metrics(self, query: Query) -> Answer:
+    async def _show_metrics(self, query: Query) -> Response:
         """Do the slow work in a thread, so that the member is not held up."""
         in_thread = partial(asyncio.get_running_loop().run_in_executor, None)
         if self._metrics is None:
@@ -112,12 +113,12 @@ class Monitor:
             from quorumlog_cli.monitoring.transactions import transaction_metrics
 
             read += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
-        return Answer(HTTPStatus.OK, await in_thread(as_text, read), METRICS)
+        return text_response(HTTPStatus.OK, await in_thread(as_text, read), METRICS)
 
 
 @contextmanager
-def listening(http1: Http1Server, urls: Iterable[str], tls: ssl.SSLContext | None) -> Iterator[None]:
-    """Serve these addresses with `http1`, the https ones with `tls`. Raises ListenError."""
+def listening(server: StoreHttpServer, urls: Iterable[str], tls: ssl.SSLContext | None) -> Iterator[None]:
+    """Serve these addresses with `server`, the https ones with `tls`. Raises ListenError."""
     listeners: list[Listener] = []
     try:
         for url in urls:
@@ -129,7 +130,7 @@ def listening(http1: Http1Server, urls: Iterable[str], tls: ssl.SSLContext | Non
             listeners += [
                 Listener(
                     listening,
-                    http1,
+                    server,
                     spare_descriptors=reserved_descriptors(),
                     tls=tls if is_https(url) else None,
                     handshake_timeout_s=HANDSHAKE_S_MAX,
@@ -140,25 +141,25 @@ def listening(http1: Http1Server, urls: Iterable[str], tls: ssl.SSLContext | Non
     finally:
         for listener in listeners:
             listener.close()
-        http1.close()
+        server.disconnect()
 
 
 # Before a member serves, and while it stops ---------------------------------------------------------------
 
 
-async def answer_unready(request: Request) -> Answer:
+async def answer_unready(request: Request) -> Response:
     """Answer probes while the member starts or stops: it is alive, and does not serve.
 
     A start may take minutes: the member replays a long log, upgrades the state of an earlier release, or
     gets a lost state from another member. A supervisor that restarted it meanwhile would make it start over.
     """
     if request.path == "/livez" or request.path.startswith("/livez/"):
-        return Answer(HTTPStatus.OK, "ok\n")
+        return text_response(HTTPStatus.OK, "ok\n")
     if request.path != "/health":
-        return Answer(HTTPStatus.SERVICE_UNAVAILABLE, f"{UNREADY_REASON}\n")
-    if request.query.get("serializable", ("",))[0] == "true":
-        return Answer(HTTPStatus.OK, _health_json("true", ""), JSON)
-    return Answer(HTTPStatus.SERVICE_UNAVAILABLE, _health_json("false", UNREADY_REASON), JSON)
+        return text_response(HTTPStatus.SERVICE_UNAVAILABLE, f"{UNREADY_REASON}\n")
+    if request.parameters().get("serializable", ("",))[0] == "true":
+        return text_response(HTTPStatus.OK, _health_json("true", ""), JSON)
+    return text_response(HTTPStatus.SERVICE_UNAVAILABLE, _health_json("false", UNREADY_REASON), JSON)
 
 
 def _health_json(health: str, reason: str) -> str:

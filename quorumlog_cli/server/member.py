@@ -60,7 +60,7 @@ from kvstore import (
 )
 from kvstore.server import AnyMethod
 from kvstore.server.client_port import ClientPort
-from kvstore.server.http1 import Answerer, Http1Server
+from kvstore.server.http import Handler, StoreHttpServer
 from ngrpc.tls import server_credentials
 from quorumlog_cli.backup.restored_note import read_base, read_recovery
 from quorumlog_cli.commands.exits import complain
@@ -346,11 +346,11 @@ class Member:
             ",".join(map(self._shown_url, config.listen_peer_urls)),
         )
 
-    def _listen_for_probes(self, stack: AsyncExitStack) -> Http1Server:
+    def _listen_for_probes(self, stack: AsyncExitStack) -> StoreHttpServer:
         """Answer probes at --listen-metrics-urls from now on."""
         files = self._config.client_tls
         tls = None if files is None else server_credentials(*files)
-        probes = Http1Server(answer_unready)
+        probes = StoreHttpServer(answer_unready)
         stack.enter_context(listening(probes, self._config.listen_metrics_urls, tls))
         return probes
 
@@ -433,7 +433,7 @@ class Member:
             await asyncio.to_thread(store.remove_damaged)
 
     async def _serve_clients(
-        self, stack: AsyncExitStack, node: Node, store: Store, probes: Http1Server
+        self, stack: AsyncExitStack, node: Node, store: Store, probes: StoreHttpServer
     ) -> Monitor:
         if self._config.allows_leader_ack:
             logger.warning("--unsafe-allow-leader-ack: %s", LEADER_ACK_STATEMENT)
@@ -445,7 +445,7 @@ class Member:
 
         def end_monitor() -> None:
             probes.answer = answer_unready
-            probes.close()
+            probes.disconnect()
 
         stack.callback(end_monitor)
         await self._listen_for_clients(stack, methods, monitor.answer, monitor.servers)
@@ -478,7 +478,7 @@ class Member:
         self,
         stack: AsyncExitStack,
         methods: Mapping[str, AnyMethod],
-        pages: Answerer,
+        pages: Handler,
         servers: list[GrpcServer],
     ) -> None:
         """Start a server for each URL, and add it to `servers`."""

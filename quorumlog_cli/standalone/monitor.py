@@ -11,7 +11,7 @@ from prometheus_client import ProcessCollector
 
 from coordinator.coordinator import Coordinator
 from coordinator.storage.kv import KVUnavailable
-from kvstore.server.http1 import JSON, Answer, Request
+from ngrpc.http_messages import JSON, Request, Response, text_response
 from quorumlog_cli.monitoring.health import SCRAPE_CHECK_S_MAX
 from quorumlog_cli.monitoring.metrics import as_text, gauge
 from quorumlog_cli.monitoring.monitor import METRICS
@@ -32,27 +32,29 @@ class Monitor:
             "/metrics": self._metrics,
         }
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> Response:
         page = self._pages.get(request.path)
         if page is None:
-            return Answer(HTTPStatus.NOT_FOUND, "404 page not found\n")
+            return text_response(HTTPStatus.NOT_FOUND, "404 page not found\n")
         if request.method != "GET":
-            return Answer(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", headers=[("Allow", "GET")])
+            return text_response(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", Allow="GET")
         return await page()
 
-    async def _livez(self) -> Answer:
+    async def _livez(self) -> Response:
         """A restart would not help against an outage of etcd, so that does not count."""
-        return Answer(HTTPStatus.OK, "ok\n")
+        return text_response(HTTPStatus.OK, "ok\n")
 
-    async def _readyz(self) -> Answer:
+    async def _readyz(self) -> Response:
         """A full etcd does not count: the process still answers queries."""
         reason = await self._why_unready()
-        return Answer(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, f"{reason or 'ok'}\n")
+        return text_response(
+            HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, f"{reason or 'ok'}\n"
+        )
 
-    async def _health(self) -> Answer:
+    async def _health(self) -> Response:
         reason = await self._why_unready() or (f"ALARM {NO_SPACE_ALARM}" if self._view.is_full else "")
         text = json.dumps({"health": "false" if reason else "true", "reason": reason}, separators=(",", ":"))
-        return Answer(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, text, JSON)
+        return text_response(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, text, JSON)
 
     async def _why_unready(self) -> str:
         if self.coordinator is None:
@@ -69,7 +71,7 @@ class Monitor:
         except TimeoutError:
             return False
 
-    async def _metrics(self) -> Answer:
+    async def _metrics(self) -> Response:
         is_ready = await self._is_ready()
         metrics = [
             gauge(
@@ -82,4 +84,4 @@ class Monitor:
         ]
         if self.coordinator is not None:
             metrics += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
-        return Answer(HTTPStatus.OK, await asyncio.to_thread(as_text, metrics), METRICS)
+        return text_response(HTTPStatus.OK, await asyncio.to_thread(as_text, metrics), METRICS)

@@ -18,7 +18,7 @@ from coordinator.storage import keys
 from coordinator.storage.etcd import HEARTBEAT_TIMEOUT_S, EtcdKV
 from coordinator.storage.etcd.registry import addresses_of
 from kvstore.client import TIMEOUT_S, AuthenticationFailed, Client, ClientError, RequestRefused
-from kvstore.server.http1 import Http1Server
+from kvstore.server.http import StoreHttpServer
 from ngrpc.tls import server_credentials
 from quorumlog_cli.monitoring.monitor import listening
 from quorumlog_cli.server.coordinator import Backend, coordinating
@@ -89,7 +89,7 @@ async def _serve(config: StandaloneConfig) -> None:
     monitor = Monitor(view)
     async with client, signing_keys(config.coordinator.signing_secret_file) as secrets:
         with (
-            listening(Http1Server(monitor.answer), config.listen_metrics_urls, metrics_tls),
+            listening(StoreHttpServer(monitor.answer), config.listen_metrics_urls, metrics_tls),
             closing(EtcdKV(client)) as kv,
         ):
             await _connect(client, view, kv)

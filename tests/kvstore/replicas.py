@@ -17,8 +17,8 @@ from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.server.client_port import ClientPort
 from kvstore.server.grpc_server import GrpcServerSettings
-from kvstore.server.http1 import Answer, Request
 from kvstore.slices import run_at_once
+from ngrpc.http_messages import Request, Response, text_response
 from raft import (
     AckCounters,
     AckedResult,
@@ -285,8 +285,8 @@ class LocalReplica:
         )
 
 
-async def no_page(request: Request) -> Answer:
-    return Answer(HTTPStatus.NOT_FOUND, "")
+async def no_page(request: Request) -> Response:
+    return text_response(HTTPStatus.NOT_FOUND, "")
 
 
 class LocalServer:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 from http import HTTPStatus
 from typing import Any, cast
-from urllib.parse import parse_qs
 
 import pytest
 
 from kvstore import ApiContext, Store
 from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
-from kvstore.server.http1 import Request
+from ngrpc.http_messages import Request
 from quorumlog_cli.monitoring.monitor import Monitor
 from raft import NoQuorum
 from tests.kvstore.replicas import LocalMember, LocalReplica
@@ -28,8 +27,8 @@ class Member:
 
     async def ask(self, url: str, method: str = "GET") -> tuple[HTTPStatus, str]:
         path, _, query = url.partition("?")
-        answer = await self.monitor.answer(Request(method, path, parse_qs(query, keep_blank_values=True)))
-        return answer.status, answer.text
+        answer = await self.monitor.answer(Request(method, path, query))
+        return answer.status, answer.body.decode()
 
 
 @pytest.fixture

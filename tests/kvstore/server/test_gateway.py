@@ -283,3 +283,15 @@ def test_a_large_reply_is_converted_in_small_pieces() -> None:
     pieces = [*gateway_json.pieces(reply)]
     assert max(map(len, pieces)) < 100
     assert json.loads("".join(pieces)) == MessageToDict(reply, preserving_proto_field_name=True)
+
+
+def test_each_response_of_a_stream_is_one_chunk(server: LocalServer) -> None:
+    """etcd3gw parses chunks, not lines."""
+    with requested(server.port, "watch", {"create_request": {"key": A}}) as watch:
+
+        def next_chunk():
+            return json.loads(watch.fp.read(int(watch.fp.readline(), 16) + 2))
+
+        assert next_chunk()["result"]["created"]
+        post(server.port, "kv/put", {"key": A, "value": b64("x" * 200_000)})
+        assert next_chunk()["result"]["events"][0]["kv"]["value"] == b64("x" * 200_000)
