@@ -37,10 +37,14 @@ INVALID_HASH: Final = Fault(
 T = TypeVar("T")
 
 
+def is_valid_hash(password_hash: bytes) -> bool:
+    return _HASH.fullmatch(password_hash) is not None
+
+
 def decode_hash(hashed_password: str) -> bytes:
     """Return the hash that a client has computed itself. Raises ApiError."""
     with suppress(ValueError):
-        if _HASH.fullmatch(decoded := base64.b64decode(hashed_password, validate=True)):
+        if is_valid_hash(decoded := base64.b64decode(hashed_password, validate=True)):
             return decoded
     raise INVALID_HASH.error()
 

@@ -43,6 +43,10 @@ from kvstore.mvcc.history import event_records, index_records
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_END,
+    FORMAT,
+    FORMAT_WITH_AUTH,
+    FORMAT_WITH_LEASES,
+    FORMATS_READ,
     INDEX_END,
     LATEST,
     LATEST_END,
@@ -63,16 +67,13 @@ MAGIC: Final = b"\x89QLSNAP\n"
 """The first byte is not ASCII and the last is a line feed, so a text-mode transfer is detected."""
 VERSION: Final = 1
 
-_BOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")
-_BOLT_MAGIC_END: Final = 20
-"""A snapshot of etcd is a bbolt database, whose magic number follows the header of its first page."""
 _HEADER: Final = Struct(">8sIIQQQQqqQ")
 _CRC: Final = Struct(">I")
 _CHUNK: Final = Struct(">II")
 _PAIR: Final = Struct(">II")
 _COUNT: Final = Struct(">Q")
 DIGEST_BYTES: Final = 32
-_SECTOR_BYTES: Final = 512
+SECTOR_BYTES: Final = 512
 
 CHUNK_BYTES_MAX: Final = 128 * 1024 * 1024
 """The largest chunk that a reader accepts. One record may be twice as large as the largest configurable
@@ -96,8 +97,19 @@ class SnapshotHeader(NamedTuple):
     time_ms: int
     """When the backup was started, in milliseconds since 1970 by that member's clock."""
 
+    def check_state_format(self) -> None:
+        """Raise SnapshotVersionUnknown unless this release can interpret the records."""
+        if self.state_format not in (*FORMATS_READ, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH):
+            raise SnapshotVersionUnknown(
+                f"its records have format {self.state_format}, and this program knows {FORMAT}"
+            )
 
-class SnapshotDamaged(Exception):
+
+class SnapshotUnusable(Exception):
+    """The file cannot be restored or converted. The message says why."""
+
+
+class SnapshotDamaged(SnapshotUnusable):
     """The backup is corrupt or truncated. Nothing that was read from it may be used."""
 
     def __init__(self, offset: int, reason: str) -> None:
@@ -105,8 +117,8 @@ class SnapshotDamaged(Exception):
         self.offset = offset
 
 
-class SnapshotVersionUnknown(Exception):
-    """A newer release wrote the backup, or etcd did. It is not necessarily damaged."""
+class SnapshotVersionUnknown(SnapshotUnusable):
+    """A newer release wrote the backup. It is not necessarily damaged."""
 
 
 class SnapshotSummary(NamedTuple):
@@ -117,6 +129,10 @@ class SnapshotSummary(NamedTuple):
     size_bytes: int
     digest: bytes
     """SHA-256, as in the trailer: it identifies the backup."""
+    is_from_etcd: bool = False
+    """The file is a snapshot of etcd, which names no cluster, member or time: the header has 0 for them."""
+    warnings: tuple[str, ...] = ()
+    """What the operator should know about its conversion."""
 
 
 def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
@@ -218,7 +234,7 @@ class EtcdFooter:
 
 
 def _padding(size_bytes: int) -> bytes:
-    return bytes(-size_bytes % _SECTOR_BYTES)
+    return bytes(-size_bytes % SECTOR_BYTES)
 
 
 class SnapshotReader:
@@ -240,8 +256,6 @@ class SnapshotReader:
         self._digest = hashlib.sha256()
         self._summary: SnapshotSummary | None = None
         if size_bytes < len(MAGIC) or self._take(len(MAGIC), "the magic number") != MAGIC:
-            if file.read(_BOLT_MAGIC_END - len(MAGIC)).endswith(_BOLT_MAGIC):
-                raise SnapshotVersionUnknown("it is a snapshot of etcd, which only etcd's tools can read")
             raise SnapshotDamaged(0, "it does not start with the magic number of a quorumlog snapshot")
         rest = self._take(_HEADER.size - len(MAGIC), "the header")
         fields = MAGIC + rest
@@ -254,15 +268,24 @@ class SnapshotReader:
         self.header = SnapshotHeader(*values)
 
     @property
-    def offset(self) -> int:
-        """How many bytes were read."""
-        return self._offset
+    def fraction_read(self) -> float:
+        return self._offset / self._size_bytes
 
     @property
     def summary(self) -> SnapshotSummary:
         """What was read and verified. Available once `chunks` has ended."""
         assert self._summary is not None, "the snapshot was not read to its end"
         return self._summary
+
+    def check_end(self) -> None:
+        """Look ahead for the trailer or the footer, so that long work on a truncated file fails before it
+        begins. Raises SnapshotDamaged, OSError."""
+        trailer = self._size_bytes - _CHUNK.size - _COUNT.size - DIGEST_BYTES
+        self._file.seek(trailer)
+        has_trailer = self._file.read(_CHUNK.size) == bytes(_CHUNK.size)
+        self._file.seek(self._offset)
+        if not has_trailer and self._size_bytes % SECTOR_BYTES != DIGEST_BYTES:
+            raise SnapshotDamaged(self._size_bytes, "it is truncated, or there is extra data after its end")
 
     def chunks(self) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yield the records, a chunk at a time. Raises SnapshotDamaged, OSError."""
@@ -282,6 +305,8 @@ class SnapshotReader:
             for key, _ in records:
                 if key <= last:
                     raise SnapshotDamaged(begin, "the records are not in order")
+                if is_own(key):
+                    raise SnapshotDamaged(begin, "it holds a record that no snapshot has")
                 last = key
             count += len(records)
             yield records

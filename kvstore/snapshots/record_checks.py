@@ -148,6 +148,14 @@ class RecordChecks:
         was lost (kvstore.storage.repair), and may not while a large delete is in progress."""
         return not self._unmatched
 
+    def end_backup(self, revision: int, compact_revision: int) -> None:
+        """Like `end`, for a backup, which has its format and position in its header, and no delete in
+        progress."""
+        self._has_format, self._position = True, (0, 0, revision, compact_revision)
+        self.end()
+        if not self.agree_on_keys:
+            raise ValueError("its keys and their history disagree")
+
     def end(self) -> None:
         """Check the state as a whole. Raises ValueError if records are missing or contradict each other."""
         self._end_key(b"")

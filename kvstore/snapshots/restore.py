@@ -19,9 +19,6 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvstore.mvcc.keys import (
     FORMAT,
-    FORMAT_WITH_AUTH,
-    FORMAT_WITH_LEASES,
-    FORMATS_READ,
     META_BASE,
     META_FORMAT,
     META_LEASE,
@@ -31,13 +28,20 @@ from kvstore.mvcc.keys import (
     is_own,
 )
 from kvstore.mvcc.leases import Lease, clock_ms
-from kvstore.snapshots.backup import SnapshotDamaged, SnapshotReader, SnapshotSummary, SnapshotVersionUnknown
-from kvstore.storage import leveldb, plyvel, slots
+from kvstore.snapshots.backup import SnapshotSummary
+from kvstore.snapshots.formats import Reader, open_reader
+from kvstore.snapshots.progress import OnProgress, no_progress
+from kvstore.storage import leveldb, plyvel, repair, slots
 from kvstore.storage.database import Database
 from kvstore.storage.errors import StateFailed, reason_of
 
 REVISION_MAX: Final = 2**62
 """Half of the int64 range, so that a revision bump at a restore cannot exhaust it by accident."""
+
+TABLE_BYTES: Final = 2 * 1024 * 1024
+OPEN_FILES_MAX: Final = 74
+"""Together these bound the memory of a restore. Records arrive in order, so each memtable becomes a table
+that is never rewritten. The first is the size of LevelDB's other tables, and the second its minimum."""
 
 _BASE: Final = Struct(">32sQ")
 
@@ -62,54 +66,69 @@ class Base(NamedTuple):
 
 
 def restore_state(
-    file: BinaryIO, size_bytes: int, path: str, *, bump_revision: int = 0, renews_leases: bool = False
+    file: BinaryIO,
+    size_bytes: int,
+    path: str,
+    *,
+    bump_revision: int = 0,
+    renews_leases: bool = False,
+    skip_hash_check: bool = False,
+    on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
-    """Restore a backup durably into `path`, which must not hold a state, and return the backup's summary.
+    """Restore a backup, or a snapshot of etcd, durably into `path`, which must not hold a state. Return the
+    file's summary.
 
     `renews_leases`: give each lease its full TTL, since the backup may lack its last renewals.
+    `skip_hash_check`: accept a database of etcd that has no hash.
 
-    Raises SnapshotDamaged, SnapshotVersionUnknown, StateError, OSError, and ValueError for a revision that
-    would be too large. After an error, the contents of `path` must be discarded.
+    Raises SnapshotUnusable, StateError, OSError, and ValueError for a revision that would be too large. After
+    an error, the contents of `path` must be discarded.
     """
-    reader = SnapshotReader(file, size_bytes)
+    with open_reader(file, size_bytes, skip_hash_check=skip_hash_check, on_progress=on_progress) as reader:
+        slot = _write_state(reader, path, bump_revision, renews_leases, on_progress)
+        summary = reader.summary
+    slots.sync_slot(slot)
+    slots.activate(slot)
+    _check(slot, summary, Base(summary.digest, bump_revision), on_progress)
+    return summary
+
+
+def _write_state(
+    reader: Reader, path: str, bump_revision: int, renews_leases: bool, on_progress: OnProgress
+) -> str:
+    """Write the state into a new slot of `path`, and return the slot."""
     header = reader.header
-    if header.state_format not in (*FORMATS_READ, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH):
-        raise SnapshotVersionUnknown(
-            f"its records have format {header.state_format}, and this program knows {FORMAT}"
-        )
+    header.check_state_format()
     revision = header.revision + bump_revision
     if not header.revision <= revision <= REVISION_MAX:
         raise ValueError(f"the revision would be {revision}; the largest is {REVISION_MAX}")
     os.makedirs(path, mode=0o700, exist_ok=True)
     slot = slots.make_slot(path)
-    db = leveldb.open_level_db(slot, create=True)
+    db = leveldb.open_level_db(
+        slot, create=True, memtable_bytes_max=TABLE_BYTES, open_files_max=OPEN_FILES_MAX
+    )
     try:
-        _copy(reader, db)
-        summary = reader.summary
+        _copy(reader, db, on_progress)
         batch = db.write_batch()
         if renews_leases:
             _renew_leases(db, batch)
         batch.put(META_FORMAT, META_NUMBER.pack(FORMAT))
         batch.put(META_POSITION, POSITION.pack(0, 0, revision, header.compact_revision))
-        batch.put(META_BASE, Base(summary.digest, bump_revision).packed())
+        batch.put(META_BASE, Base(reader.summary.digest, bump_revision).packed())
         batch.write()
         leveldb.sync_level_db(db)
     except plyvel.Error as error:
         raise StateFailed(slot, reason_of(error)) from error
     finally:
         db.close()
-    slots.sync_slot(slot)
-    slots.activate(slot)
-    _check(slot, summary, Base(summary.digest, bump_revision))
-    return summary
+    return slot
 
 
-def _copy(reader: SnapshotReader, db: Any) -> None:
+def _copy(reader: Reader, db: Any, on_progress: OnProgress) -> None:
     for records in reader.chunks():
+        on_progress("restoring", reader.fraction_read)
         batch = db.write_batch()
         for key, value in records:
-            if is_own(key):
-                raise SnapshotDamaged(reader.offset, "it holds a record that no snapshot has")
             batch.put(key, value)
         batch.write()
 
@@ -121,15 +140,20 @@ def _renew_leases(db: Any, batch: Any) -> None:
             batch.put(record, Lease.begun(Lease.unpacked(value).ttl_s, now_ms).packed())
 
 
-def _check(slot: str, summary: SnapshotSummary, base: Base) -> None:
+def _check(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProgress) -> None:
     """Reopen the state as a member will, without LevelDB's WAL, and verify the number of records."""
-    database = Database(leveldb.open_level_db(slot), slot)
+    database = Database(leveldb.open_level_db(slot, open_files_max=OPEN_FILES_MAX), slot)
+    records = 0
     try:
         with database.level_db.iterator(
             include_value=False, verify_checksums=True, fill_cache=False
         ) as found:
-            records = sum(not is_own(key) for key in found)
-        if records == summary.records:
+            for key in found:
+                records += not is_own(key)
+                on_progress("checking", records / (summary.records or 1))
+        if summary.is_from_etcd:
+            repair.note_repaired(slot)
+        elif records == summary.records:
             database.repair_state()
     except plyvel.Error as error:
         raise StateFailed(database.slot, reason_of(error)) from error

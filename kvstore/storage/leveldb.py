@@ -45,6 +45,9 @@ BLOCK_BYTES = 8 * 1024
 
 BLOCK_CACHE_BYTES = 32 * 1024 * 1024
 
+OPEN_FILES_MAX = 1000
+"""LevelDB's default. It maps the tables that it keeps open, so what was read of them is resident memory."""
+
 MEMTABLE_BYTES_MAX = 512 * 1024 * 1024
 """At this size LevelDB would flush its memtable on its own. That must not happen: the next write would block
 the event loop until the previous memtable is written and level 0 is compacted, which can take ten seconds on
@@ -75,7 +78,9 @@ _flush_lock = Lock()
 queue, and block all writes behind it."""
 
 
-def open_level_db(slot: str, *, create: bool = False, memtable_bytes_max: int = 0) -> Any:
+def open_level_db(
+    slot: str, *, create: bool = False, memtable_bytes_max: int = 0, open_files_max: int = OPEN_FILES_MAX
+) -> Any:
     """Open the LevelDB in `slot`, or create it if `create`. `memtable_bytes_max`: 0 selects the default.
 
     Raises StateCorrupt, StateFailed.
@@ -89,6 +94,7 @@ def open_level_db(slot: str, *, create: bool = False, memtable_bytes_max: int = 
             create_if_missing=create,
             paranoid_checks=True,
             write_buffer_size=memtable_bytes_max or MEMTABLE_BYTES_MAX,
+            max_open_files=open_files_max,
             lru_cache_size=BLOCK_CACHE_BYTES,
             block_size=BLOCK_BYTES,
             bloom_filter_bits=BLOOM_BITS,

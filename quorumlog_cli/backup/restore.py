@@ -1,4 +1,4 @@
-"""Creates the data directory of a member of a new cluster from a backup.
+"""Creates the data directory of a member of a new cluster from a backup, or from a snapshot of etcd.
 
     DIR/restoring-*/      everything is built here and synced: identity, state and restored.json
     DIR/                  then it is moved here, identity.json last
@@ -23,6 +23,7 @@ from contextlib import suppress
 from typing import BinaryIO, Final
 
 from kvstore.snapshots.backup import SnapshotSummary
+from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.snapshots.restore import Base, restore_state
 from quorumlog_cli.backup.part_file import sync_directory
 from quorumlog_cli.backup.report import Survivor, backup_recovery
@@ -57,6 +58,8 @@ def restore(
     members: Mapping[NodeId, InitialMember],
     *,
     bump_revision: int = 0,
+    skip_hash_check: bool = False,
+    on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
     """Create `data_dir` for one of the `members` of a new cluster. Return a summary of the backup.
 
@@ -69,7 +72,16 @@ def restore(
     os.makedirs(target, mode=0o700, exist_ok=True)
     try:
         with tempfile.TemporaryDirectory(prefix=WORK_PREFIX, dir=target) as work:
-            summary = build(file, size_bytes, node_id, members, work, bump_revision)
+            summary = build(
+                file,
+                size_bytes,
+                node_id,
+                members,
+                work,
+                bump_revision,
+                skip_hash_check=skip_hash_check,
+                on_progress=on_progress,
+            )
             if os.geteuid() == 0:
                 with suppress(PermissionError):  # root of a container may lack this right
                     give_to_owner(target, work)
@@ -113,6 +125,9 @@ def build(
     work: str,
     bump_revision: int,
     survivor: Survivor | None = None,
+    *,
+    skip_hash_check: bool = False,
+    on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
     """Create the files of a member in `work`, for `move_in`. Raises what `restore` raises.
 
@@ -120,7 +135,13 @@ def build(
     """
     state_path = os.path.join(work, "state")
     summary = restore_state(
-        file, size_bytes, state_path, bump_revision=bump_revision, renews_leases=survivor is not None
+        file,
+        size_bytes,
+        state_path,
+        bump_revision=bump_revision,
+        renews_leases=survivor is not None,
+        skip_hash_check=skip_hash_check,
+        on_progress=on_progress,
     )
     base = Base(summary.digest, bump_revision)
     sync_directory(state_path)
@@ -133,9 +154,11 @@ def build(
     try:
         assert os.path.samefile(directory.state_path, state_path)
         header = summary.header
-        more: dict[str, object] = {"from_cluster": f"{header.cluster_id:x}", "revision": header.revision}
+        origin = "etcd" if summary.is_from_etcd else f"{header.cluster_id:x}"
+        more: dict[str, object] = {"from_cluster": origin, "revision": header.revision}
         recovery = backup_recovery(header) if survivor is None else survivor.recovery()
-        if survivor is None or recovery.policy:  # otherwise an operator has nothing to decide
+        may_have_had_policy = not summary.is_from_etcd if survivor is None else bool(recovery.policy)
+        if may_have_had_policy:  # otherwise an operator has nothing to decide
             more["recovery"] = {"policy": recovery.policy, "report": recovery.report}
         write_note(work, base, more)
     finally:

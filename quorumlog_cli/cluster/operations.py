@@ -92,8 +92,10 @@ def restore(cluster: Cluster, output: Output, backup: str, size: int | None = No
     summary = restore_nodes(cluster, backup)
     cluster.save()
     _say(output, f"restored {backup}: revision {summary.header.revision}")
-    _say(output, backup_recovery(summary.header).report)
-    _say(output, f"warning: {reused_revisions(summary.header)}")
+    if not summary.is_from_etcd:
+        _say(output, backup_recovery(summary.header).report)
+    for warning in (*summary.warnings, reused_revisions(summary.header)):
+        _say(output, f"warning: {warning}")
     start(cluster, output)
     if may_have_key(cluster.nodes[0], FORMAT):
         tx = f"{_client(cluster)} tx"

@@ -13,7 +13,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from kvstore.snapshots.backup import SnapshotDamaged, SnapshotSummary, SnapshotVersionUnknown
+from kvstore.snapshots.backup import SnapshotSummary, SnapshotUnusable
 from kvstore.storage.errors import StateError
 from quorumlog_cli.backup.restore import restore
 from quorumlog_cli.cluster.node import ClusterError
@@ -41,13 +41,12 @@ def restore_nodes(cluster: Cluster, backup: str) -> SnapshotSummary:
     try:
         with open(backup, "rb") as file:
             for node, member in zip(cluster.nodes, members, strict=True):
-                file.seek(0)
                 built = replace(node, home=work / node.name)
                 summary = restore(file, str(built.data_dir), member, members)
         for node in cluster.nodes:
             (work / node.name).rename(node.home)
             moved.append(node.home)
-    except (SnapshotDamaged, SnapshotVersionUnknown, StateError, StorageError, OSError) as error:
+    except (SnapshotUnusable, StateError, StorageError, OSError) as error:
         for home in moved:
             shutil.rmtree(home, ignore_errors=True)
         reason = error.strerror if isinstance(error, OSError) else None

@@ -2,44 +2,72 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import time
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, BinaryIO
 
 from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.commands.progress import Progress
 
 if TYPE_CHECKING:
     from kvstore.snapshots.backup import SnapshotSummary
 
 
 def open_backup(path: str) -> BinaryIO:
-    """Raises UsageError."""
+    """Open a backup, or a snapshot of etcd. Raises UsageError."""
+    from kvstore.snapshots.formats import is_from_etcd
+
     try:
-        return open(path, "rb")
+        with ExitStack() as on_error:
+            file = on_error.enter_context(open(path, "rb"))
+            if not file.seekable():
+                raise UsageError(f"{path} is a pipe or a terminal: save the snapshot to a file first")
+            if is_from_etcd(file) and _is_locked(file):
+                raise UsageError(f"etcd is using {path}: stop it, or use `etcdctl snapshot save`")
+            on_error.pop_all()
+            return file
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
 
 
-def check_backup(path: str) -> tuple[SnapshotSummary, int]:
+def _is_locked(file: BinaryIO) -> bool:
+    """etcd holds an exclusive lock on its database. The shared one that this takes keeps it from starting."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:  # other errors come from a file system without locks
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def check_backup(path: str, *, skip_hash_check: bool = False) -> tuple[SnapshotSummary, int]:
     """Verify a whole backup. Return its summary and the number of live keys. Raises UsageError."""
     with open_backup(path) as file:
         try:
-            return read_through(file, path)
+            return read_through(file, path, skip_hash_check=skip_hash_check)
         except OSError as error:
             raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
 
 
-def read_through(file: BinaryIO, name: str) -> tuple[SnapshotSummary, int]:
-    """Like `check_backup`, for an open file positioned at its start. Raises UsageError, OSError."""
+def read_through(file: BinaryIO, name: str, *, skip_hash_check: bool = False) -> tuple[SnapshotSummary, int]:
+    """Like `check_backup`, for an open file. Raises UsageError, OSError."""
     from kvstore.mvcc.keys import LATEST
-    from kvstore.snapshots.backup import SnapshotDamaged, SnapshotReader, SnapshotVersionUnknown
+    from kvstore.snapshots.backup import SnapshotUnusable
+    from kvstore.snapshots.formats import open_reader
 
-    keys = 0
+    keys, size_bytes = 0, os.fstat(file.fileno()).st_size
     try:
-        reader = SnapshotReader(file, os.fstat(file.fileno()).st_size)
-        for records in reader.chunks():
-            keys += sum(key.startswith(LATEST) for key, _ in records)
-    except (SnapshotDamaged, SnapshotVersionUnknown) as error:
+        with (
+            Progress() as progress,
+            open_reader(
+                file, size_bytes, skip_hash_check=skip_hash_check, on_progress=progress.bar
+            ) as reader,
+        ):
+            for records in reader.chunks():
+                progress.bar("verifying", reader.fraction_read)
+                keys += sum(key.startswith(LATEST) for key, _ in records)
+    except SnapshotUnusable as error:
         raise UsageError(f"{name} is not a usable snapshot: {error}") from None
     return reader.summary, keys
 

@@ -9,6 +9,7 @@ from typing import Final
 from kvstore.printable import printable
 
 _REDRAW_INTERVAL_S: Final = 0.2
+_BAR_COLUMNS: Final = 30
 
 
 class Progress:
@@ -20,10 +21,17 @@ class Progress:
         self._is_drawn = False
 
     def tell(self, text: str) -> None:
-        now_s = time.monotonic()
-        if self._is_shown and now_s - self._drawn_s >= _REDRAW_INTERVAL_S:
-            self._drawn_s, self._is_drawn = now_s, True
+        if self._is_due():
+            self._drawn_s, self._is_drawn = time.monotonic(), True
             print(f"\r\033[K{printable(text)} ", end="", file=sys.stderr, flush=True)
+
+    def bar(self, stage: str, fraction: float) -> None:
+        """Show how much of a stage of the work is done."""
+        if self._is_due():
+            self.tell(f"{stage:<10} [{'#' * round(fraction * _BAR_COLUMNS):<{_BAR_COLUMNS}}] {fraction:4.0%}")
+
+    def _is_due(self) -> bool:
+        return self._is_shown and time.monotonic() - self._drawn_s >= _REDRAW_INTERVAL_S
 
     def __enter__(self) -> Progress:
         return self

@@ -1,10 +1,11 @@
-"""snapshot save, status and restore: backups of the whole store, and new clusters made from them."""
+"""snapshot save, status, restore and export: backups of the whole store, and new clusters made from them."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import time
+from collections.abc import Iterable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
@@ -12,6 +13,7 @@ from quorumlog_cli.commands.arguments import add_command, count
 from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through, time_text
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output
+from quorumlog_cli.commands.output_file import is_same_file
 from quorumlog_cli.commands.progress import Progress
 from quorumlog_cli.commands.runner import print_locally, run
 
@@ -34,7 +36,7 @@ not modified.
 """
 _STATUS_HELP = """\
 Read FILE to its end, verify every checksum, and print what it holds. This needs no cluster.
-FILE may also be one that `etcdctl snapshot save` took from a quorumlog cluster.
+FILE may also be one that `etcdctl snapshot save` took from quorumlog or from etcd.
 Exit status 2: FILE is not a complete snapshot.
 """
 _RESTORE_HELP = """\
@@ -42,6 +44,8 @@ Create the data directory of a member of a new cluster that begins with the cont
 running cluster. Repeat it for each member, with the same FILE and with the flags that you will give to
 `quorumlog serve`. Members refuse to talk to any that were restored from another file or not restored, and
 to the old cluster. The directory must not exist yet, or must be empty.
+
+FILE is a backup, or a snapshot of etcd with its keys, revisions, history, leases, users and roles.
 
 Revisions continue from that of FILE, unless you give --bump-revision. The new cluster has no ack policy.
 
@@ -55,13 +59,27 @@ example:
   quorumlog serve --name n1 --data-dir n1.data --listen-peer-urls http://127.0.0.1:2380 ...
 """
 
+_EXPORT_HELP = """\
+Convert BACKUP, a file from `quorumlog snapshot save`, into a snapshot that `etcdutl snapshot restore`
+accepts, with its keys, revisions, history, leases, users and roles. This needs no cluster. FILE appears only
+once it is complete and on disk; until then it is FILE.part.
+
+`quorumlog snapshot restore` is the way back: it reads etcd's snapshots.
+"""
+_SKIP_HASH_CHECK_HELP = (
+    "accept a database of etcd that has no hash: the file member/snap/db of a stopped member. It may lack "
+    "acknowledged writes. A hash that is there is always checked"
+)
+
 _MB: Final = 1_000_000
 
 
 def add_arguments(subparsers: Any) -> None:
     """Register snapshot and its commands."""
     snapshot = subparsers.add_parser(
-        "snapshot", help="save, inspect and restore a backup", description="Backups of the whole store."
+        "snapshot",
+        help="save, inspect, restore and export a backup",
+        description="Backups of the whole store.",
     )
     commands = snapshot.add_subparsers(
         title="commands", dest="snapshot_command", metavar="COMMAND", required=True
@@ -83,10 +101,22 @@ def add_arguments(subparsers: Any) -> None:
         commands, "snapshot status", run_status, "verify a backup and show what it holds", _STATUS_HELP
     )
     status.add_argument("file", metavar="FILE")
+    status.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
 
+    _add_restore(commands)
+
+    export = add_command(
+        commands, "snapshot export", run_export, "convert a backup into a snapshot for etcd", _EXPORT_HELP
+    )
+    export.add_argument("backup", metavar="BACKUP")
+    export.add_argument("file", metavar="FILE")
+    export.add_argument("--force", action="store_true", help="replace FILE if it exists")
+
+
+def _add_restore(commands: Any) -> None:
     restore = commands.add_parser(
         "restore",
-        help="create a data directory from a backup",
+        help="create a data directory from a backup, or from a snapshot of etcd",
         description=_RESTORE_HELP,
         epilog=_RESTORE_EXAMPLES,
     )
@@ -113,20 +143,26 @@ def add_arguments(subparsers: Any) -> None:
         "watches then end as compacted, and fencing tokens keep growing. Use the "
         "same N for all members (default: 0)",
     )
+    restore.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
     restore.set_defaults(run=run_restore, command="snapshot restore")
 
 
 # save
 
 
-def run_save(args: argparse.Namespace) -> Exit:
-    path: str = args.file
+def _check_target(path: str, *, replaces: bool) -> None:
+    """Raise UsageError unless a new file may be written to `path`."""
     if path == "-":
         raise UsageError("a backup cannot go to standard output. For a file with the name -, write ./-")
-    if not args.force and os.path.lexists(path):
+    if not replaces and os.path.lexists(path):
         raise UsageError(f"{path} exists already (--force replaces it)")
     if os.path.exists(path) and not os.path.isfile(path):
         raise UsageError(f"{path} is not a plain file, and would be replaced by one")
+
+
+def run_save(args: argparse.Namespace) -> Exit:
+    path: str = args.file
+    _check_target(path, replaces=args.force)
     if args.data_dir:
         return _save_stopped(args)
     if args.without_log:
@@ -250,12 +286,11 @@ async def _receive(client: Client, file: BinaryIO) -> None:
                 size += len(piece)
                 rate = size / _MB / max(time.monotonic() - began, 0.001)
                 progress.tell(f"{size / _MB:.0f} MB, {rate:.0f} MB/s")
-    file.flush()
 
 
 def _verify(file: BinaryIO) -> SnapshotSummary:
     """Read the written file back. Raises UsageError, OSError."""
-    file.seek(0)
+    file.flush()
     return read_through(file, "a file that")[0]
 
 
@@ -263,7 +298,8 @@ def _verify(file: BinaryIO) -> SnapshotSummary:
 
 
 def run_status(args: argparse.Namespace) -> Exit:
-    summary, keys = check_backup(args.file)
+    summary, keys = check_backup(args.file, skip_hash_check=args.skip_hash_check)
+    _warn(args, summary.warnings)
 
     def show(output: Output) -> None:
         if output.is_json:
@@ -279,10 +315,14 @@ def run_status(args: argparse.Namespace) -> Exit:
             ("sha-256", summary.digest.hex()),
             ("raft index", str(header.raft_index)),
             ("raft term", str(header.raft_term)),
-            ("cluster id", f"{header.cluster_id:x}"),
-            ("member id", f"{header.member_id:x}"),
-            ("time", time_text(header.time_ms)),
         ]
+        if not summary.is_from_etcd:
+            rows += [
+                ("cluster id", f"{header.cluster_id:x}"),
+                ("member id", f"{header.member_id:x}"),
+                ("time", time_text(header.time_ms)),
+            ]
+        rows.append(("format", _format_name(summary)))
         if output.is_table:
             output.table(("WHAT", "VALUE"), rows)
         else:
@@ -303,11 +343,20 @@ def _summary_json(summary: SnapshotSummary, keys: int | None) -> dict[str, Any]:
         "sha256": summary.digest.hex(),
         "raft_index": header.raft_index,
         "raft_term": header.raft_term,
-        "cluster_id": header.cluster_id,
-        "member_id": header.member_id,
-        "time_ms": header.time_ms,
+        "format": _format_name(summary),
     }
+    if not summary.is_from_etcd:
+        fields |= {"cluster_id": header.cluster_id, "member_id": header.member_id, "time_ms": header.time_ms}
     return {name: value for name, value in fields.items() if value is not None}
+
+
+def _format_name(summary: SnapshotSummary) -> str:
+    return "etcd" if summary.is_from_etcd else "quorumlog"
+
+
+def _warn(args: argparse.Namespace, warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        complain(f"quorumlog {args.command}", f"warning: {warning}")
 
 
 # restore
@@ -315,7 +364,7 @@ def _summary_json(summary: SnapshotSummary, keys: int | None) -> dict[str, Any]:
 
 def run_restore(args: argparse.Namespace) -> Exit:
     config = _settings(args)
-    from kvstore.snapshots.backup import SnapshotDamaged, SnapshotVersionUnknown
+    from kvstore.snapshots.backup import SnapshotUnusable
     from kvstore.storage.errors import StateError
     from quorumlog_cli.backup.report import backup_recovery, reused_revisions, safe_bump
     from quorumlog_cli.backup.restore import check_is_new, restore
@@ -325,10 +374,17 @@ def run_restore(args: argparse.Namespace) -> Exit:
     with open_backup(args.file) as file:
         try:
             check_is_new(config.data_dir)
-            summary = restore(
-                file, config.data_dir, config.node_id, config.members, bump_revision=args.bump_revision
-            )
-        except (SnapshotDamaged, SnapshotVersionUnknown) as error:
+            with Progress() as progress:
+                summary = restore(
+                    file,
+                    config.data_dir,
+                    config.node_id,
+                    config.members,
+                    bump_revision=args.bump_revision,
+                    skip_hash_check=args.skip_hash_check,
+                    on_progress=progress.bar,
+                )
+        except SnapshotUnusable as error:
             raise UsageError(f"{args.file} is not a usable snapshot: {error}") from None
         except FileExistsError as error:
             raise UsageError(str(error)) from None
@@ -347,12 +403,14 @@ def run_restore(args: argparse.Namespace) -> Exit:
 
     def show(output: Output) -> None:
         output.line(text)
-        output.line(backup_recovery(summary.header).report)
+        if not summary.is_from_etcd:
+            output.line(backup_recovery(summary.header).report)
 
     status = print_locally(args, show, default_output="simple")
+    _warn(args, summary.warnings)
     if not args.bump_revision:
         advice = f"restore all members with --bump-revision {safe_bump(revision, time.time())}"
-        complain(command, f"warning: {reused_revisions(summary.header)}. To prevent that, {advice}")
+        _warn(args, [f"{reused_revisions(summary.header)}. To prevent that, {advice}"])
     return status
 
 
@@ -368,3 +426,45 @@ def _settings(args: argparse.Namespace) -> NewMember:
     for warning in config.warnings:
         complain(f"quorumlog {args.command}", warning)
     return config
+
+
+# export
+
+
+def run_export(args: argparse.Namespace) -> Exit:
+    from kvstore.snapshots.backup import SnapshotReader, SnapshotUnusable
+    from kvstore.snapshots.etcd.export import export
+    from kvstore.snapshots.formats import is_from_etcd
+    from quorumlog_cli.backup.part_file import SUFFIX
+
+    path: str = args.file
+    if is_same_file(args.backup, path) or is_same_file(args.backup, path + SUFFIX):
+        raise UsageError(f"writing {path} would destroy {args.backup}: choose another name")
+    _check_target(path, replaces=args.force)
+    with open_backup(args.backup) as backup, _part_file(path) as part:
+        try:
+            if is_from_etcd(backup):
+                raise UsageError(f"{args.backup} is a snapshot of etcd already")
+            reader = SnapshotReader(backup, os.fstat(backup.fileno()).st_size)
+            reader.check_end()
+            with Progress() as progress:
+                exported = export(reader, part.file, progress.bar)
+            part.commit(replaces=args.force)
+        except SnapshotUnusable as error:
+            raise UsageError(f"{args.backup} is not a usable snapshot: {error}") from None
+        except OSError as error:
+            complain(f"quorumlog {args.command}", f"{path} was not written: {error.strerror or error}")
+            return Exit.AFTERWARDS
+    _warn(args, exported.warnings)
+
+    def show(output: Output) -> None:
+        revision, compact_revision, size, digest, _ = exported
+        if output.is_json:
+            fields = {"revision": revision, "compact_revision": max(compact_revision, 0), "size": size}
+            output.json({"file": path, **fields, "sha256": digest.hex()})
+        else:
+            output.line(
+                f"{path}: a snapshot for etcd, revision {revision}, {size} bytes, SHA-256 {digest.hex()}"
+            )
+
+    return print_locally(args, show, default_output="simple")

@@ -42,12 +42,6 @@ def test_what_etcdctl_saves_is_verified_and_restored(tmp_path: Path) -> None:
     assert_one_line(outcome, 2, "not a usable snapshot", "footer")
 
 
-def test_a_snapshot_of_etcd_is_not_called_damaged(etcd: str, tmp_path: Path) -> None:
-    file = str(tmp_path / "etcd.db")
-    subprocess.run([ETCDCTL, f"--endpoints={etcd}", "snapshot", "save", file], check=True, timeout=60)
-    assert_one_line(quorumlog("snapshot", "status", file), 2, "it is a snapshot of etcd")
-
-
 def snapshot_file(path: Path, keys: int = 3) -> Path:
     with closing(Store(str(path / "store"))) as store:
         for index in range(1, keys + 1):

@@ -1,0 +1,103 @@
+"""What etcd keeps in its bbolt database. A snapshot is that database, followed by its SHA-256.
+
+    bucket       key                                        value
+    -----------  -----------------------------------------  ------------------------------------------------
+    key          main revision, `_`, sub-revision, and `t`  mvccpb.KeyValue; of a delete only with the key
+                 for a delete
+    meta         scheduledCompactRev, finishedCompactRev    a revision, in the same form
+                 consistent_index, term                     the last applied entry of the log
+                 storageVersion (from 3.6 on)               text, such as 3.6.0
+    lease        the id                                     leasepb.Lease
+    auth         authEnabled, authRevision                  one byte; a number
+    authUsers    the name                                   authpb.User
+    authRoles    the name                                   authpb.Role
+    alarm        etcdserverpb.AlarmMember                   nothing
+
+Numbers have 8 bytes, big endian. The other buckets describe the members, which every restore replaces.
+
+The current revision is not stored. It is the largest of 1, that of the last change, and the compact revision.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from struct import Struct
+from typing import BinaryIO, Final, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from kvstore.snapshots.backup import SnapshotDamaged
+from kvstore.snapshots.etcd.bolt_reader import Entry
+from kvstore.snapshots.progress import OnProgress
+
+KEY: Final = b"key"
+META: Final = b"meta"
+LEASE: Final = b"lease"
+AUTH: Final = b"auth"
+USERS: Final = b"authUsers"
+ROLES: Final = b"authRoles"
+ALARM: Final = b"alarm"
+BUCKETS: Final = (KEY, META, LEASE, AUTH, USERS, ROLES, ALARM, b"cluster", b"members", b"members_removed")
+
+SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
+FINISHED_COMPACTION: Final = b"finishedCompactRev"
+APPLIED_INDEX: Final = b"consistent_index"
+APPLIED_TERM: Final = b"term"
+STORAGE_VERSION: Final = b"storageVersion"
+AUTH_ENABLED: Final = b"authEnabled"
+AUTH_REVISION: Final = b"authRevision"
+
+NUMBER: Final = Struct(">Q")
+DELETE_MARK: Final = b"t"
+
+_REVISION: Final = Struct(">QcQ")
+_NUMBER_LIMIT: Final = 2**62
+"""No counter gets this far, and one near the end of its range would overflow in the new cluster."""
+_BLOCK_BYTES: Final = 1024 * 1024
+
+M = TypeVar("M", bound=Message)
+
+
+def pack_revision(main: int, sub: int = 0) -> bytes:
+    return _REVISION.pack(main, b"_", sub)
+
+
+def unpack_revision(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the main revision and the sub-revision. Raises SnapshotDamaged, with `offset`."""
+    if len(data) >= _REVISION.size and data[_REVISION.size :] in (b"", DELETE_MARK):
+        main, separator, sub = _REVISION.unpack_from(data)
+        if separator == b"_" and max(main, sub) < _NUMBER_LIMIT:
+            return main, sub
+    raise SnapshotDamaged(offset, "a revision is invalid")
+
+
+def is_delete(revision_key: bytes) -> bool:
+    return len(revision_key) > _REVISION.size
+
+
+def number_of(entry: Entry | None) -> int:
+    """Return the value of an entry as a number; 0 for a missing entry. Raises SnapshotDamaged."""
+    if entry is None:
+        return 0
+    number = int.from_bytes(entry.value)
+    if len(entry.value) != NUMBER.size or number >= _NUMBER_LIMIT:
+        raise SnapshotDamaged(entry.offset, "a number is invalid")
+    return number
+
+
+def parse(kind: type[M], data: bytes, offset: int) -> M:
+    """Raises SnapshotDamaged, with `offset`."""
+    try:
+        return kind.FromString(data)
+    except DecodeError:
+        raise SnapshotDamaged(offset, f"a {kind.__name__} cannot be parsed") from None
+
+
+def sha256_of(file: BinaryIO, size_bytes: int, on_progress: OnProgress) -> bytes:
+    """Return the hash of the first `size_bytes` of `file`, and leave it positioned after them."""
+    digest = hashlib.sha256()
+    file.seek(0)
+    for offset in range(0, size_bytes, _BLOCK_BYTES):
+        on_progress("hashing", offset / size_bytes)
+        digest.update(file.read(min(_BLOCK_BYTES, size_bytes - offset)))
+    return digest.digest()

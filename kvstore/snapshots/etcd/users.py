@@ -1,0 +1,129 @@
+"""Converts users and roles between etcd's buckets and our one record. The bcrypt hashes work in both.
+
+etcd accepts some things that our record must not hold. What grants nothing there is left out, and what we
+cannot honour is refused. So nobody gains or loses access by a conversion.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Iterator
+from typing import TypeAlias
+
+from kvstore.auth.commands import NAME_BYTES_MAX, RECORD_BYTES_MAX
+from kvstore.auth.passwords import is_valid_hash
+from kvstore.auth.state import FIRST_REVISION, ROOT
+from kvstore.mvcc.keys import request_span
+from kvstore.pb import auth_pb2
+from kvstore.pb.auth_pb2 import Permission
+from kvstore.pb.auth_state_pb2 import AuthState, Role, User
+from kvstore.snapshots.backup import SnapshotDamaged, SnapshotUnusable
+from kvstore.snapshots.etcd import schema
+from kvstore.snapshots.etcd.bolt_reader import Entry
+
+Warn: TypeAlias = Callable[[str], None]
+
+
+def from_etcd(
+    settings: dict[bytes, Entry], users: Iterable[Entry], roles: Iterable[Entry], warn: Warn
+) -> AuthState:
+    """Return the state in etcd's three buckets. Raises SnapshotUnusable."""
+    enabled = settings.get(schema.AUTH_ENABLED)
+    if enabled and enabled.value not in (b"\x00", b"\x01"):
+        raise SnapshotDamaged(enabled.offset, "it does not say whether authentication is enabled")
+    state = AuthState(
+        enabled=enabled is not None and enabled.value == b"\x01",
+        revision=max(schema.number_of(settings.get(schema.AUTH_REVISION)), FIRST_REVISION),
+    )
+    state.roles.extend(_role(entry, warn) for entry in _bounded(roles))
+    known = {ROOT, *(role.name for role in state.roles)}
+    state.users.extend(_user(entry, known, state.revision, warn) for entry in _bounded(users))
+    _check_size(state.ByteSize())
+    return state
+
+
+def to_etcd(state: AuthState) -> dict[bytes, list[tuple[bytes, bytes]]]:
+    """Return the sorted entries of etcd's three buckets."""
+    users = [
+        auth_pb2.User(
+            name=user.name.encode(),
+            password=user.password_hash,
+            roles=user.roles,
+            options=auth_pb2.UserAddOptions(no_password=not user.password_hash),
+        )
+        for user in state.users
+    ]
+    roles = [auth_pb2.Role(name=role.name.encode(), keyPermission=role.permissions) for role in state.roles]
+    return {
+        schema.AUTH: [
+            (schema.AUTH_ENABLED, bytes([state.enabled])),
+            (schema.AUTH_REVISION, schema.NUMBER.pack(state.revision)),
+        ],
+        schema.USERS: [(user.name, user.SerializeToString()) for user in users],
+        schema.ROLES: [(role.name, role.SerializeToString()) for role in roles],
+    }
+
+
+def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) -> User:
+    found = schema.parse(auth_pb2.User, entry.value, entry.offset)
+    name = _name(entry, found.name)
+    password_hash = b"" if found.options.no_password else found.password
+    if password_hash and not is_valid_hash(password_hash):
+        raise SnapshotUnusable(
+            f"the password of the user {name!r} is not a bcrypt hash with a cost of 4 to 14. Lower etcd's "
+            "--bcrypt-cost, set the password again, and save a new snapshot"
+        )
+    roles = sorted({role for role in found.roles if role in known_roles})
+    if len(roles) < len(set(found.roles)):
+        warn(f"the user {name!r} has a role that does not exist, which is left out")
+    return User(name=name, password_hash=password_hash, password_revision=revision, roles=roles)
+
+
+def _role(entry: Entry, warn: Warn) -> Role:
+    """etcd may have several permissions for the same keys, and grants their union."""
+    found = schema.parse(auth_pb2.Role, entry.value, entry.offset)
+    name = _name(entry, found.name)
+    effective = list(filter(_grants_something, found.keyPermission))
+    if len(effective) < len(found.keyPermission):
+        warn(f"the role {name!r} has a permission that grants nothing, which is left out")
+    granted: dict[tuple[bytes, bytes], Permission.Type] = {}
+    for each in effective:
+        if granted.setdefault((each.key, each.range_end), each.permType) != each.permType:
+            granted[each.key, each.range_end] = Permission.READWRITE
+    permissions = [
+        Permission(permType=access, key=key, range_end=end) for (key, end), access in sorted(granted.items())
+    ]
+    return Role(name=name, permissions=permissions)
+
+
+def _grants_something(permission: Permission) -> bool:
+    """To etcd, an empty key lies above all others."""
+    has_keys = bool(permission.key) and not request_span(permission.key, permission.range_end).is_empty
+    return has_keys and permission.permType in Permission.Type.values()
+
+
+def _name(entry: Entry, name: bytes) -> str:
+    if name != entry.key:
+        raise SnapshotDamaged(entry.offset, "a user or role is stored under another name")
+    text = name.decode(errors="replace")
+    if text.encode() != name or len(name) > NAME_BYTES_MAX:
+        raise SnapshotUnusable(
+            f"the name of the user or role {text[:40]!r} is not UTF-8 of at most {NAME_BYTES_MAX} bytes. "
+            "Replace it in etcd, and save a new snapshot"
+        )
+    return text
+
+
+def _bounded(entries: Iterable[Entry]) -> Iterator[Entry]:
+    """Stop early at a bucket that is far too large. etcd's form is a few bytes longer than ours."""
+    size_bytes = 0
+    for entry in entries:
+        size_bytes += len(entry.value)
+        _check_size(size_bytes // 2)
+        yield entry
+
+
+def _check_size(size_bytes: int) -> None:
+    if size_bytes > RECORD_BYTES_MAX:
+        raise SnapshotUnusable(
+            "its users, roles and permissions exceed 1 MiB. Delete some in etcd, and save a new snapshot"
+        )

@@ -1,0 +1,13 @@
+"""How long work on a backup reports its progress."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+OnProgress: TypeAlias = Callable[[str, float], None]
+"""Gets the name of the current stage, and the fraction of it that is done. It is called very often."""
+
+
+def no_progress(stage: str, fraction: float) -> None:
+    """An `OnProgress` for work that nobody watches."""
