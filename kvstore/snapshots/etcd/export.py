@@ -59,7 +59,7 @@ def export(reader: SnapshotReader, file: BinaryIO, on_progress: OnProgress = no_
         elif family == keys.META_LEASE:
             writer.add_bucket(schema.LEASE, map(_lease_entry, records))
         elif family == keys.META_AUTH:
-            for name, entries in users.to_etcd(parse_state(next(records)[1])).items():
+            for name, entries in users.to_etcd(parse_state(next(records)[1]), on_progress).items():
                 writer.add_bucket(name, entries)
     events.reach(header.revision + 1)
     writer.add_bucket(schema.META, _compaction_entries(events.compact_revision))

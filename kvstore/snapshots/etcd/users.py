@@ -1,13 +1,15 @@
 """Converts users and roles between etcd's buckets and our one record. The bcrypt hashes work in both.
 
 etcd accepts some things that our record must not hold. What grants nothing there is left out, and what we
-cannot honour is refused. So nobody gains or loses access by a conversion.
+cannot honour is refused. So nobody gains access by a conversion.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import TypeAlias
+
+import bcrypt
 
 from kvstore.auth.commands import NAME_BYTES_MAX, RECORD_BYTES_MAX
 from kvstore.auth.passwords import is_valid_hash
@@ -19,6 +21,7 @@ from kvstore.pb.auth_state_pb2 import AuthState, Role, User
 from kvstore.snapshots.backup import SnapshotDamaged, SnapshotUnusable
 from kvstore.snapshots.etcd import schema
 from kvstore.snapshots.etcd.bolt_reader import Entry
+from kvstore.snapshots.progress import OnProgress
 
 Warn: TypeAlias = Callable[[str], None]
 
@@ -41,17 +44,12 @@ def from_etcd(
     return state
 
 
-def to_etcd(state: AuthState) -> dict[bytes, list[tuple[bytes, bytes]]]:
+def to_etcd(state: AuthState, on_progress: OnProgress) -> dict[bytes, list[tuple[bytes, bytes]]]:
     """Return the sorted entries of etcd's three buckets."""
-    users = [
-        auth_pb2.User(
-            name=user.name.encode(),
-            password=user.password_hash,
-            roles=user.roles,
-            options=auth_pb2.UserAddOptions(no_password=not user.password_hash),
-        )
-        for user in state.users
-    ]
+    users = []
+    for number, user in enumerate(state.users):
+        on_progress("users", number / len(state.users))
+        users.append(_etcd_user(user))
     roles = [auth_pb2.Role(name=role.name.encode(), keyPermission=role.permissions) for role in state.roles]
     return {
         schema.AUTH: [
@@ -61,6 +59,17 @@ def to_etcd(state: AuthState) -> dict[bytes, list[tuple[bytes, bytes]]]:
         schema.USERS: [(user.name, user.SerializeToString()) for user in users],
         schema.ROLES: [(role.name, role.SerializeToString()) for role in roles],
     }
+
+
+def _etcd_user(user: User) -> auth_pb2.User:
+    """The record may hold the hash of an empty password, with which etcd would let anybody log in."""
+    has_password = bool(user.password_hash) and not bcrypt.checkpw(b"", user.password_hash)
+    return auth_pb2.User(
+        name=user.name.encode(),
+        password=user.password_hash if has_password else b"",
+        roles=user.roles,
+        options=auth_pb2.UserAddOptions(no_password=not has_password),
+    )
 
 
 def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) -> User:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from random import Random
 
+import bcrypt
 import pytest
 
 from kvstore.mvcc import keys
@@ -16,7 +17,7 @@ from kvstore.snapshots.etcd.bolt_reader import BoltReader
 from kvstore.snapshots.etcd.export import Exported, export
 from kvstore.store import Store
 from tests.kvstore.helpers import compact_request, fill, sweep_all
-from tests.kvstore.snapshots.etcd.files import lease, put, read, sample, snapshot
+from tests.kvstore.snapshots.etcd.files import lease, put, read, sample, snapshot, user
 from tests.kvstore.snapshots.test_backup import taken
 
 
@@ -57,6 +58,13 @@ def test_leases_users_and_roles_come_back() -> None:
     result, data = exported(backup_of(records, summary.header.revision, summary.header.compact_revision))
     assert read(data)[1] == records
     assert (result.size_bytes, result.digest, result.warnings) == (len(data), data[-32:], ())
+
+
+def test_an_empty_password_does_not_open_an_account_in_etcd() -> None:
+    records = read(snapshot(authUsers=user(b"open", password=bcrypt.hashpw(b"", bcrypt.gensalt(4)))))[1]
+    data = exported(backup_of(records, 1))[1]
+    [entry] = BoltReader(io.BytesIO(data), len(data)).bucket(b"authUsers")
+    assert {entry.key: entry.value} == user(b"open", password=b"", no_password=True)
 
 
 def test_a_lease_has_no_remaining_ttl() -> None:
