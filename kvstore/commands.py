@@ -35,6 +35,8 @@ class CommandKind(IntEnum):
     """quorumlogpb.AuthCommand"""
     ALARM = 10
     """etcdserverpb.AlarmRequest that activates or deactivates an alarm."""
+    OVERLAPPING_TXN = 11
+    """etcdserverpb.TxnRequest that may put a key that it also deletes (kvstore.server.reserved)."""
 
 
 KIND_BYTES = 1

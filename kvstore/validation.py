@@ -81,10 +81,15 @@ OPS_IN_ALL_FACTOR = 32
 
 def check_txn(request: TxnRequest, ops_max: int) -> None:
     """Raise ApiError if any part of `request` is invalid. Children share the budget `ops_max`."""
-    _check_ops_in_all(request, OPS_IN_ALL_FACTOR * ops_max)
-    _check_ops(request, ops_max)
+    check_txn_ops(request, ops_max)
     _check_intervals(request.success)
     _check_intervals(request.failure)
+
+
+def check_txn_ops(request: TxnRequest, ops_max: int) -> None:
+    """Like `check_txn`, but accept a txn that changes a key twice."""
+    _check_ops_in_all(request, OPS_IN_ALL_FACTOR * ops_max)
+    _check_ops(request, ops_max)
 
 
 def _check_ops_in_all(request: TxnRequest, left: int) -> int:

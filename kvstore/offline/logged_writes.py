@@ -31,6 +31,7 @@ _WRITES: Final = {
     CommandKind.PUTS,
     CommandKind.LEASE,
     CommandKind.TXNS,
+    CommandKind.OVERLAPPING_TXN,
 }
 
 

@@ -30,7 +30,14 @@ from kvstore.server.calls import Call
 from kvstore.validation import may_put
 
 _REFUSED_IF_CORRUPT: Final = frozenset(
-    {CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN, CommandKind.COMPACT, CommandKind.LEASE}
+    {
+        CommandKind.PUT,
+        CommandKind.DELETE_RANGE,
+        CommandKind.TXN,
+        CommandKind.OVERLAPPING_TXN,
+        CommandKind.COMPACT,
+        CommandKind.LEASE,
+    }
 )
 
 

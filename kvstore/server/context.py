@@ -211,9 +211,8 @@ class ApiContext:
         """Propose a request without the reserved keys that it would delete."""
         reserved, (asked, proposed) = self.reserved, narrowed
         has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
-        kind = CommandKind.TXN if isinstance(proposed, TxnRequest) else CommandKind.DELETE_RANGE
         data = proposed.SerializeToString()
-        result, trailers = await self._propose_if_it_fits(kind, call, asked, proposed, data)
+        result, trailers = await self._propose_if_it_fits(narrowed.kind, call, asked, proposed, data)
         result, was_executed = reserved.result(narrowed, result)
         if has_reserved_keys and was_executed:
             trailers += ((SPARED_TRAILER, reserved.prefix.decode()),)

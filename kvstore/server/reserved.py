@@ -7,7 +7,7 @@
     attaches a lease to a reserved key       refused                           refused
 
 A txn is judged by all its operations, whichever branch would run. Everything is decided before a command is
-proposed, and uses only commands that every release knows. So all members apply the same changes (ADR 0030).
+proposed, so members apply the same changes whatever their release (ADR 0030).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from google.protobuf.message import Message
 
+from kvstore.commands import CommandKind
 from kvstore.errors import ApiError, Code
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
 from kvstore.mvcc.keys import Span, request_span
@@ -53,6 +54,21 @@ class Narrowed(NamedTuple):
     asked: DeleteRangeRequest | TxnRequest
     proposed: DeleteRangeRequest | TxnRequest
 
+    @property
+    def kind(self) -> CommandKind:
+        """The kind of command for `proposed`.
+
+        Like etcd, members let a txn put a key that it also deletes only if the delete has an open end. The
+        part of such a delete before the prefix has none, so that txn needs a command of its own.
+        """
+        if isinstance(self.proposed, DeleteRangeRequest):
+            return CommandKind.DELETE_RANGE
+        try:
+            check_txn(self.proposed, OPS_UNLIMITED)
+        except ApiError:
+            return CommandKind.OVERLAPPING_TXN
+        return CommandKind.TXN
+
 
 class ReservedKeys:
     def __init__(self, prefix: bytes) -> None:
@@ -77,7 +93,7 @@ class ReservedKeys:
         if any(isinstance(write, PutRequest) or not self._parts(write) for write in writes):
             raise self._refusal(f"To repair one, pass --repair (gRPC metadata {REPAIR_KEY}: true)")
         if isinstance(request, TxnRequest):
-            return Narrowed(request, self._checked(self._narrowed(request)))
+            return Narrowed(request, self._narrowed(request))
         assert isinstance(request, DeleteRangeRequest)
         parts = self._parts(request)
         return Narrowed(request, parts[0] if len(parts) == 1 else TxnRequest(success=_ops(parts)))
@@ -90,19 +106,6 @@ class ReservedKeys:
         if isinstance(narrowed.asked, TxnRequest):
             return result, self._merge_responses(narrowed.asked, result)
         return _merged(result.responses), True
-
-    def _checked(self, narrowed: TxnRequest) -> TxnRequest:
-        """Refuse a narrowed txn that members would refuse to apply.
-
-        Like etcd, they let a txn put a key that it also deletes only if the delete has an open end.
-        """
-        try:
-            check_txn(narrowed, OPS_UNLIMITED)
-        except ApiError:
-            raise self._refusal(
-                "So a txn cannot both delete a range across them, and put a key of that range. Use two txns"
-            ) from None
-        return narrowed
 
     def _refusal(self, advice: str) -> ApiError:
         text = f"etcdserver: keys that begin with {self.prefix.decode()} are reserved. {advice}"

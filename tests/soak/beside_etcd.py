@@ -35,7 +35,6 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.server.reserved import REPAIR_KEY
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
 from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
 from tests.cluster.judge import verify_equal_members
@@ -110,9 +109,6 @@ class BesideEtcd:
         """Try the request at one member."""
         member = self._members[self._random.choice(self._cluster.running())]
         ours = await _ask(member, request)
-        if isinstance(ours, Refusal) and ours.text.endswith("Use two txns"):
-            # The reserved keys rule this txn out (docs/records.md). As a repair, it must work as in etcd.
-            ours = await _ask(member, request, metadata=((REPAIR_KEY, "true"),))
         if isinstance(ours, NotServed):
             self.unknown += ours.is_unknown
             return ours.is_unknown and await self._was_applied(member, request)

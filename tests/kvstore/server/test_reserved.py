@@ -12,11 +12,12 @@ import ngrpc
 from kvstore.client import Client, Compare, Delete, Put, Range, RequestRefused, Txn
 from kvstore.commands import CommandKind
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
+from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.election_pb2 import CampaignRequest, LeaderKey, ProclaimRequest, ResignRequest
 from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.server import ApiSettings
-from tests.kvstore.replicas import LocalServer
+from tests.kvstore.replicas import LocalServer, command_of
 
 RESERVED = [b"r/", b"r/a", b"r/\xff"]
 OTHERS = [b"a", b"r", b"r.\xff", b"r0", b"z"]
@@ -128,9 +129,27 @@ async def test_a_txn_gets_one_response_for_each_operation(client):
     assert not (await client.txn(Txn().when(FALSE).then(Delete(*EVERYTHING)))).spared
 
 
-async def test_a_txn_cannot_put_a_key_before_the_prefix_and_delete_everything(client):
-    with pytest.raises(RequestRefused, match="Use two txns"):
+@pytest.mark.parametrize("key", [b"a", b"b", b"z"])
+async def test_a_txn_deletes_everything_and_puts_a_key_again(server, client, key):
+    server.replica.command_kinds = tuple(CommandKind)
+    done = await client.txn(Txn().then(Delete(*EVERYTHING), Put(key, "new")))
+    assert (done.responses[0].deleted, done.spared) == (len(OTHERS), b"r/")
+    assert await stored(client) == sorted([key, *RESERVED])
+    kept = await client.get(key)
+    assert (kept.value, kept.version, kept.create_revision) == (b"new", 1, done.header.revision)
+
+    done = await client.txn(Txn().then(Put("c", "gone"), Delete(*EVERYTHING)))
+    assert done.responses[1].deleted == 2 and await stored(client) == RESERVED
+
+
+async def test_only_a_put_into_a_narrowed_range_needs_all_members_upgraded(server, client):
+    outdated = PublishRequest(member_id=server.replica.node_id, name="old")
+    server.run(server.replica.propose(command_of(outdated), timeout_s=60))
+    server.replica.command_kinds = ()
+    with pytest.raises(RequestRefused, match="old must be upgraded first"):
         await client.txn(Txn().then(Delete(*EVERYTHING), Put("a", "new")))
+    with pytest.raises(RequestRefused, match="duplicate key"):
+        await client.txn(Txn().then(Delete("a", "z"), Put("a", "new")))
     done = await client.txn(Txn().then(Delete(*EVERYTHING), Put("z", "new")))
     assert done.responses[0].deleted == len(OTHERS)
 
