@@ -4,6 +4,7 @@
     commands.py     how a command of the log changes them
     permissions.py  which keys a user may read and write
     passwords.py    hashes and verifies passwords, off the event loop
+    logins.py       queues the logins of each user, and caches their results
     tokens.py       issues and verifies the tokens that clients get for a password
 
 The state is a single record of the store (`mvcc.keys.META_AUTH`), written in the same batch as the applied

@@ -49,6 +49,11 @@ def decode_hash(hashed_password: str) -> bytes:
     raise INVALID_HASH.error()
 
 
+def is_empty(password: str) -> bool:
+    """Return whether bcrypt takes `password` for the empty one, as it does any run of zero bytes."""
+    return not password.strip("\0")
+
+
 class Passwords:
     """Has one thread of its own, so that a flood of logins takes at most one processor."""
 
@@ -67,10 +72,10 @@ class Passwords:
         """Return whether `password` is right. Raises ApiError.
 
         An empty `password_hash` matches nothing but takes as long, so that the time does not reveal which
-        users exist.
+        users exist. An empty password is never right, although etcd and earlier releases store its hash.
         """
         encoded = password.encode()
-        if len(encoded) > PASSWORD_BYTES_MAX:
+        if len(encoded) > PASSWORD_BYTES_MAX or is_empty(password):
             return False
         if not password_hash:
             await self.hash(password)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.auth.permissions import ROOT_PERMISSIONS, Permissions
 from kvstore.pb.auth_state_pb2 import AuthState
@@ -26,10 +26,21 @@ def without_token_key(record: bytes) -> bytes:
     return state.SerializeToString()
 
 
+class Account(NamedTuple):
+    """Identifies a user across changes of its password. A user that is deleted and added again has another
+    account, and so has every user after authentication was disabled."""
+
+    name: str
+    token_key: bytes
+    first_revision: int
+    """The earliest revision at which this process has seen the user's password being set."""
+
+
 class Auth:
     """A read-only view of the record. The store replaces it with each change, so `is` detects changes."""
 
-    def __init__(self, record: bytes | None = None) -> None:
+    def __init__(self, record: bytes | None = None, previous: Auth | None = None) -> None:
+        """`previous` is the view from exactly one command earlier."""
         state = parse_state(record)
         self.record = record
         self.is_enabled = state.enabled
@@ -38,6 +49,17 @@ class Auth:
         self.users = {user.name: user for user in state.users}
         self.roles = {role.name: role for role in state.roles}
         self._permissions: dict[str, Permissions] = {}
+        known = {} if previous is None else previous._first_revisions
+        self._first_revisions: dict[str, int] = {
+            name: known.get(name, user.password_revision) for name, user in self.users.items()
+        }
+
+    def account(self, user: str) -> Account:
+        """Return the account of `user`, who must exist."""
+        return Account(user, self.token_key, self._first_revisions[user])
+
+    def has(self, account: Account) -> bool:
+        return account.name in self.users and self.account(account.name) == account
 
     def permissions(self, user: str) -> Permissions:
         """Return what `user`, who must exist, may do."""

@@ -50,7 +50,8 @@ class Tokens:
     def user_of(self, token: str, auth: Auth, *, may_have_expired: bool = False) -> str:
         """Return the name of the user of a valid token, and restart its time to live. Raises ApiError.
 
-        `may_have_expired`: for calls that were admitted earlier, and outlast their token.
+        `may_have_expired`: for calls that outlast their token, and for renewals of leases. An expired token
+        stays expired.
         """
         last = self._last_use.get(token)
         if last is not None and last.auth_revision == auth.revision:

@@ -19,6 +19,7 @@
     service         services that are registered, and found by name
     failover        which endpoint gets a request, and when it is retried
     login           users, passwords and tokens
+    renewal_streams renewals of a lease that outlast a change of the password
     connection      one endpoint
     arguments, endpoints    validation of what callers pass
 

@@ -14,7 +14,7 @@ A *subscription* ends only when its caller wants that: see `subscribe`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import Any, NoReturn, TypeVar
 
@@ -98,6 +98,10 @@ class Failover:
     def is_open(self) -> bool:
         return bool(self._connections)
 
+    @property
+    def has_password(self) -> bool:
+        return self._login is not None
+
     async def close(self) -> None:
         connections, self._connections = self._connections, {}
         for task in self._soon:
@@ -174,11 +178,24 @@ class Failover:
     ) -> Response:
         """Return the first answer. `silence_s`: ask the next endpoint after this time; None means the connect
         timeout."""
+
+        def ask(connection: Connection, deadline: Deadline) -> Awaitable[Response]:
+            return connection.call(method, request, deadline, metadata)
+
+        return await self.first_answer(ask, timeout_s, silence_s)
+
+    async def first_answer(
+        self,
+        ask: Callable[[Connection, Deadline], Awaitable[Response]],
+        timeout_s: float | None,
+        silence_s: float | None,
+    ) -> Response:
+        """Like `read`, with a function that asks one endpoint."""
         deadline = self._deadline(timeout_s)
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
-            response = await self._read_round(method, request, metadata, deadline, errors, silence_s)
+            response = await self._read_round(ask, deadline, errors, silence_s)
             if response is not None:
                 return response
             backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
@@ -266,9 +283,7 @@ class Failover:
 
     async def _read_round(
         self,
-        method: Method[Response],
-        request: Message,
-        metadata: Metadata,
+        ask: Callable[[Connection, Deadline], Awaitable[Response]],
         deadline: Deadline,
         errors: list[Unavailable],
         hedge_after_s: float | None,
@@ -281,7 +296,7 @@ class Failover:
 
         async def attempt(connection: Connection) -> Response:
             await connection.connect(deadline)
-            response = await connection.call(method, request, deadline, metadata)
+            response = await ask(connection, deadline)
             self._preferred = connection.endpoint
             return response
 

@@ -11,6 +11,8 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
 from types import TracebackType
 from typing import ClassVar, Final
 
@@ -18,6 +20,7 @@ from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds
 from kvstore.client.errors import ClientError, Fault, RequestRefused
 from kvstore.client.failover import Failover
+from kvstore.client.renewal_streams import RenewalStreams
 from kvstore.lock_leases import new_lock_lease
 from kvstore.pb import rpc_pb2
 
@@ -133,14 +136,24 @@ class Lease:
 
     async def _renew(self) -> None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=self.id)
-        delay_s = self._until_renewal_s()
+        calls, silence_s = self._calls, self.ttl_s / SILENCES_PER_TTL
+        if calls.has_password:
+            # The first renewal goes out at once: only a stream that has renewed outlasts a new password.
+            async with aclosing(RenewalStreams(request)) as streams:
+                await self._keep_alive(partial(calls.first_answer, streams.renew, self.ttl_s, silence_s), 0)
+        else:
+            renew = partial(calls.read, wire.LEASE_KEEP_ALIVE, request, self.ttl_s, silence_s=silence_s)
+            await self._keep_alive(renew, self._until_renewal_s())
+
+    async def _keep_alive(
+        self, renew: Callable[[], Awaitable[rpc_pb2.LeaseKeepAliveResponse]], delay_s: float
+    ) -> None:
+        """Call `renew` after `delay_s`, and then regularly until the lease is lost."""
         while self._left_s():
             await asyncio.sleep(delay_s)
             sent_s, sent_slept_s = self._now_s(), slept_s()
             try:
-                response = await self._calls.read(
-                    wire.LEASE_KEEP_ALIVE, request, self.ttl_s, silence_s=self.ttl_s / SILENCES_PER_TTL
-                )
+                response = await renew()
                 if response.header.cluster_id != self._cluster_id and self.verify and not await self.verify():
                     break
                 self._cluster_id = response.header.cluster_id

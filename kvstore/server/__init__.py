@@ -24,7 +24,8 @@
     ack.py            quorumlogpb.Ack: how many members must acknowledge a write
     ack_metadata.py   semi-sync acknowledgements that a single write asks for
     auth.py           etcdserverpb.Auth: logging in, users and roles
-    access.py         authenticates and authorizes every call, by the rules in access_rules.py
+    access.py         authenticates and authorizes a caller
+    guards.py         does so for every call, by the rules in access_rules.py
     grpc_server.py    listens for clients, and calls `answer` for each request
     gateway.py        does the same for JSON over HTTP, with gateway_parser.py and gateway_json.py
     http.py           the limits of the HTTP server, for the gateway and for probes
@@ -44,6 +45,7 @@ from kvstore.server.cluster import ClusterService, shown_with_tls
 from kvstore.server.context import ApiContext, ApiSettings
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream
 from kvstore.server.election import ElectionService
+from kvstore.server.guards import Guards
 from kvstore.server.kv import KvService
 from kvstore.server.lease import LeaseService
 from kvstore.server.lock import LockService
@@ -83,4 +85,6 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *AuthService(context).methods(),
         *BackupService(context).methods(),
     ]
-    return {method.path: context.access.guard(method) for method in served}
+    settings = context.settings
+    guards = Guards(context.store, context.access, settings.auth_allow_anonymous, settings.max_txn_ops)
+    return {method.path: guards.guard(method) for method in served}

@@ -1,4 +1,4 @@
-"""Authenticates and authorizes every call, by the rules in access_rules.py.
+"""Authenticates and authorizes callers. guards.py does so for every call, by the rules in access_rules.py.
 
 The member that receives a call checks it against its own state, which may lag behind the log. Still, a change
 of users or roles that has been acknowledged applies to every later request, on every member:
@@ -16,25 +16,23 @@ ADR 0035 has the reasons, and the one case in which a member does not know yet t
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvstore.auth.permissions import ROOT_PERMISSIONS, KeySet, Permissions
 from kvstore.auth.tokens import Tokens
-from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, ApiError
+from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, ApiError, Code
 from kvstore.mvcc import leases
 from kvstore.mvcc.keys import Span
 from kvstore.mvcc.view import View
-from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.replica import Replica
-from kvstore.server.access_rules import RULES, USER_READ, Required, Rule
-from kvstore.server.calls import AnyMethod, BidiMethod, Call, DirectCall, Method, Reply, StreamMethod
+from kvstore.server.access_rules import Required
+from kvstore.server.calls import Call, DirectCall
 from kvstore.server.reserved import REPAIR_KEY, ReservedKeys
 from kvstore.slices import Sliced
 from kvstore.store import Store
-from kvstore.validation import check_txn
 from raft import RaftError
 
 TOKEN_KEY: Final = "token"  # noqa: S105 # the name of the metadata
@@ -52,7 +50,6 @@ class Access:
         reserved: ReservedKeys,
         tokens: Tokens,
         before_write: Callable[[Call], Awaitable[None]],
-        max_txn_ops: int,
     ) -> None:
         """`before_write` admits a write, and waits at the read barrier."""
         self._store = store
@@ -60,7 +57,6 @@ class Access:
         self._reserved = reserved
         self.tokens = tokens
         self._before_write = before_write
-        self._max_txn_ops = max_txn_ops
         self.has_caught_up = False
         """Whether the state includes everything that was committed before this process started. The first
         read barrier of a request sets it."""
@@ -71,14 +67,14 @@ class Access:
         disabled: after a start, that state may be from before it was enabled."""
         return self.has_caught_up and not self._store.auth.is_enabled
 
-    def user(self, call: Call | DirectCall, *, is_admitted: bool = False) -> str:
+    def user(self, call: Call | DirectCall, *, may_have_expired: bool = False) -> str:
         """Return the name of the caller, from its token or else its client certificate. Raises ApiError.
 
-        `is_admitted`: the call has passed a check before, so its token may have expired since.
+        `may_have_expired`: accept an expired token, as for a call that has passed a check before.
         """
         auth = self._store.auth
-        if token := call.metadata(TOKEN_KEY) or call.metadata("authorization"):
-            return self.tokens.user_of(token.removeprefix("Bearer "), auth, may_have_expired=is_admitted)
+        if (token := token_of(call)) is not None:
+            return self.tokens.user_of(token, auth, may_have_expired=may_have_expired)
         name = call.common_name()
         if not name:
             raise USER_EMPTY.error()
@@ -88,18 +84,18 @@ class Access:
 
     def describe_caller(self, call: Call) -> str:
         """Name the caller of an admitted call, for the log. Raises ApiError."""
-        return repr(self.user(call, is_admitted=True)) if self._store.auth.is_enabled else "a client"
+        return repr(self.user(call, may_have_expired=True)) if self._store.auth.is_enabled else "a client"
 
-    def permissions(self, call: Call | DirectCall, *, is_admitted: bool = False) -> Permissions:
+    def permissions(self, call: Call | DirectCall, *, may_have_expired: bool = False) -> Permissions:
         """Return what the caller may do now: everything, if authentication is disabled. Raises ApiError."""
         auth = self._store.auth
         if not auth.is_enabled:
             return ROOT_PERMISSIONS
-        return auth.permissions(self.user(call, is_admitted=is_admitted))
+        return auth.permissions(self.user(call, may_have_expired=may_have_expired))
 
     def hidden_from(self, call: Call) -> Span | None:
         """Return the keys that the scans of an admitted call must skip. Raises ApiError."""
-        return None if self.permissions(call, is_admitted=True).is_root else self._reserved.span
+        return None if self.permissions(call, may_have_expired=True).is_root else self._reserved.span
 
     def allows(self, permissions: Permissions, required: Required) -> bool:
         """Return whether `permissions` meet `required`, except for the keys of leases."""
@@ -122,15 +118,15 @@ class Access:
             allowed.covers(Span(key, None)) and not key.startswith(self._reserved.prefixes)
         )
 
-    async def authorize(self, call: Call, required: Required, *, is_admitted: bool = False) -> None:
+    async def authorize(self, call: Call, required: Required, *, may_have_expired: bool = False) -> None:
         """Return if the caller meets `required`. Raises ApiError."""
         if required.is_write:
             await self._before_write(call)
         else:
             with suppress(ApiError):
-                return await self._check(call, required, is_admitted)
+                return await self.check(call, required, may_have_expired=may_have_expired)
             await self.catch_up()
-        return await self._check(call, required, is_admitted)
+        return await self.check(call, required, may_have_expired=may_have_expired)
 
     async def catch_up(self) -> None:
         """Wait briefly for the latest users and roles, if there is a leader to get them from."""
@@ -138,77 +134,39 @@ class Access:
             with suppress(RaftError):
                 await self._replica.read_barrier(timeout_s=CATCH_UP_S)
 
-    async def _check(self, call: Call, required: Required, is_admitted: bool) -> None:
-        permissions = self.permissions(call, is_admitted=is_admitted)
+    async def check(self, call: Call, required: Required, *, may_have_expired: bool = False) -> None:
+        """Like `authorize`, by this member's state alone."""
+        permissions = self.permissions(call, may_have_expired=may_have_expired)
         if permissions.is_root:
             return
-        if not (
+        if call.metadata(REPAIR_KEY) is not None or not await self.meets(permissions, required):
+            raise PERMISSION_DENIED.error()
+
+    async def meets(self, permissions: Permissions, required: Required) -> bool:
+        """Return whether `permissions` meet `required`, including the keys of leases."""
+        return permissions.is_root or (
             self.allows(permissions, required)
-            and call.metadata(REPAIR_KEY) is None
             and await self._covers_leases(permissions.readable, required.read_leases)
             and await self._covers_leases(permissions.writable, required.written_leases)
-        ):
-            raise PERMISSION_DENIED.error()
+        )
 
     async def _covers_leases(self, allowed: KeySet, lease_ids: Sequence[int]) -> bool:
         return not lease_ids or await self._store.read(partial(_has_keys_of, allowed, set(lease_ids)))
 
-    # -- methods whose handlers run only for callers that meet their rule -----------------------------------
 
-    def guard(self, method: AnyMethod) -> AnyMethod:
-        """Return `method` with its rule enforced. `Method.direct` must check by itself."""
-        found = RULES[method.path]
-        if found is None:
-            return method
-        rule: Rule = (lambda request: found) if isinstance(found, Required) else found
-        if isinstance(method, Method):
-            return self._guard_unary(method, rule)
-        if isinstance(method, StreamMethod):
-            return self._guard_stream(method, rule)
-        return self._guard_bidi(method, rule)
+def token_of(call: Call | DirectCall) -> str | None:
+    token = call.metadata(TOKEN_KEY) or call.metadata("authorization")
+    return token.removeprefix("Bearer ") if token else None
 
-    def _guard_unary(self, method: Method, rule: Rule) -> Method:
-        async def handler(request: Any, call: Call) -> Reply:
-            auth = self._store.auth
-            if not self.is_open:
-                await self.authorize(call, USER_READ)
-                if isinstance(request, TxnRequest):  # its rule takes time for each operation
-                    check_txn(request, self._max_txn_ops)
-                await self.authorize(call, rule(request), is_admitted=True)
-            reply = await method.handler(request, call)
-            if self._store.auth is not auth and not (required := rule(request)).is_write:
-                await self._check(call, required, is_admitted=True)
-            return reply
 
-        return method._replace(handler=handler)
+def reconnect_error(error: ApiError) -> ApiError:
+    """Return the error that ends an open stream whose caller has failed a check.
 
-    def _guard_stream(self, method: StreamMethod, rule: Rule) -> StreamMethod:
-        async def handler(request: Any, call: Call) -> AsyncGenerator[Reply, None]:
-            auth, required = self._store.auth, rule(request)
-            await self.authorize(call, required)
-            async with aclosing(method.handler(request, call)) as replies:
-                async for reply in replies:
-                    if self._store.auth is not auth:
-                        auth = self._store.auth
-                        await self._check(call, required, is_admitted=True)
-                    yield reply
-
-        return method._replace(handler=handler)
-
-    def _guard_bidi(self, method: BidiMethod, rule: Rule) -> BidiMethod:
-        async def checked(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Any, None]:
-            async for request in requests:
-                if not self.is_open:
-                    await self.authorize(call, rule(request), is_admitted=True)
-                yield request
-
-        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply, None]:
-            await self.authorize(call, USER_READ)
-            async with aclosing(method.handler(checked(requests, call), call)) as replies:
-                async for reply in replies:
-                    yield reply
-
-        return method._replace(handler=handler)
+    If a new login may help, the code is UNAVAILABLE. Only then does etcd's Go client log in and resume.
+    """
+    if error.message in (USER_EMPTY.message, INVALID_AUTH_TOKEN.message):
+        return ApiError(Code.UNAVAILABLE, error.message, retryable=True)
+    return error
 
 
 def _has_keys_of(allowed: KeySet, lease_ids: set[int], view: View) -> Sliced[bool]:

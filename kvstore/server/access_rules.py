@@ -1,4 +1,4 @@
-"""What each method requires of its caller while authentication is enabled. access.py enforces it.
+"""What each method requires of its caller while authentication is enabled. guards.py enforces it.
 
 Every method that is served must have a rule here: without one, the server does not start.
 """
@@ -197,3 +197,11 @@ RULES: Final = {
     f"/{service}/{method}": rule for service, methods in _SERVICES.items() for method, rule in methods.items()
 }
 """By gRPC path: what every request requires, or a function of the request, or None if anybody may call."""
+
+LEASE_RENEWAL: Final = "lease-renewal"
+ANONYMOUS: Final = {
+    LEASE_RENEWAL: "/etcdserverpb.Lease/LeaseKeepAlive",
+    "member-list": "/etcdserverpb.Cluster/MemberList",
+}
+"""The methods that an operator can open to everybody, by their names in the setting. etcd did not check them
+before 3.5.28, and some clients rely on that."""

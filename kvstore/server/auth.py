@@ -10,19 +10,23 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from kvstore.auth.passwords import Passwords, decode_hash
+from kvstore.auth.logins import Logins
+from kvstore.auth.passwords import Passwords, decode_hash, is_empty
 from kvstore.auth.state import ROOT
 from kvstore.auth.tokens import KEY_BYTES
 from kvstore.commands import CommandKind
 from kvstore.errors import (
     AUTH_FAILED,
     AUTH_NOT_ENABLED,
+    LEARNER_UNSUPPORTED,
+    NO_LEADER,
     PERMISSION_DENIED,
     ROLE_NOT_FOUND,
     UNHEALTHY,
     USER_NOT_FOUND,
     ApiError,
     Code,
+    Fault,
 )
 from kvstore.key_ranges import EVERY_KEY_FROM
 from kvstore.pb import rpc_pb2 as pb
@@ -48,16 +52,21 @@ _PLAIN_CHANGES: Final = {
 }
 """The methods whose request goes into the log as it is, with their field of AuthCommand."""
 
+ROOT_PASSWORD_EMPTY: Final = Fault(
+    Code.INVALID_ARGUMENT, "etcdserver: the new password is empty, which would lock the user root out"
+)
+
 
 class AuthService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._passwords = Passwords()
+        self._logins = Logins()
 
     def methods(self) -> list[Method]:
         path = "/etcdserverpb.Auth/"
         return [
-            Method(path + "Authenticate", pb.AuthenticateRequest, self.authenticate),
+            Method(path + "Authenticate", pb.AuthenticateRequest, self.authenticate, is_always_served=True),
             Method(path + "AuthStatus", pb.AuthStatusRequest, self.status),
             Method(path + "AuthEnable", pb.AuthEnableRequest, self.enable),
             Method(path + "AuthDisable", pb.AuthDisableRequest, self.disable),
@@ -77,14 +86,32 @@ class AuthService:
 
     async def authenticate(self, request: pb.AuthenticateRequest, call: Call) -> pb.AuthenticateResponse:
         """Exchange a password for a token. This also works on a learner and without a majority: if the
-        password has been changed meanwhile, the token is invalid wherever that is known."""
+        password has been changed meanwhile, the token is invalid wherever that is known.
+
+        etcd's Go client logs in before it resumes a watch. If that fails, it gives the watch up, unless the
+        error is UNAVAILABLE with a message that it does not know. So every temporary failure gets one.
+        """
+        context = self._context
+        if context.replica.is_learner and not context.store.auth.is_enabled:
+            raise LEARNER_UNSUPPORTED.error()
+        try:
+            return await self._log_in(request, call)
+        except ApiError as error:
+            if error.retryable:
+                reason = error.message
+            elif call.metadata("hasleader") == "true" and not context.replica.leader:
+                reason = NO_LEADER.message  # this member's users may be outdated
+            else:
+                raise
+        raise ApiError(Code.UNAVAILABLE, f"{reason}; retry the login", retryable=True)
+
+    async def _log_in(self, request: pb.AuthenticateRequest, call: Call) -> pb.AuthenticateResponse:
         context, store = self._context, self._context.store
-        context.admit(call, for_learners=store.auth.is_enabled)
         await context.access.catch_up()
         if not store.auth.is_enabled:
             raise AUTH_NOT_ENABLED.error()
         user = store.auth.users.get(request.name, User())
-        if not await self._passwords.verify(request.password, user.password_hash):
+        if not await self._logins.verify(request.name, request.password, user.password_hash):
             raise AUTH_FAILED.error()
         token = context.access.tokens.issue(store.auth.token_key or await self._new_token_key(call), user)
         return context.with_header(pb.AuthenticateResponse(token=token), store.revision)
@@ -143,14 +170,20 @@ class AuthService:
 
     async def user_change_password(self, request: pb.AuthUserChangePasswordRequest, call: Call) -> Message:
         self._context.admit(call)
-        command = AuthCommand(user_change_password=await self._credentials(request))
+        credentials = await self._credentials(request)
+        if credentials.name == ROOT and not credentials.password_hash:
+            raise ROOT_PASSWORD_EMPTY.error()
+        command = AuthCommand(user_change_password=credentials)
         return await self._change(command, pb.AuthUserChangePasswordResponse(), call)
 
     async def _credentials(
         self, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest
     ) -> Credentials:
+        """An empty password leaves the user without one."""
         if request.hashedPassword:
             return Credentials(name=request.name, password_hash=decode_hash(request.hashedPassword))
+        if is_empty(request.password):
+            return Credentials(name=request.name)
         return Credentials(name=request.name, password_hash=await self._passwords.hash(request.password))
 
     def _plain_change(self, name: str, field: str) -> Callable[[Any, Call], Awaitable[Message]]:
@@ -166,7 +199,7 @@ class AuthService:
         context = self._context
         await context.allow(CommandKind.AUTH, call)
         # Also if this member believes that authentication is disabled: these commands could make a root user.
-        await context.access.authorize(call, ROOT_WRITE, is_admitted=True)
+        await context.access.authorize(call, ROOT_WRITE, may_have_expired=True)
         caller = context.access.describe_caller(call)
         with logged_if_applied(partial(logger.info, "auth: %s by %s", _described(command), caller)):
             data = command.SerializeToString()
@@ -215,13 +248,14 @@ class AuthService:
         context = self._context
         context.admit(call)
         await context.read_barrier(call)
-        if context.access.permissions(call, is_admitted=True).is_root:
+        if context.access.permissions(call, may_have_expired=True).is_root:
             return None
-        return context.store.auth.users[context.access.user(call, is_admitted=True)]
+        return context.store.auth.users[context.access.user(call, may_have_expired=True)]
 
 
 def _described(command: AuthCommand) -> str:
     """Return the kind of a command with the names of its user and role, for the log."""
     [(field, request)] = command.ListFields()
     names = (repr(value) for _, value in request.ListFields() if isinstance(value, str))
-    return " ".join((field.name.replace("_", " "), *names))
+    has_no_password = isinstance(request, Credentials) and not request.password_hash
+    return " ".join((field.name.replace("_", " "), *names)) + " (no password)" * has_no_password

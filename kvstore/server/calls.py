@@ -95,6 +95,8 @@ class Method(NamedTuple):
     direct: Callable[[bytes, DirectCall], bool] | None = None
     """Answers simple requests faster than `handler`, with the same result (direct.py). Returns whether it has
     taken the request."""
+    is_always_served: bool = False
+    """A server that stops answers it until the connections close."""
 
 
 class StreamMethod(NamedTuple):

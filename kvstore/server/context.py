@@ -99,6 +99,8 @@ class ApiSettings:
     """Clients may change keys that begin with this only as a repair (kvstore.server.reserved)."""
     auth_token_ttl_s: float = 300.0
     """How long a token stays valid without being used (etcd: 5 minutes)."""
+    auth_allow_anonymous: tuple[str, ...] = ()
+    """The requests that need no login: keys of kvstore.server.access_rules.ANONYMOUS."""
 
     @property
     def reply_bytes_max(self) -> int:
@@ -147,9 +149,7 @@ class ApiContext:
         self.room = Room(store, lambda: len(replica.members))
         self.reserved = ReservedKeys(self.settings.reserved_prefix)
         tokens = Tokens(self.settings.auth_token_ttl_s)
-        self.access = Access(
-            store, replica, self.reserved, tokens, self._before_checked_write, self.settings.max_txn_ops
-        )
+        self.access = Access(store, replica, self.reserved, tokens, self._before_checked_write)
 
     def fill_header(self, header: ResponseHeader, revision: int = 0) -> None:
         """Complete the header of a top-level answer. `revision` 0 leaves it as it is.

@@ -106,12 +106,12 @@ class DirectKv:
         return True
 
     def _refusal(
-        self, call: DirectCall, key: bytes, *, is_write: bool = False, is_admitted: bool = False
+        self, call: DirectCall, key: bytes, *, is_write: bool = False, may_have_expired: bool = False
     ) -> ApiError | None:
         """Return the error for a caller that may not read the key, or write it."""
         access = self._context.access
         try:
-            permissions = access.permissions(call, is_admitted=is_admitted)
+            permissions = access.permissions(call, may_have_expired=may_have_expired)
         except ApiError as error:
             return error
         return None if access.allows_key(permissions, key, is_write=is_write) else PERMISSION_DENIED.error()
@@ -143,13 +143,13 @@ class DirectKv:
         has_changed = self._context.store.auth is not batch.auth
         header = self._header()
         for key, call in batch.gets:
-            if error := failure or (has_changed and self._refusal(call, key, is_admitted=True)):
+            if error := failure or (has_changed and self._refusal(call, key, may_have_expired=True)):
                 call.fail(error)
             elif not call.is_over:
                 self._answer(key, call, header)
         for put, data, call in batch.puts:
             if error := failure or (
-                has_changed and self._refusal(call, put.key, is_write=True, is_admitted=True)
+                has_changed and self._refusal(call, put.key, is_write=True, may_have_expired=True)
             ):
                 call.fail(error)
             elif not call.is_over:

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 
 from kvstore.errors import SERVER_STOPPED, Code
-from kvstore.server.calls import AnyMethod, BidiMethod, StreamMethod
+from kvstore.server.calls import AnyMethod, BidiMethod, Method, StreamMethod
 
 QUIET_S = 0.15
 """A draining server closes after this much idle time. If a request races with the close, its client gets no
@@ -88,9 +88,9 @@ class Gate:
         finally:
             self._endless.discard(ending)
 
-    def admit(self) -> None:
+    def admit(self, method: AnyMethod | None = None) -> None:
         """Raises ApiError once the server refuses requests."""
-        if self.is_closed:
+        if self.is_closed and not (isinstance(method, Method) and method.is_always_served):
             raise SERVER_STOPPED.error()
 
     async def wait_quiet(self, timeout_s: float) -> None:

@@ -214,7 +214,7 @@ class Gateway:
                 raise ApiError(Code.INVALID_ARGUMENT, "invalid JSON request: it must be a single object")
             call.request_bytes = b"".join(requests)
         call.is_stream = not isinstance(method, Method)
-        self._gate.admit()
+        self._gate.admit(method)
         if isinstance(method, Method):
             return self._unary(method, call)
         if isinstance(method, BidiMethod):

@@ -272,7 +272,7 @@ def _unary(method: Method, calls: Calls, gate: Gate) -> Any:
     async def behaviour(request: bytes, context: Any) -> bytes:
         with calls:
             try:
-                gate.admit()
+                gate.admit(method)
                 return await answer_one(method, GrpcCall(request, context))
             except ApiError as error:
                 failure = error.with_traceback(None)  # see `_abort`

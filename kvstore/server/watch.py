@@ -12,6 +12,7 @@ from kvstore.auth.permissions import Permissions
 from kvstore.errors import COMPACTED, NO_LEADER, PERMISSION_DENIED, TOO_MANY_WATCHES, ApiError
 from kvstore.mvcc.keys import Span, request_span
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvstore.server.access import reconnect_error
 from kvstore.server.access_rules import Required
 from kvstore.server.calls import BidiMethod, Call, Reply
 from kvstore.server.context import ApiContext
@@ -65,7 +66,7 @@ class WatchService:
         if call.metadata("hasleader") == "true" and not self._context.replica.leader:
             await self._await_leader()
         self._context.admit(call)
-        permissions = self._context.access.permissions(call, is_admitted=True)
+        permissions = self._context.access.permissions(call, may_have_expired=True)
         stream = self._hub.open()
         self._callers[stream] = call, permissions
         if call.metadata("hasleader") == "true":
@@ -182,7 +183,7 @@ class WatchService:
 
     async def _may_watch(self, span: Span, call: Call) -> bool:
         try:
-            await self._context.access.authorize(call, Required(scans=[span]), is_admitted=True)
+            await self._context.access.authorize(call, Required(scans=[span]), may_have_expired=True)
         except ApiError as error:
             if error.code is not PERMISSION_DENIED.code:
                 raise
@@ -198,9 +199,9 @@ class WatchService:
         self._checked_auth = auth
         for stream, (call, checked) in self._callers.items():
             try:
-                permissions = access.permissions(call, is_admitted=True)
+                permissions = access.permissions(call, may_have_expired=True)
             except ApiError as error:
-                stream.fail(error)
+                stream.fail(reconnect_error(error))
                 continue
             if permissions == checked:
                 continue

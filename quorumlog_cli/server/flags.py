@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from kvstore import AutoCompaction, checked_labels
+from kvstore.server.access_rules import ANONYMOUS
 from kvstore.text import files
 from kvstore.text.autocorrect import quoted_meant
 from kvstore.text.durations import duration_s
@@ -235,6 +236,13 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "DURATION",
         ),
         Option(
+            "auth-allow-anonymous",
+            "",
+            "requests that need no login although authentication is enabled, for clients that rely on etcd"
+            " before 3.5.28: " + ", ".join(ANONYMOUS),
+            "REQUESTS",
+        ),
+        Option(
             "watch-progress-notify-interval",
             "10m",
             "interval between progress notifications on an idle watch, if its client asks for them",
@@ -441,6 +449,7 @@ class ServeConfig:
     """Whether the operator explicitly asked to keep all history, rather than leaving the setting out."""
     watch_progress_s: int
     auth_token_ttl_s: int
+    auth_allow_anonymous: tuple[str, ...]
     corrupt_check_s: int
     """Time between two comparisons of the members' states; 0 for no comparisons."""
     log_bytes_max: int
@@ -671,6 +680,7 @@ class Check:
             auto_compaction=auto_compaction,
             is_history_kept=bool(values["auto-compaction-retention"]) and auto_compaction is None,
             auth_token_ttl_s=self._time("auth-token-ttl", 1, AUTH_TOKEN_TTL_S_MAX, unit_s=1.0),
+            auth_allow_anonymous=self._anonymous_requests(),
             watch_progress_s=self._duration("watch-progress-notify-interval"),
             corrupt_check_s=self._duration("corrupt-check-time", or_none=True),
             log_bytes_max=self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX),
@@ -800,6 +810,15 @@ class Check:
             self._faults.append(f"--labels {text!r}: {error}")
             return None
         return labels or None
+
+    def _anonymous_requests(self) -> tuple[str, ...]:
+        requests = split_list(self._values["auth-allow-anonymous"])
+        self._faults += (
+            f"--auth-allow-anonymous {each!r}: one of {', '.join(ANONYMOUS)}"
+            for each in requests
+            if each not in ANONYMOUS
+        )
+        return tuple(requests)
 
     def _switch(self, name: str) -> bool:
         value = self._values[name].lower()

@@ -468,6 +468,7 @@ class Member:
             allows_leader_ack=config.allows_leader_ack,
             has_peer_tls=config.peer_tls is not None,
             auth_token_ttl_s=config.auth_token_ttl_s,
+            auth_allow_anonymous=config.auth_allow_anonymous,
             progress_interval_s=config.watch_progress_s,
             quota_backend_bytes=config.quota_backend_bytes,
             release=release(),

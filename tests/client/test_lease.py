@@ -106,6 +106,8 @@ async def test_an_answer_that_comes_after_the_time_to_live_renews_nothing() -> N
     loop = asyncio.get_running_loop()
 
     class Calls:
+        has_password = False
+
         async def write(self, method: object, request: object) -> object:
             return rpc_pb2.LeaseGrantResponse(ID=1, TTL=9), {}
 
@@ -123,6 +125,8 @@ async def test_a_lease_is_lost_while_the_machine_sleeps(monkeypatch: pytest.Monk
     """The clock of the event loop stands still then."""
 
     class Calls:
+        has_password = False
+
         async def write(self, method: object, request: object) -> object:
             return rpc_pb2.LeaseGrantResponse(ID=1, TTL=9), {}
 

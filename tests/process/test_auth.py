@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import re
+from functools import partial
+from pathlib import Path
+
 import pytest
 
 from tests.cluster.cluster import run, wait_until
@@ -60,3 +65,72 @@ async def test_permissions_hold_on_every_member_and_after_restarts(make_cluster:
     cluster.start(0, 1)
     await until(0, f"{ROOT} auth disable", "Disabled")
     assert await ctl(1, "put config/colour red") == "OK\n"
+
+
+async def test_watches_and_locks_outlast_daily_operations(
+    make_cluster: MakeCluster, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    cluster = make_cluster(extra_args=["--auth-token-ttl", "2"])
+    cluster.start()
+    await cluster.wait_healthy()
+    etcdctl = (ETCDCTL, f"--endpoints={','.join(cluster.endpoints)}", "--dial-timeout=60s")
+    watched, locked = tmp_path / "watch.log", tmp_path / "lock.log"
+
+    async def ctl(line: str, stdin: bytes = b"") -> str:
+        status, out, err = await run(*etcdctl, ROOT, *line.split(), stdin=stdin)
+        return err if status else out
+
+    async def is_watched(value: str) -> bool:
+        await ctl(f"put app/config {value}")
+        assert watcher.poll() is None, watched.read_text()
+        return value in watched.read_text()
+
+    async def serves(member: int) -> bool:
+        endpoint = f"--endpoints={cluster.members[member].endpoint}"
+        return (await run(ETCDCTL, endpoint, ROOT, "get", "app/config"))[0] == 0
+
+    async def has_lock() -> bool:
+        return "app/job/" in locked.read_text()
+
+    async def wait_for_renewal() -> None:
+        left_s = [0]
+
+        async def is_renewed() -> bool:
+            lease_id = re.findall("app/job/([0-9a-f]+)", locked.read_text())[0]
+            left_s.append(json.loads(await ctl(f"lease timetolive {lease_id} -w json"))["ttl"])
+            assert left_s[-1] > 0, "the lock is lost"
+            return len(left_s) > 2 and left_s[-1] > left_s[-2]
+
+        await wait_until(is_renewed, "the lease of the lock is renewed", poll_s=0.5)
+
+    for line in (
+        "user add root:one",
+        "user grant-role root root",
+        "role add app",
+        "role grant-permission app --prefix readwrite app/",
+        "user add app:two",
+        "user grant-role app app",
+    ):
+        assert "Error" not in await ctl(line), line
+    watcher = cluster.spawn([*etcdctl, APP, "watch", "app/config"], watched)
+    holder = cluster.spawn([*etcdctl, APP, "lock", "--ttl=15", "app/job"], locked)
+    request.addfinalizer(lambda: [(client.kill(), client.wait()) for client in (watcher, holder)])
+    await wait_until(lambda: is_watched("begun"), "the watch begins")
+    await wait_until(has_lock, "the lock is taken")
+
+    assert "Enabled" in await ctl("auth enable")
+    await wait_until(lambda: is_watched("enabled"), "the watch resumes with a login")
+    for member in range(3):
+        await cluster.stop(member)
+        cluster.start(member)
+        await wait_until(partial(serves, member), "the member serves again")
+    await wait_until(lambda: is_watched("restarted"), "the watch resumes after a rolling restart")
+    await wait_for_renewal()
+
+    assert "updated" in await ctl("user passwd app --interactive=false", b"three\n")
+    await wait_for_renewal()
+
+    async def has_ended() -> bool:
+        return watcher.poll() is not None
+
+    await wait_until(has_ended, "the watch of the old password ends")

@@ -472,3 +472,12 @@ def test_a_taken_port_ends_with_status_1_and_its_address(tmp_path: Path, kind: s
     *_, line = done.stderr.splitlines()
     assert busy.removeprefix("http://") in line
     assert line.endswith(f": another process listens there. Choose another port with --listen-{kind}-urls")
+
+
+def test_anonymous_requests_are_allowed_only_by_name() -> None:
+    assert settings().auth_allow_anonymous == ()
+    allowed = settings("--auth-allow-anonymous=lease-renewal, member-list").auth_allow_anonymous
+    assert allowed == ("lease-renewal", "member-list")
+    assert faults("--auth-allow-anonymous=all") == [
+        "--auth-allow-anonymous 'all': one of lease-renewal, member-list"
+    ]

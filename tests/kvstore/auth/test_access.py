@@ -288,6 +288,7 @@ def test_a_watch_ends_with_its_permission(server: Server) -> None:
         server.apply(new_password("ada"), put(b"r/2"))
         with pytest.raises(grpc.RpcError, match=INVALID):
             next(responses)
+        assert responses.code() is grpc.StatusCode.UNAVAILABLE, "etcd's Go client logs in and resumes"
 
 
 def test_a_watch_of_reserved_keys_ends_with_the_root_role(server: Server) -> None:
@@ -304,6 +305,7 @@ def test_enabling_authentication_ends_anonymous_watches(disabled: Server) -> Non
         disabled.apply(ENABLE, put(b"after"))
         with pytest.raises(grpc.RpcError, match=ANONYMOUS):
             next(responses)
+        assert responses.code() is grpc.StatusCode.UNAVAILABLE
 
 
 def test_a_stream_outlasts_its_token(server: Server) -> None:

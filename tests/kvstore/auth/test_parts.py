@@ -148,10 +148,12 @@ async def test_passwords_are_verified_off_the_loop_and_only_so_many_wait(monkeyp
 
 async def test_unusual_passwords() -> None:
     verifier = passwords.Passwords()
-    for password in ("", "a\0b", "\N{SNOWMAN}" * 24):
+    for password in ("a\0b", "\N{SNOWMAN}" * 24):
         hashed = await verifier.hash(password)
         assert await verifier.verify(password, hashed) and not await verifier.verify(password + "x", hashed)
-    assert not await verifier.verify("", b"")
+    assert not await verifier.verify(PASSWORD, b"")
+    of_nothing = await verifier.hash("")
+    assert not any([await verifier.verify("\0" * length, of_nothing) for length in range(3)])
     with pytest.raises(ApiError, match="longer than 72 bytes"):
         await verifier.hash("x" * 73)
 

@@ -58,8 +58,8 @@ USERS = [
 class Server(LocalServer):
     """Has USERS. `unapplied` are commands that it learns of only at its next read barrier."""
 
-    def __init__(self, path: str) -> None:
-        super().__init__(path, ApiSettings(reserved_prefix=RESERVED))
+    def __init__(self, path: str, **settings) -> None:
+        super().__init__(path, ApiSettings(reserved_prefix=RESERVED, **settings))
         self.replica.command_kinds = tuple(CommandKind)
         self.replica.read_barrier = self._read_barrier
         self.client = Client(self.port)
