@@ -11,6 +11,9 @@ Unread data of a slow reader is limited by its stream's window, which opens agai
 The connection's window opens at once, so that one slow stream never stops the others. `held_bytes_max` limits
 the received data of all streams together: a stream that exceeds it is refused.
 
+A server checks the form of requests itself (RFC 9113, section 8). nghttp2's checks can only be turned off all
+together, and they refuse an :authority that some released clients send, and that other servers ignore.
+
 Names that end in _bytes are sizes in memory or on the wire. Python exceptions cannot pass through nghttp2:
 callbacks store the first one, and `receive` or `output` raises it as the cause of a ConnectionFault.
 
@@ -27,7 +30,7 @@ from cpython.mem cimport PyMem_Free, PyMem_Malloc, PyMem_Realloc
 from cpython.object cimport PyObject
 from libc.stdint cimport int32_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcmp, memcpy, strlen
 
 
 cdef extern from "malloc.h":
@@ -84,6 +87,7 @@ cdef extern from "nghttp2/nghttp2.h":
     int nghttp2_option_new(nghttp2_option**)
     void nghttp2_option_set_no_auto_window_update(nghttp2_option*, int)
     void nghttp2_option_set_no_closed_streams(nghttp2_option*, int)
+    void nghttp2_option_set_no_http_messaging(nghttp2_option*, int)
     void nghttp2_option_set_max_send_header_block_length(nghttp2_option*, size_t)
 
     int nghttp2_session_callbacks_new(nghttp2_session_callbacks**)
@@ -141,6 +145,8 @@ cdef extern from "nghttp2/nghttp2.h":
     int32_t nghttp2_submit_request(
         nghttp2_session*, const void*, const nghttp2_nv*, size_t, const nghttp2_data_provider*, void*)
     int nghttp2_submit_trailer(nghttp2_session*, int32_t, const nghttp2_nv*, size_t)
+    int nghttp2_check_header_name(const uint8_t*, size_t)
+    int nghttp2_check_header_value(const uint8_t*, size_t)
     const char* nghttp2_strerror(int)
     const char* nghttp2_http2_strerror(uint32_t)
 
@@ -180,6 +186,7 @@ cdef extern from *:
 
 
 NO_ERROR = 0x0
+PROTOCOL_ERROR = 0x1
 INTERNAL_ERROR = 0x2
 REFUSED_STREAM = 0x7
 CANCEL = 0x8
@@ -199,6 +206,14 @@ cdef enum:
     LAST_STREAM_ID = 0x7FFFFFFF  # of a client
     SENT_HEADER_BYTES_MAX = 1048576  # the other side has a limit of its own, and can say which
 
+    # Bits for the headers that a request has had.
+    METHOD = 1
+    PATH = 2
+    SCHEME = 4
+    AUTHORITY = 8
+    REGULAR = 16  # any that is not a pseudo-header
+    CONTENT_LENGTH = 32
+
     # gRPC's status codes for received data that cannot be accepted.
     RESOURCE_EXHAUSTED = 8
     INTERNAL = 13
@@ -217,7 +232,8 @@ class Compressed(bytes):
 
 
 cdef nghttp2_session_callbacks* _callbacks
-cdef nghttp2_option* _options
+cdef nghttp2_option* _client_options
+cdef nghttp2_option* _server_options
 
 cdef nghttp2_nv _RESPONSE[2]
 cdef nghttp2_nv _STATUS_OK[1]
@@ -278,6 +294,8 @@ cdef class Stream:
     """Set this to be told when little is unsent."""
     cdef readonly Py_ssize_t unsent_bytes
     cdef Py_ssize_t held_bytes, unread_bytes, owed_bytes, header_bytes
+    cdef int seen_headers
+    cdef Py_ssize_t missing_bytes  # of a request with a content-length
 
     # The message that is being received.
     cdef uint8_t prefix[5]
@@ -546,6 +564,35 @@ cdef class Stream:
             self._refuse(RESOURCE_EXHAUSTED, "too much that came to this server waits to be read")
         return 0
 
+    cdef bint _admits_header(self, const uint8_t* name, size_t name_bytes, const uint8_t* value,
+                             size_t value_bytes) noexcept:
+        """On a server: whether the request may have this header next."""
+        cdef int bit
+        if not nghttp2_check_header_name(name, name_bytes) or not nghttp2_check_header_value(value, value_bytes):
+            return False
+        if name[0] == 58:  # a colon
+            bit = _pseudo_header_bit(name, name_bytes)
+            if not bit or self.is_begun or self.seen_headers & (bit | REGULAR):
+                return False
+            self.seen_headers |= bit
+            return bit == AUTHORITY or _is_word(value, value_bytes)
+        self.seen_headers |= REGULAR
+        if _equals(name, name_bytes, b"content-length") and not self.is_begun:
+            if self.seen_headers & CONTENT_LENGTH:
+                return False
+            self.seen_headers |= CONTENT_LENGTH
+            self.missing_bytes = _decimal(value, value_bytes)
+            return self.missing_bytes >= 0
+        return not _is_connection_header(name, name_bytes)
+
+    cdef bint _admits_frame(self, const nghttp2_frame* frame) noexcept:
+        """On a server: whether the request is well-formed after a DATA or HEADERS frame."""
+        if self.seen_headers & (METHOD | PATH | SCHEME) != METHOD | PATH | SCHEME:
+            return False
+        if not frame.hd.flags & NGHTTP2_FLAG_END_STREAM:
+            return frame.hd.type == NGHTTP2_DATA or not self.is_begun  # trailers must end it
+        return not self.missing_bytes
+
     cdef int _note_header(self, const uint8_t* name, size_t name_bytes, const uint8_t* value,
                           size_t value_bytes) except -1:
         cdef Py_ssize_t size = name_bytes + value_bytes + HEADER_OVERHEAD_BYTES
@@ -666,9 +713,9 @@ cdef class Connection:
         allocator.malloc, allocator.free = _allocate, _free
         allocator.calloc, allocator.realloc = _allocate_zeros, _reallocate
         if is_client:
-            code = nghttp2_session_client_new3(&self.session, _callbacks, <void*>self, _options, NULL)
+            code = nghttp2_session_client_new3(&self.session, _callbacks, <void*>self, _client_options, NULL)
         else:
-            code = nghttp2_session_server_new3(&self.session, _callbacks, <void*>self, _options, &allocator)
+            code = nghttp2_session_server_new3(&self.session, _callbacks, <void*>self, _server_options, &allocator)
         _check(code)
         settings[0].settings_id = NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE
         settings[0].value = window_bytes
@@ -973,6 +1020,43 @@ cdef inline bint _is(bytes text, const uint8_t* data, size_t size) noexcept:
             and memcmp(PyBytes_AS_STRING(text), data, size) == 0)
 
 
+cdef inline bint _equals(const uint8_t* data, size_t size, const char* text) noexcept:
+    return size == strlen(text) and memcmp(data, text, size) == 0
+
+
+cdef int _pseudo_header_bit(const uint8_t* name, size_t size) noexcept:
+    """Return 0 for one that no request has."""
+    return (METHOD * _equals(name, size, b":method") | PATH * _equals(name, size, b":path")
+            | SCHEME * _equals(name, size, b":scheme") | AUTHORITY * _equals(name, size, b":authority"))
+
+
+cdef bint _is_connection_header(const uint8_t* name, size_t size) noexcept:
+    """Whether a header belongs only to HTTP/1."""
+    return (_equals(name, size, b"connection") or _equals(name, size, b"keep-alive")
+            or _equals(name, size, b"proxy-connection") or _equals(name, size, b"transfer-encoding")
+            or _equals(name, size, b"upgrade"))
+
+
+cdef bint _is_word(const uint8_t* value, size_t size) noexcept:
+    """Whether a value is not empty, and has no white space."""
+    cdef size_t at
+    for at in range(size):
+        if value[at] <= 32:
+            return False
+    return size > 0
+
+
+cdef Py_ssize_t _decimal(const uint8_t* digits, size_t size) noexcept:
+    """Return the value of a decimal number, or -1 if it is none or is too large."""
+    cdef Py_ssize_t number = 0
+    cdef size_t at
+    for at in range(size):
+        if not 48 <= digits[at] <= 57 or number >= PY_SSIZE_T_MAX // 10:
+            return -1
+        number = 10 * number + digits[at] - 48
+    return number if size else -1
+
+
 cdef inline int _check(int code) except -1:
     if code < 0:
         raise ConnectionFault(nghttp2_strerror(code).decode())
@@ -1040,8 +1124,12 @@ cdef int _on_header(nghttp2_session* session, const nghttp2_frame* frame, const 
     cdef void* found = nghttp2_session_get_stream_user_data(session, frame.hd.stream_id)
     if found is NULL or frame.hd.type != NGHTTP2_HEADERS:
         return 0
+    cdef Stream stream = <Stream>found
     try:
-        (<Stream>found)._note_header(name, name_bytes, value, value_bytes)
+        if stream.connection.is_client or stream._admits_header(name, name_bytes, value, value_bytes):
+            stream._note_header(name, name_bytes, value, value_bytes)
+        else:
+            stream.reset(PROTOCOL_ERROR)
     except BaseException as error:
         return _fail(user, error)
     return 0
@@ -1056,6 +1144,11 @@ cdef int _on_data(nghttp2_session* session, uint8_t flags, int32_t stream_id, co
         return 0
     stream = <Stream>found
     try:
+        if stream.seen_headers & CONTENT_LENGTH:
+            stream.missing_bytes -= size
+            if stream.missing_bytes < 0:
+                stream.reset(PROTOCOL_ERROR)
+                return 0
         stream._receive(data, size)
         stream._check_room()
     except BaseException as error:
@@ -1095,6 +1188,9 @@ cdef int _on_frame(nghttp2_session* session, const nghttp2_frame* frame, void* u
 
 cdef int _note_frame(Stream stream, const nghttp2_frame* frame) except -1:
     """A DATA or HEADERS frame has arrived completely."""
+    if not stream.connection.is_client and not stream._admits_frame(frame):
+        stream.reset(PROTOCOL_ERROR)
+        return 0
     if frame.hd.type == NGHTTP2_HEADERS and not stream.is_begun:
         if stream.connection.is_client and not frame.hd.flags & NGHTTP2_FLAG_END_STREAM:
             if stream.headers and stream.headers[0][1][:1] == b"1":
@@ -1113,9 +1209,9 @@ cdef int _note_frame(Stream stream, const nghttp2_frame* frame) except -1:
 cdef int _on_sent(nghttp2_session* session, const nghttp2_frame* frame, void* user) noexcept:
     """A server that has answered does not need the rest of the request, and tells the client."""
     cdef void* found
-    if frame.hd.type != NGHTTP2_HEADERS or not frame.hd.flags & NGHTTP2_FLAG_END_STREAM:
+    if frame.hd.type != NGHTTP2_HEADERS and frame.hd.type != NGHTTP2_DATA:
         return 0
-    if (<Connection>user).is_client:
+    if not frame.hd.flags & NGHTTP2_FLAG_END_STREAM or (<Connection>user).is_client:
         return 0
     found = nghttp2_session_get_stream_user_data(session, frame.hd.stream_id)
     if found is not NULL and not (<Stream>found).is_ended:
@@ -1208,23 +1304,33 @@ cdef size_t _fill(Stream stream, uint8_t* room, size_t room_bytes) except? 0:
     return filled
 
 
+cdef nghttp2_option* _new_options() except NULL:
+    cdef nghttp2_option* options
+    if nghttp2_option_new(&options):
+        raise MemoryError
+    nghttp2_option_set_no_auto_window_update(options, 1)
+    nghttp2_option_set_no_closed_streams(options, 1)
+    nghttp2_option_set_max_send_header_block_length(options, SENT_HEADER_BYTES_MAX)
+    if &nghttp2_option_set_stream_reset_rate_limit is not NULL:
+        # When a server is slow, thousands of honest clients' calls are given up at once. Each reset stops the
+        # work for its call, so it costs no more than the call did.
+        nghttp2_option_set_stream_reset_rate_limit(options, 1 << 62, 1 << 62)
+    if &nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation is not NULL:
+        # gRPC allows spaces at the ends of values.
+        nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation(options, 1)
+    return options
+
+
 cdef int _set_up() except -1:
+    global _client_options, _server_options
     _RESPONSE[0] = _constant(b":status", 7, b"200", 3)
     _RESPONSE[1] = _constant(b"content-type", 12, b"application/grpc", 16)
     _STATUS_OK[0] = _constant(b"grpc-status", 11, b"0", 1)
     _NOT_GRPC[0] = _constant(b":status", 7, b"415", 3)
-    if nghttp2_option_new(&_options) or nghttp2_session_callbacks_new(&_callbacks):
+    if nghttp2_session_callbacks_new(&_callbacks):
         raise MemoryError
-    nghttp2_option_set_no_auto_window_update(_options, 1)
-    nghttp2_option_set_no_closed_streams(_options, 1)
-    nghttp2_option_set_max_send_header_block_length(_options, SENT_HEADER_BYTES_MAX)
-    if &nghttp2_option_set_stream_reset_rate_limit is not NULL:
-        # When a server is slow, thousands of honest clients' calls are given up at once. Each reset stops the
-        # work for its call, so it costs no more than the call did.
-        nghttp2_option_set_stream_reset_rate_limit(_options, 1 << 62, 1 << 62)
-    if &nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation is not NULL:
-        # gRPC allows spaces at the ends of values.
-        nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation(_options, 1)
+    _client_options, _server_options = _new_options(), _new_options()
+    nghttp2_option_set_no_http_messaging(_server_options, 1)
     nghttp2_session_callbacks_set_on_begin_headers_callback(_callbacks, _on_begin_headers)
     nghttp2_session_callbacks_set_on_header_callback(_callbacks, _on_header)
     nghttp2_session_callbacks_set_on_data_chunk_recv_callback(_callbacks, _on_data)

@@ -7,18 +7,15 @@ HTTP/1.1.
 from __future__ import annotations
 
 import asyncio
-import re
 from typing import TYPE_CHECKING, Any, Final
 
 from ngrpc import _http2
 from ngrpc.call import UNSENT_BYTES_MAX
-from ngrpc.link import WINDOW_BYTES
 
 if TYPE_CHECKING:
     from ngrpc.http1 import Http1Factory
     from ngrpc.serving import ServerLink
 
-_TARGET: Final = re.compile(rb"[!-~]+")
 _HEAD_END: Final = b"\r\n\r\n"
 _HEAD_BYTES_MAX: Final = 64 * 1024
 
@@ -30,7 +27,8 @@ _HOP_BY_HOP: Final = frozenset(
 
 class PlainRequest(asyncio.Transport):
     """An asyncio transport that presents one HTTP/2 request to a protocol as HTTP/1.0, so that the response
-    is not chunked, and ends with the connection."""
+    is not chunked, and ends with the connection. The body is passed on as it arrives, and the protocol limits
+    its size."""
 
     def __init__(self, link: ServerLink, stream: _http2.Stream, http1: Http1Factory) -> None:
         super().__init__()
@@ -38,43 +36,49 @@ class PlainRequest(asyncio.Transport):
         self._stream = stream
         self._head: bytes | None = b""
         """The response's headers as written so far; None when they are complete."""
-        self._is_sent = self._is_paused = self._is_over = False
+        self._is_received = self._is_paused = self._is_over = False
+        self._is_reading = True
+        self._is_chunked = False
         self._protocol: Any = http1()
         stream.call = self
-        if int(dict(stream.headers).get(b"content-length", b"0")) > WINDOW_BYTES:
-            stream.reset(_http2.REFUSED_STREAM)  # the rest would wait forever: see `wake`
         self._protocol.connection_made(self)
+        if stream.fault is None:
+            self._begin()
         self.wake()
 
     def wake(self) -> None:
         """The stream has changed."""
         stream = self._stream
-        if stream.is_closed or stream.is_answered or stream.fault is not None:
+        if self._is_over or stream.is_closed or stream.is_answered or stream.fault is not None:
             self.abort()
             return
-        if stream.is_ended and not self._is_sent:
-            self._is_sent = True
-            # Until now the body counted as memory of the connection.
-            self._protocol.data_received(self._request(b"".join(iter(stream.take, None))))
+        if self._is_reading and not self._is_received:
+            self._pass_body_on()
         if self._is_paused and stream.unsent_bytes <= UNSENT_BYTES_MAX:
             self._is_paused = False
             self._protocol.resume_writing()
 
-    def _request(self, body: bytes) -> bytes:
-        """Return the request in HTTP/1.0."""
-        stream = self._stream
-        path = stream.path or b""
-        if not _TARGET.fullmatch(path):
-            path = b"/"  # nghttp2 refuses such paths, but a path must never become a header
-        lines = [b"%s %s HTTP/1.0" % (stream.method or b"POST", path)]
-        lines += [
-            b"%s: %s" % (name, value)
-            for name, value in stream.headers
-            if name not in _HOP_BY_HOP and name != b"content-length"
-        ]
-        if body:
-            lines.append(b"content-length: %d" % len(body))
-        return b"\r\n".join(lines) + _HEAD_END + body
+    def _begin(self) -> None:
+        """Pass the head of the request on. `_http2` has checked that no part of it can pass for another."""
+        stream, body = self._stream, b""
+        lines = [b"%s %s HTTP/1.0" % (stream.method or b"POST", stream.path)]
+        lines += [b"%s: %s" % (name, value) for name, value in stream.headers if name not in _HOP_BY_HOP]
+        if b"content-length" not in dict(stream.headers):
+            if not stream.is_ended:
+                self._is_chunked = True
+                lines.append(b"transfer-encoding: chunked")
+            elif body := b"".join(iter(stream.take, None)):
+                lines.append(b"content-length: %d" % len(body))
+        self._protocol.data_received(b"\r\n".join(lines) + _HEAD_END + body)
+
+    def _pass_body_on(self) -> None:
+        """Taking what has arrived lets the client send more."""
+        data = b"".join(iter(self._stream.take, None))
+        self._is_received = self._stream.is_ended
+        if self._is_chunked:
+            data = (b"%x\r\n%b\r\n" % (len(data), data) if data else b"") + b"0\r\n\r\n" * self._is_received
+        if data:
+            self._protocol.data_received(data)
 
     def _end(self) -> None:
         if not self._is_over:
@@ -115,6 +119,13 @@ class PlainRequest(asyncio.Transport):
             self._stream.finish()
             self._end()
 
+    def can_write_eof(self) -> bool:
+        return True
+
+    def write_eof(self) -> None:
+        """The end of the response also tells the client to stop sending."""
+        self.close()
+
     def abort(self) -> None:
         if not self._is_over:
             self._stream.reset(_http2.INTERNAL_ERROR)
@@ -141,10 +152,12 @@ class PlainRequest(asyncio.Transport):
         return protocol
 
     def is_reading(self) -> bool:
-        return not self._is_over
+        return self._is_reading and not self._is_over
 
     def pause_reading(self) -> None:
-        """Does nothing: the whole request has been received."""
+        self._is_reading = False
 
     def resume_reading(self) -> None:
-        """Does nothing: the whole request has been received."""
+        if not self._is_reading:
+            self._is_reading = True
+            self._link.loop.call_soon(self.wake)

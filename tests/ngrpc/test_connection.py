@@ -552,3 +552,46 @@ def test_a_connection_can_be_closed_after_memory_was_short() -> None:
     done = subprocess.run([sys.executable, "-c", SHORT_OF_MEMORY], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     assert "failed" in done.stdout
+
+
+def with_header(name: bytes, value: bytes) -> list[tuple[bytes, bytes]]:
+    return [(each, value if each == name else old) for each, old in REQUEST]
+
+
+@pytest.mark.parametrize("authority", [b"#initially=[http://127.0.0.1:2379]", b"a b", b""])
+def test_any_authority_is_accepted(authority: bytes) -> None:
+    """etcd's Go client 3.5.0 sends the first."""
+    wire = Wire()
+    ours = wire.client.open(with_header(b":authority", authority))
+    wire.pass_on()
+    assert not ours.is_closed and wire.accepted[0].is_begun
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        REQUEST[1:],
+        [*REQUEST[:2], *REQUEST[3:]],
+        [*REQUEST[1:], REQUEST[0]],
+        [REQUEST[2], *REQUEST],
+        [(b":status", b"200"), *REQUEST],
+        with_header(b":path", b""),
+        with_header(b":path", b"/ HTTP/1.1"),
+        with_header(b":method", b"GET /other"),
+        with_header(b":authority", b"a\r\nb"),
+        [*REQUEST, (b"a", b"b\r\nauthorization: c")],
+        [*REQUEST, (b"a: b", b"c")],
+        [*REQUEST, (b"", b"c")],
+        [*REQUEST, (b"transfer-encoding", b"chunked")],
+        *([*REQUEST, (b"content-length", length)] for length in (b"5", b"7", b"", b"+6", b"9" * 30)),
+        [*REQUEST, (b"content-length", b"6"), (b"content-length", b"6")],
+    ],
+)
+def test_a_malformed_request_is_reset(headers: list[tuple[bytes, bytes]]) -> None:
+    wire = Wire()
+    malformed, correct = wire.client.open(headers), wire.client.open([*REQUEST, (b"content-length", b"6")])
+    for stream in (malformed, correct):
+        stream.send(b"a")
+        stream.finish()
+    wire.pass_on()
+    assert (malformed.error_code, correct.is_closed) == (_http2.PROTOCOL_ERROR, False)

@@ -8,7 +8,7 @@ import itertools
 import random
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -17,6 +17,7 @@ import ngrpc
 from ngrpc._http2 import Connection, Stream
 from ngrpc.serving import ServerLink
 from tests.ngrpc.conftest import Serve, until
+from tests.ngrpc.http2_client import client_of
 from tests.ngrpc.wire import REQUEST, framed
 
 MIB = 1024 * 1024
@@ -26,47 +27,6 @@ SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
-
-
-class Client:
-    """An HTTP/2 client on a socket that sends whatever it is told."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader = reader
-        self.writer = writer
-        self.http2 = Connection(True, window_bytes=MIB, connection_window_bytes=16 * MIB)
-
-    def open(self, path: bytes, *headers: tuple[bytes, bytes]) -> Stream:
-        return self.http2.open(
-            [(name, path if name == b":path" else value) for name, value in REQUEST] + [*headers]
-        )
-
-    async def send(self) -> None:
-        """Send all output without reading answers."""
-        while data := self.http2.output():
-            self.writer.write(data)
-        await self.writer.drain()
-
-    async def hear(self, stream: Stream) -> dict[bytes, bytes]:
-        """Read answers until a call has ended. Return its status and headers."""
-        await self.send()
-        while not (stream.is_ended or stream.is_closed):
-            data = await self.reader.read(65536)
-            if not data:
-                self.http2.close()
-                break
-            self.http2.receive(data)
-            await self.send()
-        return dict([*stream.headers, *(stream.trailers or [])])
-
-
-@asynccontextmanager
-async def client_of(port: int) -> AsyncIterator[Client]:
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    try:
-        yield Client(reader, writer)
-    finally:
-        writer.transport.abort()
 
 
 class Service:

@@ -222,14 +222,6 @@ async def test_pages_over_http2(keys: Path) -> None:
     assert headers[b"content-length"] == b"%d" % len("POST /page " + "x" * 105)  # gRPC's prefix is part of it
     headers, size = await get(b"GET", b"/large")
     assert (headers[b"x-size"], size > 5_000_000) == (b"large", True)
-    # An upload that never ends counts as memory of its connection.
-    upload = http2.open(
-        [(b":method", b"PUT"), (b":scheme", b"https"), (b":authority", b"x"), (b":path", b"/")]
-    )
-    upload.send(bytes(500_000))
-    (link,) = server.links
-    writer.write(http2.output(1_000_000))
-    await until(lambda: link.http2.held_bytes >= 500_000)
     writer.close()
     await server.stop(None)
     await http1.shutdown(1)
