@@ -13,7 +13,7 @@ grpcio does not have these:
 
 Without the compiled extension, grpcio does the work under the same names, and `WHY_GRPCIO` gives the reason.
 NGRPC=grpcio in the environment has the same effect. Then handlers have no `direct`, `http1=` has no effect,
-and certificate files are read only once.
+certificate files are read only once, and TLS restrictions are refused.
 
 From top to bottom:
 
@@ -23,6 +23,7 @@ From top to bottom:
     _http2.pyx                  HTTP/2 and gRPC's message framing, without sockets; compiled
     listener, http1             accepts connections; serves HTTP/1.1 on the same port
     plain_request               an HTTP/2 request that is not gRPC
+    restrictions, revocation    TLS versions, cipher suites, allowed names; certificate revocation lists
     status, metadata, compression, addresses   conversions
     grpcio                      the fallback, without the compiled extension
 """

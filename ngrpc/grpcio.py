@@ -15,6 +15,7 @@ import grpc.aio
 from ngrpc import tls
 from ngrpc.listener import descriptors_max
 from ngrpc.options import Settings
+from ngrpc.restrictions import UNRESTRICTED, Restrictions
 
 ClientCall = grpc.aio.Call
 ServerContext = grpc.aio.ServicerContext
@@ -136,16 +137,30 @@ def secure_channel(
     )
 
 
-def server_credentials(certificate: str, key: str, client_authorities: str = "") -> Any:
-    """Like ngrpc.tls.server_credentials, but reads the files only once."""
+def server_credentials(
+    certificate: str, key: str, client_authorities: str = "", restrictions: Restrictions = UNRESTRICTED
+) -> Any:
+    """Like ngrpc.tls.server_credentials, but reads the files only once, and refuses restrictions."""
+    _refuse(restrictions)
     tls.server_credentials(certificate, key, client_authorities)  # for its clear errors
     pair = (Path(key).read_bytes(), Path(certificate).read_bytes())
     return grpc.ssl_server_credentials([pair], _read(client_authorities), bool(client_authorities))
 
 
-def channel_credentials(authorities: str = "", certificate: str = "", key: str = "") -> Any:
+def channel_credentials(
+    authorities: str = "", certificate: str = "", key: str = "", restrictions: Restrictions = UNRESTRICTED
+) -> Any:
+    _refuse(restrictions)
     tls.channel_credentials(authorities, certificate, key)
     return grpc.ssl_channel_credentials(_read(authorities), _read(key), _read(certificate))
+
+
+def _refuse(restrictions: Restrictions) -> None:
+    if restrictions != UNRESTRICTED:
+        raise ValueError(
+            "grpcio cannot restrict TLS versions, cipher suites, names or revoked certificates: that needs "
+            "the compiled part of ngrpc"
+        )
 
 
 def _read(path: str) -> bytes | None:

@@ -46,7 +46,7 @@ class Handshake(ssl.SSLContext):
     def _advance(self, connection: ssl.SSLObject, incoming: ssl.MemoryBIO) -> None:
         if not self._has_failed:
             try:
-                ssl.SSLObject.do_handshake(connection)
+                type(connection).do_handshake(connection)
             except (ssl.SSLWantReadError, ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError):
                 raise
             except ssl.SSLError as error:

@@ -1,5 +1,8 @@
 """TLS certificates from files. A server reloads changed files, since it may run longer than they are
-valid."""
+valid.
+
+Every certificate in a file of CAs is trusted, as in Go, even an intermediate CA without its root.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +12,27 @@ import ssl
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
+from ngrpc.restrictions import UNRESTRICTED, Restrictions
+
 logger = logging.getLogger(__name__)
 
 _MISMATCH: Final = "KEY_VALUES_MISMATCH"
 
 
-def server_credentials(certificate: str, key: str, client_authorities: str = "") -> ssl.SSLContext:
+def server_credentials(
+    certificate: str, key: str, client_authorities: str = "", restrictions: Restrictions = UNRESTRICTED
+) -> ssl.SSLContext:
     """Return a server's TLS context, from paths of PEM files. With `client_authorities`, clients need a
     certificate signed by one of these CAs.
 
     Raises OSError and ValueError, which name the file.
     """
-    return _ServerContext.of(_Files(certificate, key, client_authorities))
+    return _ServerContext.of(_Files(certificate, key, client_authorities, restrictions))
 
 
-def channel_credentials(authorities: str = "", certificate: str = "", key: str = "") -> ssl.SSLContext:
+def channel_credentials(
+    authorities: str = "", certificate: str = "", key: str = "", restrictions: Restrictions = UNRESTRICTED
+) -> ssl.SSLContext:
     """Return a client's TLS context. It accepts certificates of `authorities`, by default those that the
     system trusts, and presents `certificate` on request. Raises OSError and ValueError, which name the
     file."""
@@ -34,8 +43,10 @@ def channel_credentials(authorities: str = "", certificate: str = "", key: str =
         _load_authorities(context, authorities)
     else:
         context.load_default_certs()
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if certificate or key:
         _load_certificate(context, certificate, key)
+    restrictions.apply(context)
     return context
 
 
@@ -43,10 +54,12 @@ class _Files(NamedTuple):
     certificate: str
     key: str
     client_authorities: str
+    restrictions: Restrictions
 
     def stamp(self) -> tuple[object, ...]:
         """Return a value that changes with the files. Raises OSError."""
-        found = [os.stat(path) for path in self if path]
+        paths = (self.certificate, self.key, self.client_authorities, self.restrictions.crl)
+        found = [os.stat(path) for path in paths if path]
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
 
     def load_into(self, context: ssl.SSLContext) -> None:
@@ -54,9 +67,11 @@ class _Files(NamedTuple):
         if self.client_authorities:
             _load_authorities(context, self.client_authorities)
             context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             # Without tickets, each connection presents its certificate again, which may have expired.
             context.options |= ssl.OP_NO_TICKET
             context.num_tickets = 0
+        self.restrictions.apply(context)
 
 
 class _ServerContext(ssl.SSLContext):

@@ -6,9 +6,22 @@ import subprocess
 from pathlib import Path
 
 
-def make_authority(directory: Path, name: str = "ca") -> None:
-    """Write NAME.crt and NAME.key."""
-    _openssl(directory, "req", "-x509", *_new_key(name), "-out", f"{name}.crt", "-subj", f"/CN={name}")
+def make_authority(directory: Path, name: str = "ca", issuer: str = "") -> None:
+    """Write NAME.crt and NAME.key. With `issuer`, it is an intermediate CA."""
+    signed_by = ("-CA", f"{issuer}.crt", "-CAkey", f"{issuer}.key") if issuer else ()
+    written = ("-out", f"{name}.crt", "-subj", f"/CN={name}")
+    _openssl(directory, "req", "-x509", *_new_key(name), *written, *signed_by)
+
+
+def make_crl(directory: Path, name: str, *revoked: str, authority: str = "ca") -> None:
+    """Write NAME.crl in PEM, with the certificates of the names `revoked`."""
+    (directory / f"{name}.index").write_text("")
+    (directory / f"{name}.cnf").write_text(f"[ca]\ndefault_ca=own\n[own]\ndatabase={name}.index\n")
+    ca = ("ca", "-config", f"{name}.cnf", "-md", "sha256", "-cert", f"{authority}.crt")
+    ca += ("-keyfile", f"{authority}.key")
+    for one in revoked:
+        _openssl(directory, *ca, "-revoke", f"{one}.crt", "-crl_reason", "keyCompromise")
+    _openssl(directory, *ca, "-gencrl", "-crldays", "1", "-out", f"{name}.crl")
 
 
 def make_certificate(
@@ -18,12 +31,11 @@ def make_certificate(
     *,
     purposes: str = "serverAuth,clientAuth",
     days: int = 30,
+    hosts: str = "IP:127.0.0.1,DNS:localhost",
 ) -> None:
     """Write NAME.crt and NAME.key, for loopback, signed by an authority."""
     _openssl(directory, "req", *_new_key(name), "-out", f"{name}.csr", "-subj", f"/CN={name}")
-    (directory / f"{name}.ext").write_text(
-        f"subjectAltName=IP:127.0.0.1,DNS:localhost\nextendedKeyUsage={purposes}\n"
-    )
+    (directory / f"{name}.ext").write_text(f"subjectAltName={hosts}\nextendedKeyUsage={purposes}\n")
     signed_by = ("-CA", f"{authority}.crt", "-CAkey", f"{authority}.key", "-CAcreateserial")
     _openssl(
         directory,

@@ -200,6 +200,7 @@ class Connections:
         self._make_room()
         if origin.is_tls and self._tls is None:
             self._tls = ssl.create_default_context()
+            self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
         try:
             address = await _first_to_answer(addresses, origin.port)
             # Let the event loop create the socket. If we passed one in and the peer closed the connection at

@@ -6,6 +6,7 @@ import argparse
 import ssl
 from typing import TYPE_CHECKING, Any
 
+from ngrpc.tls import channel_credentials
 from quorumlog_cli.commands.arguments import add_command, tls_files
 from quorumlog_cli.commands.exits import Exit, UsageError
 from quorumlog_cli.commands.output import Output
@@ -84,12 +85,9 @@ def tls_context(args: argparse.Namespace) -> ssl.SSLContext | None:
     if not (authorities or certificate):
         return None
     try:
-        context = ssl.create_default_context(cafile=authorities or None)
-        if certificate:
-            context.load_cert_chain(certificate, key or None)
+        return channel_credentials(authorities, certificate, key)
     except (OSError, ValueError) as error:
         raise UsageError(f"the TLS files cannot be used: {error}") from None
-    return context
 
 
 def _status(found: Sequence[Finding]) -> Exit:

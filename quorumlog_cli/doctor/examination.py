@@ -16,6 +16,7 @@ from coordinator.participants import Participant, Reports
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import AckStatus, Client, ClientError, MemberStatus, PermissionDenied
+from ngrpc.tls import channel_credentials
 from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observation
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.doctor.workers import reported_unserved
@@ -104,7 +105,9 @@ def _get(endpoint: str, path: str, timeout_s: float, tls: ssl.SSLContext | None)
     """Return a page; an empty one if the server does not have it."""
     place = endpoint.removeprefix(_TLS)
     if endpoint.startswith(_TLS):
-        connection: HTTPConnection = HTTPSConnection(place, timeout=timeout_s, context=tls)
+        connection: HTTPConnection = HTTPSConnection(
+            place, timeout=timeout_s, context=tls or channel_credentials()
+        )
     else:
         connection = HTTPConnection(place, timeout=timeout_s)
     try:

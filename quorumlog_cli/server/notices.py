@@ -32,8 +32,10 @@ from coordinator.participants.retry_after import parse_retry_after
 from kvstore.printable import printable
 from kvstore.text.durations import duration_s
 from kvstore.text.files import decoded
+from ngrpc.tls import channel_credentials
 from quorumlog._protocol import webhooks
 from quorumlog._protocol.hints import tx_command
+from quorumlog_cli.server.addresses import is_https
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -127,9 +129,10 @@ async def _post(recipient: Recipient, notice: Notice) -> None:
     body = _content(notice).encode()
     keys = [webhooks.key_of(recipient.secret)] if recipient.secret else []
     headers = {"Content-Type": "application/json"} | webhooks.sign(keys, notice.notice_id, body, time.time())
+    tls = await asyncio.to_thread(channel_credentials) if is_https(recipient.target) else True
     async with (
         aiohttp.ClientSession() as session,
-        session.post(recipient.target, data=body, headers=headers, allow_redirects=False) as answer,
+        session.post(recipient.target, data=body, headers=headers, allow_redirects=False, ssl=tls) as answer,
     ):
         if 200 <= answer.status < 300:
             return

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import ngrpc
+from ngrpc.restrictions import UNRESTRICTED, Restrictions
 from raft.core.types import NodeId
 from raft.transport.address import target_of
 from raft.transport.codec import FRAME_BYTES_MAX
@@ -44,15 +45,21 @@ class PeerTls:
     not match, the previous ones are used.
     """
 
-    def __init__(self, certificate: str, key: str, authorities: str) -> None:
-        """Raises OSError and ValueError, which name the file."""
+    def __init__(
+        self, certificate: str, key: str, authorities: str, restrictions: Restrictions = UNRESTRICTED
+    ) -> None:
+        """`restrictions` apply to connections in both directions.
+
+        Raises OSError and ValueError, which name the file.
+        """
         self._certificate = certificate
         self._key = key
         self._authorities = authorities
+        self._restrictions = restrictions
         self._newest = self._read()
 
     def _read(self) -> Any:
-        return ngrpc.channel_credentials(self._authorities, self._certificate, self._key)
+        return ngrpc.channel_credentials(self._authorities, self._certificate, self._key, self._restrictions)
 
     def channel_credentials(self) -> Any:
         try:
@@ -63,10 +70,10 @@ class PeerTls:
 
     def examine(self) -> OwnCertificate:
         """Return whether other members accept the certificate, and until when."""
-        return examine(self._certificate, self._key, self._authorities)
+        return examine(self._certificate, self._key, self._authorities, self._restrictions)
 
     def server_credentials(self) -> Any:
-        return ngrpc.server_credentials(self._certificate, self._key, self._authorities)
+        return ngrpc.server_credentials(self._certificate, self._key, self._authorities, self._restrictions)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,38 +9,42 @@ from __future__ import annotations
 import ssl
 from typing import Final, NamedTuple
 
+from ngrpc.restrictions import Restrictions
+
 _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 
 
 class OwnCertificate(NamedTuple):
     fault: str
-    """Why it cannot be used, or other members refuse it; "" if they accept it. Host names are not
-    checked."""
+    """Why it cannot be used, or other members refuse it; "" if they accept it. The host of its peer URL
+    is not checked."""
     expires_s: float
     """When it expires, in Unix time; 0 if `fault` is set."""
 
 
-def examine(certificate: str, key: str, authorities: str) -> OwnCertificate:
+def examine(certificate: str, key: str, authorities: str, restrictions: Restrictions) -> OwnCertificate:
     """Perform a TLS handshake in memory, with this certificate on both sides. Takes about ten
     milliseconds."""
     try:
-        return _shake_hands(certificate, key, authorities)
+        return _shake_hands(certificate, key, authorities, restrictions)
     except ssl.SSLCertVerificationError as error:
         fault = error.verify_message
         if fault == _WRONG_PURPOSE:
             fault += ": it must be valid both for servers and for clients"
         return OwnCertificate(fault, 0)
-    except OSError as error:
+    except (OSError, ValueError) as error:
         return OwnCertificate(str(error), 0)
 
 
-def _shake_hands(certificate: str, key: str, authorities: str) -> OwnCertificate:
+def _shake_hands(certificate: str, key: str, authorities: str, restrictions: Restrictions) -> OwnCertificate:
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     server.verify_mode = ssl.CERT_REQUIRED
     for context in (server, client):
         context.load_cert_chain(certificate, key, password="")
         context.load_verify_locations(authorities)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        restrictions.apply(context)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     near = client.wrap_bio(to_client, to_server)
     far = server.wrap_bio(to_server, to_client, server_side=True)

@@ -160,7 +160,8 @@ async def test_answers_that_are_none(
 async def test_https_needs_a_certificate_that_the_system_trusts(
     send: Send, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    make_authority(tmp_path)
+    make_authority(tmp_path, "root")
+    make_authority(tmp_path, "ca", "root")  # an intermediate CA is enough
     make_certificate(tmp_path, "server")
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
@@ -171,8 +172,8 @@ async def test_https_needs_a_certificate_that_the_system_trusts(
             False,
             True,
         )
-        trusted = ssl.create_default_context(cafile=str(tmp_path / "ca.crt"))
-        monkeypatch.setattr(http, "_trusted", lambda: trusted)
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+        monkeypatch.setattr(http, "_trusted", http._trusted.__wrapped__)  # without its cache
         assert (await send(url)).text == "ok"
 
 

@@ -178,7 +178,9 @@ class HttpClient:
 
 @cache
 def _trusted() -> ssl.SSLContext:
-    return ssl.create_default_context()
+    context = ssl.create_default_context()
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
+    return context
 
 
 def split_url(url: str) -> SplitResult:

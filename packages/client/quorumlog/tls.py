@@ -68,6 +68,7 @@ def _context(
     if bool(cert) != bool(key):
         raise ValueError(f"{cert or key}: a certificate and its key must be given together")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
     if system:
         context.load_default_certs()
     try:

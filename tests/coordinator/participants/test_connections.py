@@ -13,6 +13,7 @@ import pytest
 
 from coordinator.participants import connections as module
 from coordinator.participants.connections import Broken, Connections, NoConnection, NotHttp, Origin, calls_max
+from tests.certificates import make_authority, make_certificate
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: test\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -126,6 +127,17 @@ async def test_over_tls_an_early_answer_does_not_delay_other_requests(
             assert (await pool.exchange(place, LOOPBACK, request)).body == b"ok"
     assert handle.connections == connections
     pool.close()
+
+
+async def test_an_intermediate_ca_of_the_system_is_enough(tmp_path, pool, serve, monkeypatch):
+    make_authority(tmp_path, "root")
+    make_authority(tmp_path, "ca", "root")
+    make_certificate(tmp_path, "server")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    place = (await serve(answering(OK), server))._replace(is_tls=True)
+    assert (await pool.exchange(place, LOOPBACK, REQUEST)).body == b"ok"
 
 
 async def test_a_connection_that_was_idle_for_long_is_not_used_again(pool, serve):
