@@ -50,7 +50,7 @@ _OTHER_VARIABLES: Final = frozenset(
 _SERVICE_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)$")
 """Endings of the variables that Kubernetes sets for a service called quorumlog-something."""
 
-_BYTE_ORDER_MARK: Final = "\ufeff"
+BYTE_ORDER_MARK: Final = "\ufeff"
 """Some editors write it at the beginning of a file."""
 
 
@@ -64,6 +64,14 @@ def plain_setting(environ: Mapping[str, str], name: str) -> str | None:
     """Like `given`, but without the quotes, spaces and line ending that an environment file leaves around the
     value. For settings in which these cannot be meant."""
     return unquoted(given(environ, name) or "") or None
+
+
+def without_etcd_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a member that we start ourselves. The user's ETCD_* variables are meant for
+    another cluster."""
+    return {
+        name: value for name, value in environ.items() if not name.lstrip(BYTE_ORDER_MARK).startswith("ETCD_")
+    }
 
 
 def stray_part(text: str) -> str | None:
@@ -84,7 +92,7 @@ def unknown_variables(environ: Mapping[str, str], settings: Collection[str]) -> 
     known = _OTHER_VARIABLES.union(settings)
     endings = [name.removeprefix(ENV_PREFIX) for name in known]
     for name in sorted(environ):
-        plain = name.removeprefix(_BYTE_ORDER_MARK).upper()
+        plain = name.removeprefix(BYTE_ORDER_MARK).upper()
         if not plain.startswith(ENV_PREFIX) or name in known or _SERVICE_VARIABLE.search(plain):
             continue
         nearest = difflib.get_close_matches(plain.removeprefix(ENV_PREFIX), endings, n=1)

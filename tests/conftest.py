@@ -32,6 +32,9 @@ hypothesis.settings.register_profile("thorough", max_examples=200)  # for ./test
 
 # Tests start hundreds of processes. Without bytecode, each would compile all modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# They would configure the members that tests start.
+for _name in [name for name in os.environ if name.startswith("ETCD_")]:
+    del os.environ[_name]
 sys.dont_write_bytecode = False
 
 # Commands that a shell starts in the background ignore Ctrl-C, and so do their child processes.

@@ -8,6 +8,9 @@ from typing import Final
 from kvstore.text.words import plain
 
 _UNITS_S: Final = {
+    "ns": 1e-9,
+    "us": 1e-6,
+    "\u00b5s": 1e-6,
     "ms": 0.001,
     "s": 1.0,
     "sec": 1.0,
@@ -17,7 +20,7 @@ _UNITS_S: Final = {
     "d": 86_400.0,
 }
 _NUMBER: Final = r"([0-9]{1,15}(?:\.[0-9]{0,9})?|\.[0-9]{1,9})"
-_PART: Final = rf"{_NUMBER}\s*(ms|sec|s|min|m|h|d)(?![a-z])\s*"
+_PART: Final = rf"{_NUMBER}\s*(ns|us|\u00b5s|ms|sec|s|min|m|h|d)(?![a-z])\s*"
 
 
 def duration_s(text: str, *, plain_s: float | None = None) -> float:

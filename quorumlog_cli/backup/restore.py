@@ -29,9 +29,10 @@ from quorumlog_cli.backup.part_file import sync_directory
 from quorumlog_cli.backup.report import Survivor, backup_recovery
 from quorumlog_cli.backup.restored_note import RESTORED_NAME, write_note
 from quorumlog_cli.ids import cluster_id
+from quorumlog_cli.server.etcd.marker import MARKER_NAME, mark
 from raft import DataDirectory, InitialMember, NodeId
 
-NEW_NAMES: Final = ("state", RESTORED_NAME, "identity.json")
+NEW_NAMES: Final = ("state", RESTORED_NAME, MARKER_NAME, "identity.json")
 """Everything that a new member begins with. Only the last one makes it a member."""
 WORK_PREFIX: Final = "restoring-"
 LOST_AND_FOUND: Final = "lost+found"
@@ -82,6 +83,7 @@ def restore(
                 skip_hash_check=skip_hash_check,
                 on_progress=on_progress,
             )
+            mark(work)
             if os.geteuid() == 0:
                 with suppress(PermissionError):  # root of a container may lack this right
                     give_to_owner(target, work)

@@ -9,7 +9,7 @@ from typing import Final
 
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.environment import plain_setting
+from quorumlog_cli.environment import plain_setting, without_etcd_variables
 
 LAST_LINES_MAX: Final = 12
 _STARTING: Final = " quorumlog.cluster: starting "
@@ -24,7 +24,12 @@ def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
         log.flush()
         # In a session of its own, the node survives Ctrl-C and the end of the terminal.
         process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env=without_etcd_variables(environ),
+            start_new_session=True,
         )
     node.write_pid(process.pid)
 

@@ -19,7 +19,7 @@ from quorumlog_cli.cluster.launch import serve_command
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.ports import port_block
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.environment import ENV_PREFIX
+from quorumlog_cli.environment import ENV_PREFIX, without_etcd_variables
 
 POLL_S: Final = 0.02
 
@@ -59,7 +59,9 @@ class Nodes:
         node.home.mkdir(exist_ok=True)
         # The settings of the user's own cluster are not for this one.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
-        process = start_child(serve_command(self._cluster, node), node.log, environment)
+        process = start_child(
+            serve_command(self._cluster, node), node.log, without_etcd_variables(environment)
+        )
         self._processes[index] = process
         node.write_pid(process.pid)
 

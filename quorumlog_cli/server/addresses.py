@@ -8,7 +8,10 @@ from typing import NamedTuple, TypeAlias
 from urllib.parse import urlsplit
 
 from kvstore.text.words import split_list, split_pair
+from ngrpc.restrictions import UNRESTRICTED, Restrictions
 from quorumlog_cli.ids import member_id
+from quorumlog_cli.server.sources import Option
+from quorumlog_cli.server.tls_restrictions import CLIENT_OPTIONS, PEER_OPTIONS
 from raft import NO_NODE, InitialMember, NodeId, address_of
 
 _Parse: TypeAlias = Callable[[str, str], tuple[str, ...]]
@@ -16,22 +19,33 @@ _Parse: TypeAlias = Callable[[str, str], tuple[str, ...]]
 
 
 class TlsFiles(NamedTuple):
-    """Paths, for https URLs."""
+    """What https URLs need: paths, and restrictions."""
 
     certificate: str
     key: str
     authorities: str
     """Only clients with a certificate from these are admitted. Empty: all clients."""
+    restrictions: Restrictions = UNRESTRICTED
 
 
 class Addresses:
     """Parses the address settings, and collects every error."""
 
-    def __init__(self, values: Mapping[str, str], faults: list[str], *, is_insecure: bool) -> None:
+    def __init__(
+        self,
+        values: Mapping[str, str],
+        faults: list[str],
+        for_clients: Restrictions = UNRESTRICTED,
+        for_peers: Restrictions = UNRESTRICTED,
+        *,
+        is_insecure: bool,
+    ) -> None:
         """`values`: all settings by name. `is_insecure`: allow addresses beyond loopback without
         certificates."""
         self._values = values
         self._faults = faults
+        self._for_clients = for_clients
+        self._for_peers = for_peers
         self._is_insecure = is_insecure
         self._is_peer_https: set[bool] = set()
         """Holds True if a peer URL is https, and False if one is http."""
@@ -47,6 +61,8 @@ class Addresses:
             [url for url in urls if not (is_https(url) and asks_clients)],
             "clients need no certificate there; they do at https URLs with --trusted-ca-file",
         )
+        if self._for_clients.needs_certificate and not (asks_clients and any(map(is_https, urls))):
+            self._refuse(CLIENT_OPTIONS, "https in --listen-client-urls, and --trusted-ca-file")
         return urls
 
     def client_advertised(self, listen: tuple[str, ...]) -> tuple[str, ...]:
@@ -63,13 +79,15 @@ class Addresses:
         admits clients that any authority of the system vouches for; here it is refused.
         """
         values, faults = self._values, self._faults
-        files = TlsFiles(values["cert-file"], values["key-file"], values["trusted-ca-file"])
+        files = TlsFiles(
+            values["cert-file"], values["key-file"], values["trusted-ca-file"], self._for_clients
+        )
         if asks_clients and not files.authorities:
             faults.append("--client-cert-auth needs --trusted-ca-file: the authorities to trust")
         secure = [url for url in urls if is_https(url)]
         if secure and not (files.certificate and files.key):
             faults.append(f"{secure[0]} needs --cert-file and --key-file")
-        if any(files) and len(secure) < len(urls):
+        if (files.certificate or files.key or files.authorities) and len(secure) < len(urls):
             plain = ", ".join(url for url in urls if not is_https(url))
             self.warnings.append(f"no TLS at {plain}: certificates apply only to https URLs")
         return files if secure else None
@@ -81,9 +99,12 @@ class Addresses:
         """
         values, urls = self._values, self._parsed("--listen-coordinator-urls", text)
         authorities = values["coordinator-trusted-ca-file"] or values["trusted-ca-file"]
-        files = TlsFiles(
-            values["cert-file"], values["key-file"], "" if authorities == "none" else authorities
-        )
+        restrictions = self._for_clients
+        if authorities != values["trusted-ca-file"]:  # these are other clients than those of the store
+            restrictions = restrictions._replace(hosts=())
+        if authorities == "none":
+            authorities, restrictions = "", restrictions._replace(crl="")
+        files = TlsFiles(values["cert-file"], values["key-file"], authorities, restrictions)
         secure = [url for url in urls if is_https(url)]
         if secure and not (files.certificate and files.key):
             self._faults.append(f"{secure[0]} needs --cert-file and --key-file")
@@ -147,20 +168,24 @@ class Addresses:
             )
         return members
 
-    def peer_tls(self, listen: Sequence[str]) -> TlsFiles | None:
+    def peer_tls(self, listen: Sequence[str], *, asks_peers: bool) -> TlsFiles | None:
         """Return the files for https between members; None if they use http. Call it after all peer URLs were
         parsed."""
         values, faults = self._values, self._faults
-        files = TlsFiles(values["peer-cert-file"], values["peer-key-file"], values["peer-trusted-ca-file"])
+        files = (values["peer-cert-file"], values["peer-key-file"], values["peer-trusted-ca-file"])
         self.check_peers_agree()
         if True not in self._is_peer_https:
             self._check_loopback("listen-peer-urls", listen, "these members use no TLS")
             if any(files):
                 self.warnings.append("no TLS between members: the peer certificates need https peer URLs")
+            if self._for_peers.needs_certificate:
+                self._refuse(PEER_OPTIONS, "https peer URLs")
             return None
         if not all(files):
             faults.append("https peer URLs need --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
-        return files
+        if not asks_peers:
+            self.warnings.append("--peer-client-cert-auth=false has no effect: members always use mutual TLS")
+        return TlsFiles(*files, self._for_peers)
 
     def check_peers_agree(self) -> None:
         """Record an error unless all members use TLS or none does. Call it after all peer URLs were
@@ -169,6 +194,10 @@ class Addresses:
             self._faults.append("some peer URLs are https and some http: either all members use TLS, or none")
 
     # Parts ---------------------------------------------------------------------------------------------
+
+    def _refuse(self, options: Iterable[Option], needed: str) -> None:
+        """Refuse restrictions that would restrict nobody."""
+        self._faults += (f"--{option.name} needs {needed}" for option in options if self._values[option.name])
 
     def _parsed(self, what: str, text: str) -> tuple[str, ...]:
         """Return URLs in the form SCHEME://host:port, which ids and comparisons use."""

@@ -14,6 +14,7 @@ from quorumlog_cli.backup.interrupted import IDENTITY, interruption
 from quorumlog_cli.backup.restored_note import read_base
 from quorumlog_cli.ids import NO_TOKEN, cluster_id, member_id
 from quorumlog_cli.server.addresses import urls_of_members
+from quorumlog_cli.server.etcd.marker import mark
 from quorumlog_cli.server.flags import ServeConfig
 from quorumlog_cli.server.join import join_cluster
 from raft import DataDirectory, StorageError, WrongIdentity
@@ -29,9 +30,12 @@ async def open_directory(config: ServeConfig, ended: asyncio.Event) -> DataDirec
     directory = _used_directory(config)
     if directory is not None:
         return directory
+    is_new = not DataDirectory.is_used(config.data_dir)
+    if is_new:
+        mark(config.data_dir)
     if config.is_joining:
         return await join_cluster(config, ended)
-    if not DataDirectory.is_used(config.data_dir):
+    if is_new:
         logger.info(
             "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
             "stop them all, and restore a backup (`quorumlog manual backup`)",

@@ -1,32 +1,29 @@
 """The settings of `quorumlog serve`: etcd's flags under etcd's names, and some of our own.
 
-A setting comes from the first of these that provides it: its flag, its environment variable
-(QUORUMLOG_DATA_DIR for --data-dir), the TOML file of --config-file (its keys are the flags without dashes),
-the default. Unlike in etcd, a file does not disable flags and variables. All settings are checked at once,
-and all errors are reported. quorumlog_cli/environment.py catches what usually goes wrong with variables.
+sources.py says where a setting comes from, and etcd/ adds etcd's other flags, its variables and its file. All
+settings are checked at once, and all errors are reported.
 """
 
 from __future__ import annotations
 
 import argparse
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from kvstore import AutoCompaction, checked_labels
 from kvstore.server.access_rules import ANONYMOUS
-from kvstore.text import files
-from kvstore.text.autocorrect import quoted_meant
 from kvstore.text.durations import duration_s
-from kvstore.text.words import plain, split_list, split_pair
-from quorumlog_cli.commands.typos import did_you_mean
-from quorumlog_cli.environment import ENV_PREFIX, given, plain_setting, stray_part, unknown_variables
+from kvstore.text.words import split_list, split_pair
+from quorumlog_cli.environment import stray_part, unknown_variables
 from quorumlog_cli.ids import cluster_id
 from quorumlog_cli.server.addresses import Addresses, TlsFiles
-from quorumlog_cli.server.etcd.data import check_first_start, check_restart
+from quorumlog_cli.server.etcd.data import check_first_start, check_left_behind
+from quorumlog_cli.server.etcd.settings import Settings, add_etcd_flags, collect_with_etcd, data_dir_of
+from quorumlog_cli.server.sources import SWITCH_VALUES, Findings, Option, add_flags
+from quorumlog_cli.server.tls_restrictions import RESTRICTION_OPTIONS, parse_restrictions
 from raft import NO_NODE, ConfigError, DataDirectory, InitialMember, NodeId
 
 CLIENT_PORT: Final = 2379
@@ -50,29 +47,14 @@ COUNT_MAX: Final = 1 << 31
 UNREPLICATED_MS_MAX: Final = 3_600_000
 FLUSH_BYTES_MAX: Final = 128 * 1024 * 1024
 """LevelDB may hold twice as much in memory: see kvstore.storage.leveldb.MEMTABLE_BYTES_MAX."""
+STREAMS_MAX: Final = 100_000
+"""Stands for etcd's "no limit"."""
+PROGRESS_INTERVAL: Final = "10m"
+PROGRESS_INTERVAL_S_MIN: Final = 0.1
+"""etcd raises a shorter interval to this, too."""
 NAME_CHARS_MAX: Final = 255
 LEARNERS_MAX: Final = 64
 """A learner costs the leader as much as a voter."""
-
-
-_TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
-
-
-class Option(NamedTuple):
-    """One setting."""
-
-    name: str
-    """The flag without its dashes, and the key in a file."""
-    default: str
-    help: str
-    metavar: str = "TEXT"
-    is_switch: bool = False
-    is_verbatim: bool = False
-    """Whether every character counts: a stray space in a name, path or token makes the member a new one."""
-
-    @property
-    def env(self) -> str:
-        return ENV_PREFIX + self.name.upper().replace("-", "_")
 
 
 OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
@@ -212,9 +194,16 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             is_switch=True,
         ),
     ),
+    "TLS restrictions (see `quorumlog manual tls`)": RESTRICTION_OPTIONS,
     "requests and history": (
         Option("max-request-bytes", "1572864", "size limit of a client's request", "BYTES"),
         Option("max-txn-ops", "128", "maximum number of operations in a `txn` request", "COUNT"),
+        Option(
+            "max-concurrent-streams",
+            str(STREAMS_MAX),
+            "maximum number of gRPC calls and streams that a client may have open on one connection",
+            "COUNT",
+        ),
         Option(
             "auto-compaction-mode",
             "periodic",
@@ -244,7 +233,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         ),
         Option(
             "watch-progress-notify-interval",
-            "10m",
+            PROGRESS_INTERVAL,
             "interval between progress notifications on an idle watch, if its client asks for them",
             "DURATION",
         ),
@@ -443,11 +432,12 @@ class ServeConfig:
     election_timeout_ms: int
     max_request_bytes: int
     max_txn_ops: int
+    max_concurrent_streams: int
     auto_compaction: AutoCompaction | None
     """None if history is compacted only on request."""
     is_history_kept: bool
     """Whether the operator explicitly asked to keep all history, rather than leaving the setting out."""
-    watch_progress_s: int
+    watch_progress_s: float
     auth_token_ttl_s: int
     auth_allow_anonymous: tuple[str, ...]
     corrupt_check_s: int
@@ -484,78 +474,38 @@ class NewMember(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def add_options(
-    parser: argparse.ArgumentParser, groups: Mapping[str, Sequence[Option]] = OPTION_GROUPS
-) -> None:
-    """Add every setting as a flag. A flag that is not given is None, so that `load` looks elsewhere."""
-    parser.add_argument("--config-file", metavar="PATH", help=f"TOML file ({ENV_PREFIX}CONFIG_FILE)")
-    for title, options in groups.items():
-        group = parser.add_argument_group(title)
-        for option in options:
-            _add_option(group, option)
-
-
-def _add_option(group: argparse._ArgumentGroup, option: Option) -> None:
-    text = option.help
-    if not option.is_switch:
-        if option.default:
-            text += f" (default: {option.default})"
-        group.add_argument(f"--{option.name}", metavar=option.metavar, help=text)
-        return
-    if option.default == "true":
-        text += " (default: true)"
-    group.add_argument(f"--{option.name}", nargs="?", const="true", metavar="true|false", help=text)
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add our flags, and etcd's."""
+    add_flags(parser, OPTION_GROUPS)
+    add_etcd_flags(parser, OPTIONS)
 
 
 def load(arguments: argparse.Namespace, environ: Mapping[str, str]) -> ServeConfig:
     """Collect and check the settings. Raises ConfigError with all errors."""
-    faults: list[str] = []
-    values = collect(OPTIONS, arguments, environ, faults)
-    config = Check(values, faults).config()
+    faults, warnings = findings = Findings([], [])
+    settings = collect_with_etcd(OPTIONS, arguments, environ, findings)
+    config = Check(settings.values, faults).config()
     if config is None:
-        raise ConfigError(faults)
-    warnings = _other_warnings(values, environ, config.data_dir)
-    return replace(config, warnings=(*config.warnings, *warnings))
+        raise ConfigError(list(map(settings.explained, faults)))
+    warnings += _other_warnings(settings, environ, config.data_dir)
+    return replace(config, warnings=(*config.warnings, *warnings, *settings.without_effect))
 
 
 def load_new_member(arguments: argparse.Namespace, environ: Mapping[str, str]) -> NewMember:
     """Like `load`, but only for the settings that a data directory contains. So a machine can make one
     without the certificates and ports of its member. Missing --initial-advertise-peer-urls are taken from
     --initial-cluster."""
-    faults: list[str] = []
-    values = collect(OPTIONS, arguments, environ, faults)
-    member = Check(values, faults).new_member()
+    faults, warnings = findings = Findings([], [])
+    settings = collect_with_etcd(OPTIONS, arguments, environ, findings)
+    member = Check(settings.values, faults).new_member()
     if member is None:
-        raise ConfigError(faults)
-    return member._replace(warnings=_other_warnings(values, environ, member.data_dir))
+        raise ConfigError(list(map(settings.explained, faults)))
+    return member._replace(warnings=(*warnings, *_other_warnings(settings, environ, member.data_dir)))
 
 
-def collect(
-    options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
-) -> Mapping[str, str]:
-    """Return the text of each setting. Raises ConfigError if one is not text."""
-    path = arguments.config_file or plain_setting(environ, ENV_PREFIX + "CONFIG_FILE")
-    from_file = _read_file(path, options, faults) if path else {}
-    values: dict[str, str] = {}
-    for option in options:
-        flag = getattr(arguments, option.name.replace("-", "_"), None)
-        variable = (given if option.is_verbatim else plain_setting)(environ, option.env)
-        for found in (flag, variable, from_file.get(option.name)):
-            if found is not None:
-                values[option.name] = found if option.is_verbatim else plain(found)
-                break
-        else:
-            values[option.name] = option.default
-    unfit = [option for option, text in values.items() if not _is_text(text)]
-    if unfit:
-        faults += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in unfit]
-        raise ConfigError(faults)
-    return values
-
-
-def _other_warnings(values: Mapping[str, str], environ: Mapping[str, str], data_dir: str) -> tuple[str, ...]:
+def _other_warnings(settings: Settings, environ: Mapping[str, str], data_dir: str) -> tuple[str, ...]:
     """Return what is probably a mistake. Raises ConfigError if it would hide data."""
-    strays = _strays(values)
+    strays = list(map(settings.explained, _strays(settings.values)))
     if strays and not DataDirectory.is_used(data_dir):
         raise ConfigError(strays)
     return (*strays, *unknown_variables(environ, {option.env for option in OPTIONS}))
@@ -575,54 +525,6 @@ def _strays(values: Mapping[str, str]) -> list[str]:
     return [f"--{name} {text!r} has {part}" for name, text, part in found if part]
 
 
-def _read_file(path: str, options: Sequence[Option], faults: list[str]) -> dict[str, str]:
-    try:
-        with open(path, "rb") as file:
-            text = files.decoded(file.read())
-        content = files.parse(tomllib.loads, text)
-    except OSError as error:
-        faults.append(f"--config-file {path}: {error.strerror or error}")
-        return {}
-    except tomllib.TOMLDecodeError as error:
-        faults.append(f"--config-file {path}: not TOML: {error}{_quotes_hint(text, str(error))}")
-        return {}
-    except ValueError as error:
-        faults.append(f"--config-file {path}: {error}")
-        return {}
-    known = {option.name for option in options}
-    values = {}
-    for key, value in content.items():
-        if key not in known:
-            faults.append(f"--config-file {path}: no setting is called {key}{did_you_mean(key, known)}")
-        else:
-            setting = _text(value)
-            if setting is None:
-                faults.append(f"--config-file {path}: {key} must be a text, a number or a list of texts")
-            else:
-                values[key] = setting
-    return values
-
-
-def _quotes_hint(text: str, error: str) -> str:
-    """Return what was probably meant if the place that the error names has typographic quotes."""
-    place = _TOML_PLACE.search(error)
-    if place is None:
-        return ""
-    meant = quoted_meant(text.splitlines()[int(place[1]) - 1][int(place[2]) - 1 :])
-    return f": typographic quotes; did you mean {meant}?" if meant else ""
-
-
-def _text(value: Any) -> str | None:
-    """Return a value of the file as one would write it on the command line."""
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str | int):
-        return str(value)
-    if isinstance(value, list) and all(isinstance(item, str) for item in value):
-        return ",".join(value)
-    return None
-
-
 class Check:
     """Parses the settings, and collects every error."""
 
@@ -634,20 +536,15 @@ class Check:
         """Return the settings, or None if there is an error."""
         values, faults = self._values, self._faults
         name = self._name()
-        is_insecure = self._switch("insecure")
-        addresses = Addresses(values, faults, is_insecure=is_insecure)
+        addresses = Addresses(
+            values, faults, *parse_restrictions(values, faults), is_insecure=self._switch("insecure")
+        )
         listen_client, listen_metrics = addresses.client_listen(), addresses.metrics_listen()
         listen_peer = addresses.peer_listen()
         advertise_peer = addresses.peer_advertised(listen_peer)
-        data_dir = self._data_dir(name)
-        is_first_start = not DataDirectory.is_used(data_dir)
-        if is_first_start:
-            faults += check_first_start(data_dir, values["data-dir"] or f"{name}.etcd")
-        else:
-            addresses.warnings += check_restart(data_dir)
+        data_dir = data_dir_of(values)
+        is_first_start = self._is_first_start(name, data_dir, addresses.warnings)
         members = addresses.members(name, advertise_peer, is_first_start=is_first_start)
-        if not self._switch("peer-client-cert-auth"):
-            faults.append("--peer-client-cert-auth=false: members always show each other certificates")
         heartbeat_ms, election_ms = self._election_times()
         auto_compaction = self._auto_compaction()
         unreplicated_entries, unreplicated_bytes, unreplicated_ms = self._unreplicated()
@@ -669,7 +566,7 @@ class Check:
             is_joining=self._choice("initial-cluster-state", ("new", "existing")) == "existing",
             allows_missing=self._switch("initial-cluster-allow-missing"),
             advertise_peer_urls=advertise_peer,
-            peer_tls=addresses.peer_tls(listen_peer),
+            peer_tls=addresses.peer_tls(listen_peer, asks_peers=self._switch("peer-client-cert-auth")),
             strict_reconfig_check=self._switch("strict-reconfig-check"),
             learners_max=self._number("max-learners", 1, LEARNERS_MAX),
             is_upgrade_finished=self._switch("upgrade-finished"),
@@ -677,17 +574,18 @@ class Check:
             election_timeout_ms=election_ms,
             max_request_bytes=self._number("max-request-bytes", 1, REQUEST_BYTES_MAX),
             max_txn_ops=self._number("max-txn-ops", 1, 1 << 20),
+            max_concurrent_streams=self._streams(),
             auto_compaction=auto_compaction,
             is_history_kept=bool(values["auto-compaction-retention"]) and auto_compaction is None,
             auth_token_ttl_s=self._time("auth-token-ttl", 1, AUTH_TOKEN_TTL_S_MAX, unit_s=1.0),
             auth_allow_anonymous=self._anonymous_requests(),
-            watch_progress_s=self._duration("watch-progress-notify-interval"),
+            watch_progress_s=self._progress_interval(),
             corrupt_check_s=self._duration("corrupt-check-time", or_none=True),
             log_bytes_max=self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX),
             log_segment_bytes=self._number("log-segment-bytes", LOG_BYTES_MIN, SEGMENT_BYTES_MAX),
             log_stall_exit_s=self._time("log-stall-exit", 1, LOG_STALL_EXIT_S_MAX, unit_s=1.0),
             state_flush_bytes=self._number("state-flush-bytes", LOG_BYTES_MIN, FLUSH_BYTES_MAX),
-            quota_backend_bytes=self._number("quota-backend-bytes", 0, BYTES_MAX),
+            quota_backend_bytes=self._quota(),
             disk_reserve_bytes=self._disk_reserve(),
             snapshot_bytes_per_s_max=self._number("snapshot-bytes-per-second", LOG_BYTES_MIN, BYTES_MAX),
             labels=self._labels(),
@@ -697,7 +595,7 @@ class Check:
             unreplicated_ms_max=unreplicated_ms,
             is_fault_injection_enabled=self._switch("enable-fault-injection"),
             coordinator=self._coordinator(addresses, listen_client),
-            log_level=self._choice("log-level", LOG_LEVELS),
+            log_level=self._log_level(),
             warnings=tuple(addresses.warnings),
         )
         return None if faults else config
@@ -716,7 +614,7 @@ class Check:
         if self._faults:
             return None
         node_id = next(i for i, member in members.items() if member.name == name)
-        return NewMember(name, self._data_dir(name), node_id, members)
+        return NewMember(name, data_dir_of(values), node_id, members)
 
     def _name(self) -> str:
         name = self._values["name"]
@@ -724,8 +622,29 @@ class Check:
             self._faults.append(f"--name {name!r}: 1 to {NAME_CHARS_MAX} characters, none of them = , or /")
         return name
 
-    def _data_dir(self, name: str) -> str:
-        return self._values["data-dir"] or f"{name}.quorumlog"
+    def _is_first_start(self, name: str, data_dir: str, warnings: list[str]) -> bool:
+        """Also look for etcd's data in the place of this member's."""
+        if DataDirectory.is_used(data_dir):
+            warnings += check_left_behind(data_dir)
+            return False
+        self._faults += check_first_start(data_dir, self._values["data-dir"] or f"{name}.etcd")
+        return True
+
+    def _log_level(self) -> str:
+        is_above_error = self._values["log-level"].lower() in ("panic", "fatal")  # as etcd has them
+        return "error" if is_above_error else self._choice("log-level", LOG_LEVELS)
+
+    def _quota(self) -> int:
+        is_negative = re.fullmatch("-[0-9]+", self._values["quota-backend-bytes"])  # etcd's "no quota"
+        return 0 if is_negative else self._number("quota-backend-bytes", 0, BYTES_MAX)
+
+    def _streams(self) -> int:
+        return min(self._number("max-concurrent-streams", 0, 1 << 32) or STREAMS_MAX, STREAMS_MAX)
+
+    def _progress_interval(self) -> float:
+        """As in etcd, 0 means the default."""
+        seconds = self._seconds("watch-progress-notify-interval") or duration_s(PROGRESS_INTERVAL)
+        return max(seconds, PROGRESS_INTERVAL_S_MIN)
 
     def _choice(self, name: str, choices: Sequence[str]) -> str:
         """Return the choice, which may be written in capitals."""
@@ -765,14 +684,20 @@ class Check:
     def _duration(self, name: str, *, or_none: bool = False) -> int:
         """Return the whole seconds, at least one; on an error, record it and return 0. `or_none`: accept
         0."""
-        try:
-            seconds = duration_s(self._values[name])
-        except ValueError as error:
-            self._faults.append(f"--{name}: {error}")
+        seconds = self._seconds(name)
+        if seconds is None:
             return 0
         if seconds < 1 and (seconds or not or_none):
             self._faults.append(f"--{name} {self._values[name]!r}: at least a second")
         return int(seconds)
+
+    def _seconds(self, name: str) -> float | None:
+        """Return a duration; on an error, record it and return None."""
+        try:
+            return duration_s(self._values[name])
+        except ValueError as error:
+            self._faults.append(f"--{name}: {error}")
+            return None
 
     def _election_times(self) -> tuple[int, int]:
         heartbeat_ms = self._time(
@@ -822,9 +747,9 @@ class Check:
 
     def _switch(self, name: str) -> bool:
         value = self._values[name].lower()
-        if value not in ("true", "false"):
+        if value not in SWITCH_VALUES:
             self._faults.append(f"--{name} {value!r}: true or false")
-        return value == "true"
+        return SWITCH_VALUES.get(value) == "true"
 
     def _number(self, name: str, low: int, high: int) -> int:
         """Return the number; on an error, record it and return 0."""
@@ -856,15 +781,8 @@ class Check:
         if mode == "periodic":
             wanted = "hours, or a duration like 90m or 1h30m"
             with suppress(ValueError):
-                seconds = int(duration_s(text))
-                if seconds:
-                    return AutoCompaction(mode, seconds)
+                seconds = duration_s(text)
+                if seconds >= 1 or not seconds:
+                    return AutoCompaction(mode, int(seconds)) if seconds else None
         self._faults.append(f"--auto-compaction-retention {text!r}: {wanted}; 0 keeps all")
         return None
-
-
-def _is_text(text: str) -> bool:
-    try:
-        return b"\0" not in text.encode()
-    except UnicodeEncodeError:
-        return False

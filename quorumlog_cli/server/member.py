@@ -485,7 +485,9 @@ class Member:
         """Start a server for each URL, and add it to `servers`."""
         config, tls = self._config, self._config.client_tls
         settings = GrpcServerSettings(
-            max_request_bytes=config.max_request_bytes, spare_descriptors=reserved_descriptors()
+            max_request_bytes=config.max_request_bytes,
+            max_concurrent_streams=config.max_concurrent_streams,
+            spare_descriptors=reserved_descriptors(),
         )
         for url in config.listen_client_urls:
             credentials = ngrpc.server_credentials(*tls) if tls is not None and is_https(url) else None

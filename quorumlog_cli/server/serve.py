@@ -50,6 +50,9 @@ You can also give every flag as an environment variable (QUORUMLOG_DATA_DIR for 
 dashes in the TOML file of --config-file. A flag overrides a variable, and a variable overrides the file. An
 empty variable counts as not set.
 
+etcd's other flags, its ETCD_* variables and its YAML file (--config-file) are read too, and all of the above
+overrides them: see `quorumlog manual etcd-settings`.
+
 exit status:
   0  stopped by SIGTERM or SIGINT
   1  fatal error: the disk failed or hangs; the data directory or a port cannot be used; or this member was

@@ -12,8 +12,8 @@ import uvloop
 
 from quorumlog_cli.commands.exits import complain
 from quorumlog_cli.server.descriptors import raise_limit, warn_if_few
-from quorumlog_cli.server.flags import add_options
 from quorumlog_cli.server.log_lines import log_to_standard_error
+from quorumlog_cli.server.sources import add_flags
 from quorumlog_cli.standalone.flags import OPTION_GROUPS, PASSWORD_VARIABLE, load
 from raft import ConfigError, ListenError
 
@@ -57,7 +57,7 @@ def add_arguments(subparsers: Any) -> None:
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    add_options(parser, OPTION_GROUPS)
+    add_flags(parser, OPTION_GROUPS)
     parser.set_defaults(run=run)
 
 

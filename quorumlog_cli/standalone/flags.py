@@ -16,7 +16,8 @@ from kvstore.text.words import split_list
 from quorumlog_cli.environment import ENV_PREFIX, given, unknown_variables
 from quorumlog_cli.server import flags
 from quorumlog_cli.server.addresses import Addresses, TlsFiles, is_https, is_loopback
-from quorumlog_cli.server.flags import COORDINATOR_URL, LOG_LEVELS, Check, CoordinatorConfig, Option, collect
+from quorumlog_cli.server.flags import COORDINATOR_URL, LOG_LEVELS, Check, CoordinatorConfig
+from quorumlog_cli.server.sources import Option, collect
 from raft import ConfigError
 
 PASSWORD_VARIABLE: Final = ENV_PREFIX + "STORE_PASSWORD"

@@ -191,6 +191,18 @@ def test_last_log_lines_are_those_of_the_last_start(tmp_path: Path, monkeypatch:
         assert last_log_lines(node) == expected
 
 
+def test_nodes_do_not_get_the_variables_of_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, environments = replace(cluster_of(1), directory=tmp_path), []
+
+    def start(_: object, env: dict[str, str], **__: object) -> SimpleNamespace:
+        environments.append(env)
+        return SimpleNamespace(pid=2**22 + 1)
+
+    monkeypatch.setattr(subprocess, "Popen", start)
+    launch(cluster, cluster.node(1), {"ETCD_WAL_DIR": "wal", "QUORUMLOG_LOG_LEVEL": "debug"})
+    assert environments == [{"QUORUMLOG_LOG_LEVEL": "debug"}]
+
+
 def test_restored_nodes_are_those_that_start(tmp_path: Path) -> None:
     """`serve` computes the ids from its flags. With others in the directories, no node would start."""
     backup = str(snapshot_file(tmp_path))

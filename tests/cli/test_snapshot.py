@@ -67,7 +67,14 @@ def test_a_volume_can_be_restored_into(tmp_path: Path) -> None:
     assert quorumlog(*words).status == 0
     assert volume.stat().st_ino == before
     names = {each.name for each in volume.iterdir()}
-    assert names == {"identity.json", "restored.json", "state", "lost+found", "restoring-killed"}
+    assert names == {
+        "identity.json",
+        "restored.json",
+        "reads-etcd-variables",
+        "state",
+        "lost+found",
+        "restoring-killed",
+    }
     assert_one_line(quorumlog(*words), 2, "there already, with")
 
 

@@ -54,4 +54,22 @@ def test_a_member_that_already_runs_in_a_directory_of_etcd_goes_on() -> None:
     touch("data/member/snap/db")
     use("data")
     [warning] = settings("--data-dir", "data").warnings
-    assert warning.startswith("data also has etcd's data")
+    assert warning.startswith("data has etcd's data")
+
+
+def test_the_variable_and_the_file_of_etcd_lead_to_the_same_refusal() -> None:
+    touch("n1.etcd/member/snap/db")
+    Path("etcd.yml").write_text("name: n1\n")
+    for env in ({"ETCD_DATA_DIR": "n1.etcd"}, {"ETCD_NAME": "n1"}, {"ETCD_CONFIG_FILE": "etcd.yml"}):
+        [fault] = faults(env=env)
+        assert fault.startswith("n1.etcd has etcd's data")
+
+
+def test_another_directory_may_be_chosen_but_the_log_names_the_data_of_etcd() -> None:
+    touch("old/member/snap/db")
+    assert "old has etcd's data" in settings("--data-dir", "new", env={"ETCD_DATA_DIR": "old"}).warnings[-1]
+
+
+def test_a_separate_log_of_etcd_is_refused() -> None:
+    [fault] = faults(env={"ETCD_WAL_DIR": "wal"})
+    assert fault.startswith("ETCD_WAL_DIR is not supported") and "`quorumlog snapshot restore`" in fault

@@ -17,6 +17,7 @@ from quorumlog_cli.commands.arguments import ENDPOINTS_VARIABLE
 from quorumlog_cli.commands.tx.options import COORDINATOR_VARIABLE, TOKEN_VARIABLE
 from quorumlog_cli.environment import unknown_variables
 from quorumlog_cli.ids import cluster_id, member_id
+from quorumlog_cli.server.addresses import TlsFiles
 from quorumlog_cli.server.flags import OPTIONS, NewMember, ServeConfig, add_options, load, load_new_member
 from quorumlog_cli.server.member import LEADER_ACK_STATEMENT
 from raft import ConfigError, DataDirectory, InitialMember
@@ -286,7 +287,7 @@ def test_with_client_certificates_any_address_is_allowed() -> None:
     config = settings("--listen-client-urls", ",".join(urls), *advertised, *CLIENTS_TOO)
     assert config.listen_client_urls == ("https://10.0.0.1:1", "https://0.0.0.0:2", "http://127.0.0.1:1")
     assert config.advertise_client_urls == ("https://n1.example.org:1",)
-    assert config.client_tls == ("c", "k", "ca")
+    assert config.client_tls == TlsFiles("c", "k", "ca")
     assert config.warnings == ("no TLS at http://127.0.0.1:1: certificates apply only to https URLs",)
     assert settings(*CERTIFICATE).client_tls is None
 
@@ -294,7 +295,7 @@ def test_with_client_certificates_any_address_is_allowed() -> None:
 def test_tls_between_members_changes_no_id() -> None:
     plain = settings(*THREE)
     secure = settings(*(word.replace("http:", "https:") for word in THREE), *PEERS)
-    assert (secure.peer_tls, plain.peer_tls) == (("c", "k", "ca"), None)
+    assert (secure.peer_tls, plain.peer_tls) == (TlsFiles("c", "k", "ca"), None)
     assert (secure.cluster_id, secure.members) == (plain.cluster_id, plain.members)
     assert secure.listen_peer_urls == secure.advertise_peer_urls == (N1,)
     anywhere = ("--listen-peer-urls", "https://10.0.0.1:1", *PEERS)
@@ -370,7 +371,6 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
         ),
         (["--listen-metrics-urls", "https://127.0.0.1:1"], "needs --cert-file and --key-file"),
         (["--client-cert-auth"], "--client-cert-auth needs --trusted-ca-file"),
-        (["--peer-client-cert-auth=false"], "members always show each other certificates"),
         (["--listen-peer-urls", "https://127.0.0.1:1"], "https peer URLs need --peer-cert-file"),
         (
             [*THREE, "--listen-peer-urls", "https://127.0.0.1:2380", *PEERS],

@@ -34,10 +34,9 @@ def check_first_start(data_dir: str, etcd_data_dir: str) -> list[str]:
     ]
 
 
-def check_restart(data_dir: str) -> list[str]:
-    """Return a warning if an earlier release has made a member in etcd's directory."""
-    if not has_etcd_data(data_dir):
+def check_left_behind(path: str) -> list[str]:
+    """Return a warning if etcd has data at `path`, although a member may start: it was given another
+    directory, or an earlier release has made it there."""
+    if not has_etcd_data(path):
         return []
-    return [
-        f"{data_dir} also has etcd's data, which this member does not serve. To move it, {HOW_TO_MIGRATE}"
-    ]
+    return [f"{path} has etcd's data, which this member does not serve. To move it, {HOW_TO_MIGRATE}"]
