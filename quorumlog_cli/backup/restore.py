@@ -29,6 +29,7 @@ from quorumlog_cli.backup.part_file import sync_directory
 from quorumlog_cli.backup.report import Survivor, backup_recovery
 from quorumlog_cli.backup.restored_note import RESTORED_NAME, write_note
 from quorumlog_cli.ids import cluster_id
+from quorumlog_cli.server.etcd.data import has_etcd_data
 from quorumlog_cli.server.etcd.marker import MARKER_NAME, mark
 from raft import DataDirectory, InitialMember, NodeId
 
@@ -44,6 +45,8 @@ def check_is_new(data_dir: str) -> None:
     OSError."""
     if os.path.lexists(data_dir) and not os.path.isdir(data_dir):
         raise FileExistsError(f"{data_dir} is there already, and is not a directory")
+    if has_etcd_data(data_dir):
+        raise FileExistsError(f"{data_dir} has etcd's data: move it away, or give another --data-dir")
     with suppress(FileNotFoundError):
         for name in os.listdir(data_dir):
             if name != LOST_AND_FOUND and not name.startswith(WORK_PREFIX):

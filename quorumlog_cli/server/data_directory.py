@@ -58,9 +58,9 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
     except WrongIdentity:
         return None  # nobody has used it: this is the first start
     _warn_root(config.data_dir)
-    if config.is_joining or not config.is_cluster_given or directory.is_joined:
+    if not config.is_cluster_given or directory.is_joined:
         return directory
-    if _is_own(config, directory):
+    if config.is_joining or _is_own(config, directory):
         _warn_of_mix_up(config, directory)
         return directory
     directory.close()  # the caller reopens it under the configured id, and that error names its owner

@@ -82,7 +82,7 @@ class ConfigFile(NamedTuple):
 
 def add_flags(parser: argparse.ArgumentParser, groups: Mapping[str, Sequence[Option]]) -> None:
     """Add every setting as a flag. A flag that is not given is None, so that `collect` looks elsewhere."""
-    parser.add_argument("--config-file", metavar="PATH", help=f"TOML file ({ENV_PREFIX}CONFIG_FILE)")
+    parser.add_argument("--config-file", metavar="PATH", help=f"file with settings ({ENV_PREFIX}CONFIG_FILE)")
     for title, options in groups.items():
         group = parser.add_argument_group(title)
         for option in options:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog_cli.backup.restore import check_is_new
 from raft import DataDirectory
 from tests.server.test_settings import faults, new_member, settings
 
@@ -28,7 +29,9 @@ def use(data_dir: str) -> None:
     DataDirectory.open(data_dir, node_id=member.node_id, members=member.members).close()
 
 
-@pytest.mark.parametrize("file", ["member/snap/db", f"member/wal/{WAL}", "snap/db", f"wal/{WAL}", WAL])
+@pytest.mark.parametrize(
+    "file", ["member/snap/db", "default/member/snap/db", f"member/wal/{WAL}", "snap/db", f"wal/{WAL}", WAL]
+)
 @pytest.mark.parametrize("state", ["new", "existing"])
 def test_a_directory_of_etcd_is_refused(file: str, state: str) -> None:
     touch(f"data[1]/{file}")
@@ -48,6 +51,12 @@ def test_a_member_is_restored_beside_the_default_directory_of_etcd_and_runs_ther
     touch("default.etcd/member/snap/db")
     use(new_member().data_dir)
     assert not settings().warnings
+
+
+def test_nothing_is_restored_into_a_directory_of_etcd() -> None:
+    touch("data/member/snap/db")
+    with pytest.raises(FileExistsError, match="data has etcd's data: move it away"):
+        check_is_new("data")
 
 
 def test_a_member_that_already_runs_in_a_directory_of_etcd_goes_on() -> None:

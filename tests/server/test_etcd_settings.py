@@ -246,6 +246,14 @@ def test_a_restore_makes_the_member_that_the_variables_describe() -> None:
     assert (member.data_dir, member.members) == (config.data_dir, config.members)
 
 
+def test_a_member_that_was_restored_alone_is_named_although_its_cluster_is_said_to_exist(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    start(settings("--data-dir=from-variables"))
+    start(settings(env=VARIABLES | {"ETCD_INITIAL_CLUSTER_STATE": "existing"}))
+    assert "began with other addresses (http://localhost:2380)" in caplog.text
+
+
 # Members of earlier releases ---------------------------------------------------------------------------
 
 

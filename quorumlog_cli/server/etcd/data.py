@@ -12,8 +12,8 @@ HOW_TO_MIGRATE: Final = (
 )
 
 _WAL_FILE: Final = "????????????????-????????????????.wal"
-_PATTERNS: Final = ("member/snap", "member/wal", "snap/db", f"wal/{_WAL_FILE}", _WAL_FILE)
-"""What is in etcd's --data-dir, in the directory `member` there, and in its --wal-dir."""
+_PATTERNS: Final = ("member/snap", "member/wal", "*/member/snap/db", "snap/db", f"wal/{_WAL_FILE}", _WAL_FILE)
+"""What is in etcd's --data-dir, in the directory above it, in the directory `member`, and in --wal-dir."""
 
 
 def has_etcd_data(path: str) -> bool:
