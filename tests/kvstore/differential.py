@@ -41,7 +41,8 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.slices import Sliced, run_at_once
-from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_pieces
+from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, backup_records, snapshot_pieces
+from kvstore.snapshots.etcd.export import export
 from kvstore.snapshots.restore import Base, restore_state
 from kvstore.storage import repair
 from kvstore.store import Store, open_or_rebuild
@@ -395,10 +396,16 @@ class History:
         assert found == self._hashes.setdefault(name, found), f"a member has another hash of {name}"
 
     def check_backup(self, records: list[tuple[bytes, bytes]], model: Model) -> None:
-        """Restore the backup, and read every revision of it."""
+        """Restore the backup, sometimes by way of etcd's format, and read every revision of it."""
         bump = self.random.choice([0, 0, 1000])
+        if model.revision == max(model.compacted, 1):
+            bump = 0  # that revision may have no event left, and would then count as part of the gap
         header = SnapshotHeader(FORMAT, 1, 1, 1, 1, model.revision, model.compacted, 0)
         data = b"".join(snapshot_pieces(header, records))
+        if model.revision % 2:
+            exported = io.BytesIO()
+            export(SnapshotReader(io.BytesIO(data), len(data)), exported)
+            data = exported.getvalue()
         path = self.directory / "backup"
         summary = restore_state(io.BytesIO(data), len(data), str(path), bump_revision=bump)
         store = open_or_rebuild(str(path), base=Base(summary.digest, bump).packed())
