@@ -1,10 +1,10 @@
 """Measures the time and the peak memory of converting a large snapshot of etcd, in both directions.
 
-A real etcd is filled with random values, a quarter of which overwrite earlier keys. Its snapshot is restored,
+A real etcd is filled with random values, about a quarter of which overwrite earlier keys. Its snapshot is restored,
 saved as a backup, exported, and restored by etcdutl. The first and the last etcd must have the same hash of
 their history. The directory needs room for eight times --bytes.
 
-    python -m tests.soak.conversion                                  2 GB, in values of 2,000 bytes
+    python -m tests.soak.conversion                                  2 GB, in values of 3,900 bytes
     python -m tests.soak.conversion --bytes 2e8 --value-bytes 50
 """
 
@@ -37,7 +37,7 @@ async def fill(etcd: LocalCluster, size_bytes: float, value_bytes: int) -> int:
     random, puts, written = Random(1), max(1, min(TXN_BYTES // value_bytes, TXN_PUTS_MAX)), 0
     async with Client(etcd.endpoints, timeout_s=SLOW_S) as client:
         while (await client.status(etcd.endpoints[0])).db_size_bytes < size_bytes:
-            numbers = (each - each % 4 // 3 * 3 * puts for each in range(written, written + puts))
+            numbers = (each if each % 4 else each // 2 | 1 for each in range(written, written + puts))
             keys = {b"/registry/%016x" % (number * 0x9E3779B97F4A7C15 % 2**64) for number in numbers}
             await client.txn(Txn().then(*(Put(key, random.randbytes(value_bytes)) for key in sorted(keys))))
             written += len(keys)
@@ -84,7 +84,7 @@ async def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, A
 def main() -> int:
     parser = parser_of("conversion", __doc__)
     parser.add_argument("--bytes", type=float, default=2e9, help="the size of etcd's database")
-    parser.add_argument("--value-bytes", type=int, default=2_000)
+    parser.add_argument("--value-bytes", type=int, default=3_900, help="the default fills etcd's pages")
     arguments = parser.parse_args()
     return run(arguments, "conversion", lambda directory: measure(arguments, directory))
 

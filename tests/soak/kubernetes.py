@@ -9,8 +9,8 @@ and compacts the history. After each move these must be as before it:
 
 Everything runs in a network namespace of its own, which has only loopback.
 
-    micromamba create -p /tmp/kubernetes -c conda-forge kubernetes-server
-    python -m tests.soak.kubernetes --api-server /tmp/kubernetes/bin/kube-apiserver
+    micromamba create -p ./build/kubernetes -c conda-forge kubernetes-server
+    python -m tests.soak.kubernetes --api-server build/kubernetes/bin/kube-apiserver
 """
 
 from __future__ import annotations
