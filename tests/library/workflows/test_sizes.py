@@ -12,6 +12,7 @@ from quorumlog import (
     RolledBack,
     Run,
 )
+from quorumlog._protocol.entries import OWNER_FIELDS, Entry
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import (
     PATIENCE_S,
@@ -140,3 +141,8 @@ async def test_refusals_that_grow_by_escaping_fit_into_requests(world: World) ->
 
     async with running(world, order) as flow:
         await asyncio.wait_for(flow.run("1"), 10)
+
+
+def test_a_request_has_exactly_the_fields_that_an_owner_may_set() -> None:
+    entry = Entry(*Entry._fields)
+    assert entry.to_request() == {name: name for name in OWNER_FIELDS}

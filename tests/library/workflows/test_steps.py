@@ -19,6 +19,7 @@ from quorumlog import (
     Workflows,
 )
 from quorumlog.http import Reply
+from quorumlog.workflows.calls import check_call
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import (
     Process,
@@ -197,3 +198,13 @@ async def test_a_refusal_keeps_its_class_and_attributes(world: World, diary: Dia
             return [str(error), vars(error)]
 
     assert await outcome(world, order) == [str(refusal), vars(refusal)]
+
+
+def test_a_call_that_was_accepted_does_not_excuse_another() -> None:
+    def undo(order: int, *, result: int) -> None: ...
+
+    for _ in range(2):
+        check_call(undo, [1], is_undo=True)
+        for arguments, is_undo in (([1], False), ([1, 2], True), ([], True)):
+            with pytest.raises(TypeError, match="cannot take these arguments"):
+                check_call(undo, arguments, is_undo=is_undo)

@@ -86,8 +86,7 @@ class Entry(NamedTuple):
 
     def to_request(self) -> dict[str, Any]:
         """Return the entry as an owner sends it."""
-        fields = compress(zip(self._fields, self, strict=True), self)
-        return {"id": self.id} | {name: value for name, value in fields if name in OWNER_FIELDS}
+        return {"id": self.id} | dict(compress(zip(OWNER_FIELDS, self, strict=False), self))
 
     def to_json(self) -> dict[str, Any]:
         """Return the entry as it is stored. Empty fields are left out, unless its kind requires them."""
@@ -100,7 +99,9 @@ class Entry(NamedTuple):
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Entry:
         """Ignores the fields that only a later release knows."""
-        return cls(**{name: value for name, value in fields.items() if name in FIELDS})
+        if not fields.keys() <= FIELDS.keys():
+            fields = {name: value for name, value in fields.items() if name in FIELDS}
+        return cls(**fields)
 
 
 FIELDS: Final[Mapping[str, type]] = {"kind": str} | {
@@ -108,7 +109,7 @@ FIELDS: Final[Mapping[str, type]] = {"kind": str} | {
 }
 """The type of each field in JSON."""
 OWNER_FIELDS: Final = {name: kind for name, kind in FIELDS.items() if name not in ("at", "worker", "start")}
-"""Those that an owner may set."""
+"""Those that an owner may set. They are the first fields of `Entry`."""
 
 ELSEWHERE: Final = "~"
 """In `Entry.patches`, marks a patch whose new path only other branches have taken."""

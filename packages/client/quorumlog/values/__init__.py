@@ -20,7 +20,7 @@ from .adapters import has_model, is_converted
 from .codec import UNKNOWN, from_json, from_json_strict, to_exact_json, to_json
 from .errors import InvalidValue, NotStorable
 from .parts import is_model
-from .signatures import parameter_types, result_type, signature_of
+from .signatures import parameter_types, parameters_of, result_type, signature_of
 from .stand_ins import Lost
 from .stored import STANDARD_TYPES, from_stored, to_stored
 
@@ -38,6 +38,7 @@ __all__ = [
     "is_model",
     "join_stored",
     "parameter_types",
+    "parameters_of",
     "result_type",
     "signature_of",
     "split_stored",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections import abc
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
@@ -20,9 +20,7 @@ _STANDARD_NAMES: Final = {
 }
 """Names that annotations may use although their module imports them only under TYPE_CHECKING."""
 
-_SIGNATURES: Final[WeakKeyDictionary[FunctionType, dict[tuple[bool, bool], inspect.Signature]]] = (
-    WeakKeyDictionary()
-)
+_PARAMETERS: Final[WeakKeyDictionary[FunctionType, dict[tuple[bool, bool], Parameters]]] = WeakKeyDictionary()
 """Each step needs its function's signature, which is slow to read."""
 _RESOLVED: Final[WeakKeyDictionary[FunctionType, dict[str, Any]]] = WeakKeyDictionary()
 """What the annotations of a function mean that are strings, and would otherwise be compiled each time."""
@@ -34,23 +32,51 @@ if sys.version_info >= (3, 14):
     _KEEP_UNDEFINED_NAMES["annotation_format"] = Format.FORWARDREF
 
 
-def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return a function's signature. One that has none, as some written in C, accepts any arguments."""
+class Parameters:
+    """A function's signature, and what each call needs to know of it."""
+
+    def __init__(self, signature: inspect.Signature) -> None:
+        self.signature = signature
+        every = signature.parameters.values()
+        self.names = tuple(signature.parameters)
+        self.positional = tuple(each.name for each in every if each.kind <= each.POSITIONAL_OR_KEYWORD)
+        self.more_positional = next((each.name for each in every if each.kind is each.VAR_POSITIONAL), "")
+        """The name of `*args`, if there is one."""
+        self.more_named = next((each.name for each in every if each.kind is each.VAR_KEYWORD), "")
+        self._accepted: tuple[object, ...] | None = None
+        """The number of positional arguments and the keywords of the last call that was accepted."""
+
+    def check(self, count: int, keywords: Collection[str] = ()) -> None:
+        """Raise TypeError unless the function accepts `count` positional arguments, and these keywords."""
+        if (call := (count, *keywords)) != self._accepted:
+            self.signature.bind(*range(count), **dict.fromkeys(keywords))
+            self._accepted = call
+
+
+def parameters_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> Parameters:
+    """Return a function's parameters. One that has no signature, as some in C, accepts any arguments."""
     is_method = isinstance(function, MethodType)
     plain = getattr(function, "__func__", None) if is_method else function
-    cache: dict[tuple[bool, bool], inspect.Signature] = _cache_of(plain, _SIGNATURES)
+    cache: dict[tuple[bool, bool], Parameters] = _cache_of(plain, _PARAMETERS)
     key = is_method, follow_wrapped
     if key not in cache:
         try:
-            cache[key] = inspect.signature(function, follow_wrapped=follow_wrapped, **_KEEP_UNDEFINED_NAMES)
+            signature = inspect.signature(function, follow_wrapped=follow_wrapped, **_KEEP_UNDEFINED_NAMES)
         except ValueError:
-            cache[key] = inspect.signature(lambda *args, **kwargs: None)
+            signature = inspect.signature(lambda *args, **kwargs: None)
+        cache[key] = Parameters(signature)
     return cache[key]
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    return parameters_of(function).signature
 
 
 def _cache_of(function: object, caches: WeakKeyDictionary[FunctionType, dict[Any, Any]]) -> dict[Any, Any]:
     """Return the cache of a plain function. Any other callable gets an empty one each time."""
-    return caches.setdefault(function, {}) if isinstance(function, FunctionType) else {}
+    if not isinstance(function, FunctionType):
+        return {}
+    return caches.get(function) or caches.setdefault(function, {})
 
 
 def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
@@ -62,6 +88,8 @@ def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
 def result_type(function: Callable[..., Any]) -> Any:
     """Return the annotation of a function's result, once awaited; Any if there is none at run time."""
     annotation = _resolve(function, signature_of(function).return_annotation)
+    if type(annotation) is type:
+        return annotation
     return (
         get_args(annotation)[-1] if get_origin(annotation) in (abc.Awaitable, abc.Coroutine) else annotation
     )

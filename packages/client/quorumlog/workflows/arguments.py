@@ -16,6 +16,7 @@ from ..values import (
     has_model,
     join_stored,
     parameter_types,
+    parameters_of,
     result_type,
     signature_of,
     split_stored,
@@ -103,7 +104,7 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
     Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
     """
     try:
-        signature_of(function).bind(None, *args, **kwargs)
+        parameters_of(function).check(1 + len(args), kwargs)
     except TypeError as error:
         raise TypeError(f"the workflow {function.__name__} cannot take these arguments: {error}") from None
 
@@ -134,9 +135,10 @@ def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any]
 def fingerprint(function: Callable[..., Any], text: str) -> str:
     """Return a hash of encoded arguments that does not depend on the order of keys, or on which are named."""
     args, kwargs, *_ = json.loads(text)
-    with suppress(TypeError):  # positional where possible, as a caller who has only the name passes them
-        bound = signature_of(function).bind(None, *args, **kwargs)
-        args, kwargs = bound.args[1:], bound.kwargs
+    if kwargs:  # positional where possible, as a caller who has only the name passes them
+        with suppress(TypeError):
+            bound = signature_of(function).bind(None, *args, **kwargs)
+            args, kwargs = bound.args[1:], bound.kwargs
     return sha256(json.dumps([args, kwargs], sort_keys=True).encode()).hexdigest()[:32]
 
 
@@ -162,19 +164,15 @@ def _map_arguments(
     convert: Callable[[Any, str, str, Any], Any],
 ) -> tuple[list[Any], dict[str, Any]]:
     """Call `convert(value, position or keyword, parameter's name, annotation)` for each argument."""
-    types = parameter_types(function)
-    parameters = signature_of(function).parameters.values()
-    positional = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:]
-    more_positional = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), "")
-    more_named = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
-    names: Iterable[str] = chain(positional, repeat(more_positional))
+    types, parameters = parameter_types(function), parameters_of(function)
+    names: Iterable[str] = chain(parameters.positional[1:], repeat(parameters.more_positional))
     return (
         [
             convert(value, str(position), name, types.get(name, Any))
             for position, (value, name) in enumerate(zip(args, names, strict=False))
         ],
         {
-            name: convert(value, name, name, types.get(name, types.get(more_named, Any)))
+            name: convert(value, name, name, types.get(name, types.get(parameters.more_named, Any)))
             for name, value in kwargs.items()
         },
     )

@@ -18,7 +18,7 @@ from ..databases import Source, use
 from ..errors import Refused
 from ..http import NO_ANSWER_IN_TIME
 from ..nodes import content_of, message_of
-from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, signature_of
+from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, parameters_of, signature_of
 from .arguments import decode_result, step_result_type, undo_result_type
 from .execution import Execution
 from .identity import NAMED, identify
@@ -155,9 +155,9 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
     """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
     if not callable(function):
         raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
-    named = {"result": None} if is_undo and wants_result(function) else {}
+    keywords = ("result",) if is_undo and wants_result(function) else ()
     try:
-        signature_of(function, follow_wrapped=False).bind(*arguments, **named)
+        parameters_of(function, follow_wrapped=False).check(len(arguments), keywords)
     except TypeError as error:
         role = "compensation" if is_undo else "function"
         raise TypeError(f"the {role} {identify(function)[0]} cannot take these arguments: {error}") from None

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from .._protocol.redaction import is_secret_name
-from ..values import is_model, signature_of
+from ..values import is_model, parameters_of
 
 VALUES_MAX: Final = 200
 """The values in one argument. A larger one does not count, so that no step is slow to ask for."""
@@ -84,7 +84,7 @@ def digest_of_call(
 
     What a partial has bound counts too, and so do the variables of a lambda.
     """
-    names = [*signature_of(function).parameters][skipped:] if arguments else []
+    names = parameters_of(function).names[skipped:] if arguments else ()
     names += names[-1:] * (len(arguments) - len(names))  # those of *args
     return digest_of(gid, [*_bound(function), *zip(names, arguments, strict=False)])
 
@@ -97,7 +97,7 @@ def digest_of(gid: str, named: Iterable[tuple[str, Any]]) -> Digest:
 
 def _bound(function: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(function, partial):
-        yield from zip(signature_of(function.func).parameters, function.args, strict=False)
+        yield from zip(parameters_of(function.func).names, function.args, strict=False)
         yield from function.keywords.items()
     elif getattr(function, "__name__", "") == "<lambda>":
         code, defaults = function.__code__, function.__defaults__ or ()

@@ -13,7 +13,7 @@ from ..values import NotStorable, to_stored
 from .execution import Execution
 from .executors import Jobs, wait_for_jobs
 from .sharing import nonlocal_ids, shared_among
-from .snapshots import SCALARS, Snapshot
+from .snapshots import SCALARS, Snapshot, are_constant
 from .tasks import start_task
 
 WATCHED_PARTS_MAX: Final = 5_000
@@ -78,6 +78,8 @@ class Invocation:
         execution, function = self._execution, self.function
         is_forced = execution.definition is not None and execution.definition.may_suspend
         if is_forced or execution.replay_doubt or not execution.may_suspend:
+            return None
+        if are_constant(function, self._arguments):
             return None
         values = (function, *self._arguments)
         return Snapshot(values, self._nonlocal_ids, closures=True, parts_max=WATCHED_PARTS_MAX)

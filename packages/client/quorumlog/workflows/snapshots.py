@@ -141,6 +141,13 @@ class Snapshot:
         return stale
 
 
+def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
+    """Return True if a call plainly reaches nothing that a snapshot would record."""
+    return isinstance(function, FunctionType) and SCALARS.issuperset(
+        map(type, (*_bound(function), *arguments))
+    )
+
+
 @lru_cache(maxsize=1_024)
 def _kind(kind: type) -> Literal["constant", "data", "callable", "opaque"]:
     if kind in SCALARS or issubclass(kind, (*_IMMUTABLE, type, ModuleType)):
