@@ -9,11 +9,13 @@ grpcio does not have these:
     or later. It gets no requests with metadata, except what `server(ignored_metadata=[...])` names.
   * Messages without an extra event loop iteration: `take_each` receives them, and `call.write_nowait(bytes)`
     sends one while `call.has_room`.
-  * HTTP/1.1 on the same port: `server(http1=factory)`, for instance with an `aiohttp.web.Server(handler)`.
+  * HTTP/1.1 on the same port: `server(http1=factory)`, with an `http_server.HttpServer` or an
+    `aiohttp.web.Server(handler)`.
 
 Without the compiled extension, grpcio does the work under the same names, and `WHY_GRPCIO` gives the reason.
-NGRPC=grpcio in the environment has the same effect. Then handlers have no `direct`, `http1=` has no effect,
-certificate files are read only once, and TLS restrictions are refused.
+NGRPC=grpcio in the environment has the same effect. Then handlers have no `direct`, and TLS restrictions and
+HTTP/2 requests that are not gRPC are refused. Certificate files are read only once, except by a server with
+`http1=`.
 
 From top to bottom:
 
@@ -21,11 +23,13 @@ From top to bottom:
     server_call, client_call    one call on each side; `call` is their common part
     link                        a connection on a socket, with keepalive and timeouts
     _http2.pyx                  HTTP/2 and gRPC's message framing, without sockets; compiled
-    listener, http1             accepts connections; serves HTTP/1.1 on the same port
+    ports, listener, peer       bind addresses, accept connections, and tell who has connected
+    http1                       tells HTTP/1.1 from HTTP/2 on one port
+    http_server                 an HTTP/1.1 server, with http_connection and http_messages
     plain_request               an HTTP/2 request that is not gRPC
     restrictions, revocation    TLS versions, cipher suites, allowed names; certificate revocation lists
     status, metadata, compression, addresses   conversions
-    grpcio                      the fallback, without the compiled extension
+    grpcio, relay               the fallback, without the compiled extension
 """
 
 from __future__ import annotations

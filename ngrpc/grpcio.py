@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ import grpc.aio
 from ngrpc import tls
 from ngrpc.listener import descriptors_max
 from ngrpc.options import Settings
+from ngrpc.relay import RelayServer
 from ngrpc.restrictions import UNRESTRICTED, Restrictions
 
 ClientCall = grpc.aio.Call
@@ -37,13 +39,13 @@ def server(
     options: Iterable[tuple[str, Any]] | None = None,
     refusal_metadata: object = (),
     ignored_metadata: object = (),
-    http1: object = None,
+    http1: Callable[[], asyncio.Protocol] | None = None,
     **arguments: Any,
 ) -> Any:
     """Return a grpc.aio.Server that does not cancel calls in a burst, and leaves descriptors for other uses.
 
-    The last three have no effect here: grpcio adds nothing to refusals, has a task for each call, and refuses
-    HTTP/1.1.
+    The two kinds of metadata have no effect here: grpcio adds nothing to refusals, and has a task for each
+    call.
     """
     given = tuple(options or ())
     settings = Settings.of(given)
@@ -58,7 +60,8 @@ def server(
             min(connections_max, settings.connections_max, _WAITING_MAX),
         ),
     )
-    return grpc.aio.server(options=(*ours, *given), **arguments)
+    make_server = partial(grpc.aio.server, options=(*ours, *given), **arguments)
+    return make_server() if http1 is None else RelayServer(make_server, settings, http1)
 
 
 async def take_each(call: Any, take: Callable[[bytes], None]) -> None:
@@ -140,11 +143,15 @@ def secure_channel(
 def server_credentials(
     certificate: str, key: str, client_authorities: str = "", restrictions: Restrictions = UNRESTRICTED
 ) -> Any:
-    """Like ngrpc.tls.server_credentials, but reads the files only once, and refuses restrictions."""
+    """Like ngrpc.tls.server_credentials, but grpcio reads the files only once, and refuses restrictions."""
     _refuse(restrictions)
-    tls.server_credentials(certificate, key, client_authorities)  # for its clear errors
+    context = tls.server_credentials(certificate, key, client_authorities)  # its errors are clearer
     pair = (Path(key).read_bytes(), Path(certificate).read_bytes())
-    return grpc.ssl_server_credentials([pair], _read(client_authorities), bool(client_authorities))
+    credentials: Any = grpc.ssl_server_credentials(
+        [pair], _read(client_authorities), bool(client_authorities)
+    )
+    credentials.context = context  # for a RelayServer, which does the handshakes itself
+    return credentials
 
 
 def channel_credentials(

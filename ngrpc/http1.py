@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
-if TYPE_CHECKING:
-    from ngrpc.serving import Server
+from ngrpc.options import Settings
 
 Http1Factory = Callable[[], asyncio.Protocol]
 """Returns a protocol for one HTTP/1.1 connection. An aiohttp.web.Server can be used."""
@@ -18,10 +17,17 @@ Http1Factory = Callable[[], asyncio.Protocol]
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 
+class _Server(Protocol):
+    settings: Settings
+    undecided: set[ProtocolDetector]
+
+    def admits(self, transport: asyncio.Transport) -> bool: ...
+
+
 class ProtocolDetector(asyncio.Protocol):
     """Reads the beginning of a new connection until its protocol is known, then passes the connection on."""
 
-    def __init__(self, server: Server, http2: Callable[[], asyncio.Protocol], http1: Http1Factory) -> None:
+    def __init__(self, server: _Server, http2: Callable[[], asyncio.Protocol], http1: Http1Factory) -> None:
         self._server = server
         self._http2 = http2
         self._http1 = http1
@@ -54,6 +60,10 @@ class ProtocolDetector(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._leave()
+
+    def abort(self) -> None:
+        if self.transport is not None:
+            self.transport.abort()
 
     def _leave(self) -> None:
         self._server.undecided.discard(self)

@@ -297,7 +297,7 @@ class Connection(asyncio.Protocol):
         server = self._server
         try:
             return await handler(request)
-        except (HttpError, *server.expected_errors) as error:
+        except server.expected_errors as error:
             return server.answer_error(error, request)
         except Exception:
             logger.exception("internal error while handling %s %s", request.method, request.path)

@@ -16,7 +16,7 @@ from math import inf
 from typing import Generic, TypeVar
 
 from ngrpc.http_connection import Connection
-from ngrpc.http_messages import Request, Response
+from ngrpc.http_messages import HttpError, Request, Response
 
 AnyRequest = TypeVar("AnyRequest", bound=Request)
 
@@ -61,7 +61,7 @@ class HttpServer(Generic[AnyRequest]):
         self.settings = settings
         self.request_type = request_type
         self.answer_error = answer_error
-        self.expected_errors = expected_errors
+        self.expected_errors: tuple[type[Exception], ...] = (HttpError, *expected_errors)
         self.connections: set[Connection] = set()
         self.bodies_bytes = 0
         """The size of the bodies of all requests in flight."""

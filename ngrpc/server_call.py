@@ -12,6 +12,7 @@ from ngrpc import _http2
 from ngrpc.call import EOF, UNSENT_BYTES_MAX, Call, Messages, convert
 from ngrpc.compression import ENCODINGS, Compression, CompressionError, compress
 from ngrpc.metadata import from_headers, to_headers
+from ngrpc.peer import Identities
 from ngrpc.status import CODES, AbortError, Metadata, StatusCode, UsageError, message_header, number_of
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class _Status:
         self.trailing: Metadata = ()
 
 
-class ServerContext(Call):
+class ServerContext(Call, Identities):
     """The context of a call, which the handler gets with the request. Runs the handler in a task."""
 
     _link: ServerLink
@@ -154,17 +155,6 @@ class ServerContext(Call):
     def auth_context(self) -> dict[str, list[bytes]]:
         """Return the names in the client's certificate, under the keys of grpcio, or {} without one."""
         return self._link.auth_context()
-
-    def peer_identity_key(self) -> str | None:
-        """Return the key of `auth_context` that identifies the client."""
-        found = self.auth_context()
-        return next(
-            (key for key in ("x509_subject_alternative_name", "x509_common_name") if key in found), None
-        )
-
-    def peer_identities(self) -> list[bytes] | None:
-        key = self.peer_identity_key()
-        return None if key is None else self.auth_context()[key]
 
     # Running the handler -----------------------------------------------------------------------------
 

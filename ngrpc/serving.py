@@ -10,23 +10,21 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import os
-import socket
 import ssl
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, cast
 
 from ngrpc import _http2
-from ngrpc.addresses import listening_sockets
 from ngrpc.compression import Compression
 from ngrpc.direct_call import USUAL_HEADERS, answer_directly
 from ngrpc.handlers import HandlerCallDetails
 from ngrpc.http1 import Http1Factory, ProtocolDetector
 from ngrpc.link import Link
-from ngrpc.listener import Listener
 from ngrpc.metadata import timeout_of
 from ngrpc.options import Settings
+from ngrpc.peer import address_of, auth_context_of
 from ngrpc.plain_request import PlainRequest
+from ngrpc.ports import Ports
 from ngrpc.server_call import ServerContext, status_headers
 from ngrpc.status import CODES, Metadata, StatusCode
 
@@ -111,10 +109,7 @@ class Server:
         self._generic_handlers: list[Any] = []
         self.known_handlers: dict[bytes | None, Any] = {}
         """A cache, by path, of the handlers that are the same for every call."""
-        self._bound: list[tuple[list[socket.socket], ssl.SSLContext | None]] = []
-        self._paths: list[str] = []
-        """The paths of UNIX sockets."""
-        self._listeners: list[Listener] = []
+        self._ports = Ports(settings, self._make_protocol, self._make_room)
         self.is_leaving = False
         """Whether the server is draining, so that clients should go elsewhere."""
         self._is_stopping = False
@@ -133,41 +128,16 @@ class Server:
 
         Raises RuntimeError.
         """
-        return self._bind(address, None)
+        return self._ports.bind(address, None)
 
     def add_secure_port(self, address: str, server_credentials: ssl.SSLContext) -> int:
         """Like `add_insecure_port`, with TLS. Sets the protocols (ALPN) of `server_credentials`."""
         # Prefer HTTP/2: a proxy that may choose either passes on gRPC calls, too.
         server_credentials.set_alpn_protocols(["h2", "http/1.1"] if self.http1 else ["h2"])
-        return self._bind(address, server_credentials)
-
-    def _bind(self, address: str, context: ssl.SSLContext | None) -> int:
-        try:
-            sockets = listening_sockets(address, reuses_port=self.settings.reuses_port)
-        except (OSError, ValueError) as error:
-            raise RuntimeError(f"cannot listen on {address}: {error}") from error
-        self._bound.append((sockets, context))
-        name = sockets[0].getsockname()
-        if isinstance(name, tuple):
-            port: int = name[1]
-            return port
-        self._paths.append(name)
-        return 1
+        return self._ports.bind(address, server_credentials)
 
     async def start(self) -> None:
-        bound, self._bound = self._bound, []
-        self._listeners += [
-            Listener(
-                listening,
-                self._make_protocol,
-                spare_descriptors=self.settings.spare_descriptors,
-                make_room=self._make_room,
-                tls=context,
-                handshake_timeout_s=self.settings.handshake_timeout_s,
-            )
-            for sockets, context in bound
-            for listening in sockets
-        ]
+        self._ports.listen()
 
     def _make_protocol(self) -> asyncio.Protocol:
         if self.http1 is None:
@@ -208,7 +178,7 @@ class Server:
     async def _drain(self, grace: float) -> None:
         """Close the port, send GOAWAY to all clients, and wait until their connections have closed."""
         self.is_leaving = True
-        beginning = set().union(*(listener.accept_last() for listener in self._listeners))
+        beginning = self._ports.accept_last()
         self._close_listeners()
         for link in self.links:
             link.http2.announce_leave()
@@ -220,20 +190,9 @@ class Server:
                     await asyncio.wait([link.closed for link in self.links])
 
     def _close_listeners(self) -> None:
-        for listener in self._listeners:
-            listener.close()
-        self._listeners.clear()
-        for sockets, _ in self._bound:  # if the server never started
-            for listening in sockets:
-                listening.close()
-        self._bound.clear()
-        for path in self._paths:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(path)
-        self._paths.clear()
+        self._ports.close()
         for detector in list(self.undecided):
-            if detector.transport is not None:
-                detector.transport.abort()
+            detector.abort()
 
     @property
     def traffic(self) -> Traffic:
@@ -392,22 +351,8 @@ class ServerLink(Link):
     @property
     def peer(self) -> str:
         """The client's address in gRPC's notation."""
-        name = None if self.transport is None else self.transport.get_extra_info("peername")
-        if not isinstance(name, tuple):
-            return "unix:"
-        return f"ipv6:[{name[0]}]:{name[1]}" if ":" in name[0] else f"ipv4:{name[0]}:{name[1]}"
+        return address_of(self.transport)
 
     def auth_context(self) -> dict[str, list[bytes]]:
         """Return the names in the client's verified certificate, or {} without one."""
-        certificate = None if self.transport is None else self.transport.get_extra_info("peercert")
-        if not certificate:
-            return {}
-        found: dict[str, list[bytes]] = {"transport_security_type": [b"ssl"]}
-        for part in certificate.get("subject", ()):
-            for name, value in part:
-                if name == "commonName":
-                    found.setdefault("x509_common_name", []).append(value.encode())
-        names = [value.encode() for _, value in certificate.get("subjectAltName", ())]
-        if names:
-            found["x509_subject_alternative_name"] = names
-        return found
+        return auth_context_of(self.transport)

@@ -181,8 +181,8 @@ class GrpcServer:
         http1: Callable[[], asyncio.Protocol] | None = None,
         credentials: Any = None,
     ) -> None:
-        """`http1` makes the protocol for a connection of HTTP/1.1. Without ngrpc such connections are
-        refused. `credentials`: ngrpc.server_credentials, for TLS."""
+        """`http1` makes the protocol for a connection of HTTP/1.1.
+        `credentials`: ngrpc.server_credentials, for TLS."""
         self._settings = settings or GrpcServerSettings()
         self._http1 = http1
         self._credentials = credentials

@@ -93,7 +93,7 @@ async def test_clients_with_certificates_are_let_in(url: str, config: ServeConfi
             assert await run(command, "get", "k", *options) == (0, f"k\n{command}\n", "")
     status, out, _ = await run(etcdctl, "member", "list", f"--endpoints={url}", "--cacert", "ca.crt", *OWN)
     assert status == 0 and url in out
-    monitored = [*config.listen_metrics_urls] + [url] * (ngrpc.WHY_GRPCIO is None)
+    monitored = [*config.listen_metrics_urls, url]
     stranger = ssl.create_default_context(cafile="ca.crt")
     known = ssl.create_default_context(cafile="ca.crt")
     known.load_cert_chain("client.crt", "client.key")

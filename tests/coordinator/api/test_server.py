@@ -7,8 +7,10 @@ import json
 
 import pytest
 
+from coordinator.api import Settings, build_server
 from coordinator.api.messages import Request, Response
 from coordinator.api.server import Server
+from tests.coordinator.world import World
 from tests.ngrpc.http_client import GET, HOST, LAST, POST, connected
 
 
@@ -55,3 +57,12 @@ async def test_a_request_is_carried_out_though_its_client_leaves() -> None:
             await asyncio.sleep(0)
         left.set()
         await done.wait()
+
+
+async def test_repeated_headers_of_a_trace_context_are_joined() -> None:
+    first = {"tracestate": "a=1", "authorization": "first"}
+    repeated = [("tracestate", "b=2"), ("authorization", "second")]
+    request = Request("GET", "/v1/transactions", headers=first, repeated_headers=repeated)
+    async with World() as world:
+        build_server(world.living.coordinator, Settings(check_url=lambda url: None)).begin(request)
+    assert request.headers == {"tracestate": "a=1,b=2", "authorization": "first"}

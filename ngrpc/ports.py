@@ -1,0 +1,77 @@
+"""The ports of a server: bound first, so that their numbers are known, and served later."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import ssl
+from collections.abc import Callable
+
+from ngrpc.addresses import listening_sockets
+from ngrpc.listener import Listener
+from ngrpc.options import Settings
+
+
+class Ports:
+    def __init__(
+        self,
+        settings: Settings,
+        make_protocol: Callable[[], asyncio.Protocol],
+        make_room: Callable[[], None] = lambda: None,
+    ) -> None:
+        """The functions are those of `Listener`."""
+        self._settings = settings
+        self._make_protocol = make_protocol
+        self._make_room = make_room
+        self._bound: list[tuple[list[socket.socket], ssl.SSLContext | None]] = []
+        self._paths: list[str] = []
+        """The paths of UNIX sockets."""
+        self._listeners: list[Listener] = []
+
+    def bind(self, address: str, context: ssl.SSLContext | None) -> int:
+        """Return the number of the port. Raises RuntimeError."""
+        try:
+            sockets = listening_sockets(address, reuses_port=self._settings.reuses_port)
+        except (OSError, ValueError) as error:
+            raise RuntimeError(f"cannot listen on {address}: {error}") from error
+        self._bound.append((sockets, context))
+        name = sockets[0].getsockname()
+        if isinstance(name, tuple):
+            port: int = name[1]
+            return port
+        self._paths.append(name)
+        return 1
+
+    def listen(self) -> None:
+        bound, self._bound = self._bound, []
+        self._listeners += [
+            Listener(
+                listening,
+                self._make_protocol,
+                spare_descriptors=self._settings.spare_descriptors,
+                make_room=self._make_room,
+                tls=context,
+                handshake_timeout_s=self._settings.handshake_timeout_s,
+            )
+            for sockets, context in bound
+            for listening in sockets
+        ]
+
+    def accept_last(self) -> set[asyncio.Task[None]]:
+        """Like `Listener.accept_last`."""
+        return set().union(*(listener.accept_last() for listener in self._listeners))
+
+    def close(self) -> None:
+        for listener in self._listeners:
+            listener.close()
+        self._listeners.clear()
+        for sockets, _ in self._bound:  # if the server never started
+            for listening in sockets:
+                listening.close()
+        self._bound.clear()
+        for path in self._paths:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)
+        self._paths.clear()
