@@ -71,16 +71,16 @@ def channel_of(keys: Path, name: str, port: int):
 
 
 async def test_each_call_has_the_identity_of_its_own_connection(keys: Path) -> None:
-    async with serving(keys) as (_, plain, secure):
-        async with (
-            channel_of(keys, "ada", secure) as ada,
-            channel_of(keys, "bob", secure) as bob,
-            grpcio.insecure_channel(f"127.0.0.1:{plain}") as nobody,
-        ):
-            calls = [channel.unary_unary("/who")(b"") for channel in (ada, bob, nobody) * 3]
-            assert await asyncio.gather(*calls) == [b"ada", b"bob", b""] * 3
-            large = [bytes(1_000_000)] * 5
-            assert [each async for each in bob.stream_stream("/echo")(large)] == [b"bob" + large[0]] * 5
+    async with (
+        serving(keys) as (_, plain, secure),
+        channel_of(keys, "ada", secure) as ada,
+        channel_of(keys, "bob", secure) as bob,
+        grpcio.insecure_channel(f"127.0.0.1:{plain}") as nobody,
+    ):
+        calls = [channel.unary_unary("/who")(b"") for channel in (ada, bob, nobody) * 3]
+        assert await asyncio.gather(*calls) == [b"ada", b"bob", b""] * 3
+        large = [bytes(1_000_000)] * 5
+        assert [each async for each in bob.stream_stream("/echo")(large)] == [b"bob" + large[0]] * 5
 
 
 async def test_a_client_that_leaves_is_forgotten(keys: Path) -> None:

@@ -87,7 +87,7 @@ async def test_grpcio_gets_its_answers_from_a_server_that_stops(serve: Serve) ->
         under_way = [asyncio.ensure_future(_answer(call(b"%d" % number))) for number in range(50)]
         await until(lambda: serve.server.call_count == 50)
         stopping = asyncio.ensure_future(serve.server.stop(30))
-        await until(lambda: not serve.server._listeners)
+        await until(lambda: not serve.server._ports._listeners)
         waiting.may_end.set()
         assert await asyncio.gather(*under_way) == [b"%d" % number for number in range(50)]
         await stopping
