@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from coordinator.errors import Unreadable
@@ -94,16 +95,17 @@ class Trimmer:
         """Delete the expired tombstones. Return their number."""
         end, count = keys.timed_key(keys.FORGET, self._tools.clock.steady.at_least(), ""), 0
         async for entries in self._read(keys.FORGET, end):
-            count += await self._delete([await self._to_forget(keys.gid_of(each.key)) for each in entries])
-            await self._delete_range(entries[0].key, entries[-1].key + "\0")
+            readable = {}
+            for entry in entries:
+                with suppress(encoding.UnknownVersion, Unreadable):  # its entry stays, for a later scan
+                    readable[entry.key] = await self._to_forget(keys.gid_of(entry.key))
+            count += await self._delete([*readable.values()])
+            await self._delete([(key, key + "\0") for key in readable])
         return count
 
     async def _to_forget(self, gid: str) -> tuple[str, str] | None:
         """Return the range of a tombstone's keys; None if it is gone, or another transaction has its id."""
-        try:
-            stored = await records.read(self._kv, gid)
-        except (encoding.UnknownVersion, Unreadable):
-            return None
+        stored = await records.read(self._kv, gid)
         if stored is None or not stored.was_removed or stored.indexes:
             return None
         return keys.group(gid), prefix_end(keys.group(gid))

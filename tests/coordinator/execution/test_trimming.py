@@ -162,12 +162,15 @@ async def test_nothing_is_trimmed_without_need(why: str) -> None:
 @virtually
 async def test_only_expired_tombstones_are_deleted() -> None:
     async with EmptyWorld() as world:
-        for gid, expiry in {"expired": UNIX_MS, "reused": UNIX_MS, "kept": UNIX_MS + TOMBSTONE_MS}.items():
+        expiries = {"expired": UNIX_MS, "reused": UNIX_MS, "newer": UNIX_MS, "kept": UNIX_MS + TOMBSTONE_MS}
+        for gid, expiry in expiries.items():
             flow = replace(of_kind("workflow"), gid=gid)
             world.disk.write(removal_write(store(world, finished(flow)), expiry, None))
         world.disk.write(Write(deletes=[keys.state_key("reused"), keys.result_key("reused", "workflow")]))
         store(world, finished(saga("reused")))
+        state = encoding.decode(world.disk.items[keys.state_key("newer")].value)
+        world.disk.write(Write(puts={keys.state_key("newer"): encoding.encode(state | {"v": 99})}))
         await start_full(world)
         assert keys_of(world, "expired") == []
         assert keys_of(world, "reused") == ["model", "state", "status"]
-        assert keys_of(world, "kept") == ["forget", "result/workflow", "state"]
+        assert keys_of(world, "kept") == keys_of(world, "newer") == ["forget", "result/workflow", "state"]
