@@ -47,6 +47,8 @@ class ReplicatedCluster:
         self.nodes: dict[str, ReplicatedNode] = {}
         self.is_down = False
         """Whether there is no majority, whatever the state of the nodes."""
+        self.loses_writes = False
+        """Whether every write that cannot be committed at once is dropped, and not just a few."""
         self.congestion = 0.0
         """The share of messages that take up to twice the timeout. Any congestion also slows down
         replication and reads."""
@@ -78,7 +80,7 @@ class ReplicatedCluster:
                     self.counts["late writes"] += revision is not None
                 else:
                     result.set_result(revision)
-            elif self.random.random() < LOSS_PROBABILITY:
+            elif self.loses_writes or self.random.random() < LOSS_PROBABILITY:
                 self.counts["lost writes"] += 1
             else:
                 loop.call_later(self.random.uniform(0, RETRY_S_MAX), arrive)

@@ -146,10 +146,11 @@ class Faults:
             asyncio.get_running_loop().call_later(0.001, receive, reset, context=worker.context)
 
     async def outage(self):
-        cluster = self._simulation.cluster
-        cluster.is_down = True
-        await self._lasts("there is no majority", 1.5 * self._seconds())
-        cluster.is_down = False
+        """In a long outage, heartbeats are lost. So some workers are heard again much later than others."""
+        cluster, seconds = self._simulation.cluster, 1.5 * self._seconds()
+        cluster.is_down, cluster.loses_writes = True, seconds > 3
+        await self._lasts("there is no majority", seconds)
+        cluster.is_down = cluster.loses_writes = False
 
     async def congestion(self):
         """Delay some messages between the members, so that writes are committed after their timeout."""
