@@ -1209,9 +1209,9 @@ cdef int _note_frame(Stream stream, const nghttp2_frame* frame) except -1:
 cdef int _on_sent(nghttp2_session* session, const nghttp2_frame* frame, void* user) noexcept:
     """A server that has answered does not need the rest of the request, and tells the client."""
     cdef void* found
-    if frame.hd.type != NGHTTP2_HEADERS and frame.hd.type != NGHTTP2_DATA:
+    if frame.hd.type != NGHTTP2_HEADERS or not frame.hd.flags & NGHTTP2_FLAG_END_STREAM:
         return 0
-    if not frame.hd.flags & NGHTTP2_FLAG_END_STREAM or (<Connection>user).is_client:
+    if (<Connection>user).is_client:
         return 0
     found = nghttp2_session_get_stream_user_data(session, frame.hd.stream_id)
     if found is not NULL and not (<Stream>found).is_ended:

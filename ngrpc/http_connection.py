@@ -132,8 +132,7 @@ class Connection(asyncio.Protocol):
             if self._settings.stalled_s_max is not None:  # meanwhile a disconnect goes unnoticed
                 self._set_deadline(self._settings.stalled_s_max, self.abort)
         elif self._handler is not None and self._deadline is None:
-            late = _bad_request(f"the body did not arrive within {self._settings.body_s_max:g} s")
-            self._set_deadline(self._settings.body_s_max, lambda: self._refuse_rest(late))
+            self._await_body()
 
     def pause_writing(self) -> None:
         self._has_room.clear()
@@ -196,8 +195,10 @@ class Connection(asyncio.Protocol):
         version = parser.get_http_version()
         if "host" not in headers and version == "1.1" and self._settings.requires_host:
             raise _bad_request("the Host header is missing")
-        url = httptools.parse_url(self._url)
-        path, query = (url.path or b"/").decode(), (url.query or b"").decode()
+        path, _, query = self._url.decode().partition("?")
+        if path[:1] != "/" or "#" in path or "#" in query:  # rare, and the general parser is slower
+            url = httptools.parse_url(self._url)
+            path, query = (url.path or b"/").decode(), (url.query or b"").decode()
         method = parser.get_method().decode()
         request = self._server.request_type(
             method, path, query, headers, self._remote, version, self._is_tls, self._repeated_headers
@@ -207,10 +208,16 @@ class Connection(asyncio.Protocol):
             self._handler = self._server.begin(request)
         except Exception as error:
             self._queue(request, _raising(error))
-            return
-        if int(headers.get("content-length", 0)) > self._settings.body_bytes_max:
+
+    def _await_body(self) -> None:
+        """The body of an admitted request did not arrive with its head."""
+        settings = self._settings
+        if int(self._headers.get("content-length", 0)) > settings.body_bytes_max:
             self._refuse_size()
-        elif "expect" in headers and headers["expect"].lower() == "100-continue" and self.answering is None:
+            return
+        late = _bad_request(f"the body did not arrive within {settings.body_s_max:g} s")
+        self._set_deadline(settings.body_s_max, lambda: self._refuse_rest(late))
+        if self._headers.get("expect", "").lower() == "100-continue" and self.answering is None:
             # Not while an earlier response is pending, for which it could be mistaken. Clients send the body
             # after a short wait anyway.
             assert self._transport is not None

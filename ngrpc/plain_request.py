@@ -49,7 +49,10 @@ class PlainRequest(asyncio.Transport):
     def wake(self) -> None:
         """The stream has changed."""
         stream = self._stream
-        if self._is_over or stream.is_closed or stream.is_answered or stream.fault is not None:
+        if self._is_over:
+            self._discard_rest()
+            return
+        if stream.is_closed or stream.is_answered or stream.fault is not None:
             self.abort()
             return
         if self._is_reading and not self._is_received:
@@ -83,8 +86,17 @@ class PlainRequest(asyncio.Transport):
     def _end(self) -> None:
         if not self._is_over:
             self._is_over = True
-            self._stream.call = None
+            self._discard_rest()
             self._link.loop.call_soon(self._protocol.connection_lost, None)
+
+    def _discard_rest(self) -> None:
+        """Let a client finish its upload after an early response. A reset would stop it sooner, but curl
+        then drops the response."""
+        stream = self._stream
+        while stream.take() is not None:
+            pass
+        if stream.is_ended or stream.is_closed:
+            stream.call = None
 
     # What the protocol uses ----------------------------------------------------------------------------
 
@@ -123,7 +135,6 @@ class PlainRequest(asyncio.Transport):
         return True
 
     def write_eof(self) -> None:
-        """The end of the response also tells the client to stop sending."""
         self.close()
 
     def abort(self) -> None:

@@ -70,6 +70,11 @@ async def test_requests_are_answered_in_their_order() -> None:
     assert "Connection: close" in answers[-1] and "Connection" not in answers[0]
 
 
+@pytest.mark.parametrize("target", [b"/b?x=1", b"http://x:1/b?x=1", b"/b?x=1#part"])
+async def test_the_forms_of_a_target(target: bytes) -> None:
+    assert ends(await said_to(LAST.replace(b"/last", target))) == ["GET /b x=1 |"]
+
+
 async def test_a_request_may_come_byte_by_byte() -> None:
     answers = await said_to(*(bytes([byte]) for byte in POST + b"\r\nbody" + LAST))
     assert ends(answers) == ["POST /b x=1 body|", "GET /last  |"]

@@ -55,14 +55,20 @@ async def test_a_body_may_be_larger_than_the_window(serve: Serve, size: int, has
 
 
 @pytest.mark.parametrize("has_length", [True, False])
-async def test_a_refusal_ends_the_upload_and_not_the_connection(serve: Serve, has_length: bool) -> None:
+async def test_the_rest_of_a_refused_upload_is_discarded(serve: Serve, has_length: bool) -> None:
     async with connected(serve) as (client, _):
         stream = post(client, 4 * BODY_BYTES_MAX, has_length=has_length)
         assert (await client.hear(stream))[b":status"] == b"413"
         other = post(client, 10, has_length=has_length)
         other.finish()
         assert (await client.hear(other))[b":status"] == b"200"
-        assert (stream.is_closed, stream.error_code) == (True, 0)
+        assert not stream.is_closed
+        stream.finish()
+        await client.send()
+        while not stream.is_closed:
+            client.http2.receive(await client.reader.read(65536))
+            await client.send()
+        assert stream.error_code == 0
 
 
 async def test_a_reset_ends_a_streamed_response(serve: Serve) -> None:
