@@ -156,6 +156,8 @@ class Faults:
         """Delay some messages between the members, so that writes are committed after their timeout."""
         cluster = self._simulation.cluster
         cluster.congestion = 0.1
+        for worker in self._simulation.workers:  # its heartbeats may be among them
+            worker.may_lose_claims = True
         await self._lasts("the store is congested", self._seconds())
         cluster.congestion = 0.0
 

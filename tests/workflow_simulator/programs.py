@@ -287,7 +287,7 @@ class Generator:
 
 def only(body):
     """Return the programs of a run that starts a single workflow. Each of its children has one step."""
-    children = [each.gid for each in body if isinstance(each, Child)]
+    children = re.findall(r"Child\(gid='(\w+)'", repr(body))
     programs = [Program(gid, "free", "w0", [Step(f"s{gid}", "async")]) for gid in children]
     receives = Counter(re.findall(r"Receive\(name='(\w+)'", repr(body)))
     root = Program("w0", "free", "", [*body, *starmap(Drain, receives.items())], [], receives)

@@ -14,7 +14,7 @@ from tests.workflow_simulator import checks
 from tests.workflow_simulator.__main__ import main
 from tests.workflow_simulator.history import History, Record
 from tests.workflow_simulator.plants import NEED_ACTIONS, PLANTS
-from tests.workflow_simulator.programs import Child, Sleep, Step, Together, Try, WaitFor
+from tests.workflow_simulator.programs import Child, Race, Sleep, Step, Together, Try, WaitFor
 from tests.workflow_simulator.simulation import Simulation, simulate
 
 SEEDS_MAX = 5_000
@@ -163,6 +163,10 @@ PROGRAMS = {
             [Sleep(0.9), WaitFor(0.5, [Sleep(0.2), Sleep(0.1)]), Step("s3", "async")],
             [Sleep(0.9), WaitFor(0.5, [Sleep(0.2), Sleep(5.0)]), Step("s4", "async")],
         )
+    ],
+    "a race with a child follows a closure": [
+        Race([[LONG], [Sleep(0.02)]], [[]]),
+        Race([[AFTERWARDS], [Child("w1", "function")]], [[]]),
     ],
     "a task group is in a closed scope": [
         AFTERWARDS,

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -269,7 +269,7 @@ class Replay:
             own: The place of the branch's next step.
             outer: Where each of the branches around it went on after it had started the inner one.
         """
-        entry, is_own = self._next_entry(own, outer)
+        entry, is_own = self._next_entry(self.recorded.values(), own, outer)
         if entry is None:
             return not self._frontier.may_have_run(f"{own.prefix}{own.number:02}")
         return name in entry.patches.split() or (not is_own and ELSEWHERE + name in entry.patches.split())
@@ -284,11 +284,18 @@ class Replay:
         if self.position >= self._recorded_length:
             return False
         is_closed = any(each.id in self._closures for each in scope.outwards())
-        return is_closed or self._next_entry(own, outer)[0] is not None
+        steps = (each for each in self.recorded.values() if not self._is_undecided_race(each))
+        return is_closed or self._next_entry(steps, own, outer)[0] is not None
 
-    def _next_entry(self, own: Place, outer: Sequence[Place]) -> tuple[Entry | None, bool]:
+    def _is_undecided_race(self, entry: Entry) -> bool:
+        """Return whether an entry only says that the function waits for its branches, as it does now."""
+        return entry.type == "order" and entry.id in self.operations and entry.id not in self._has_result
+
+    def _next_entry(
+        self, steps: Iterable[Entry], own: Place, outer: Sequence[Place]
+    ) -> tuple[Entry | None, bool]:
         """Return the first recorded entry from a branch's place on, and whether it is of that branch."""
-        ahead = (each for each in self.recorded.values() if not (each.place and each.id in self.operations))
+        ahead = (each for each in steps if not (each.place and each.id in self.operations))
         entries = [*ahead, *self.children_ahead.values()]
         for entry in entries:
             if own.precedes(entry.place or entry.id):
