@@ -17,6 +17,7 @@ from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
 from kvstore.snapshots.backup import SnapshotDamaged
+from kvstore.snapshots.progress import OnProgress
 
 CACHE_KIB: Final = 16 * 1024
 """SQLite's page cache. A sort takes as much again."""
@@ -57,11 +58,19 @@ class History:
         self.retained = 0
         """The number of changes that the compaction keeps."""
 
-    def load(self, changes: Iterable[Change], leases: Iterable[int], compact_revision: int) -> None:
+    def load(
+        self, changes: Iterable[Change], leases: Iterable[int], compact_revision: int, on_progress: OnProgress
+    ) -> None:
         """Raises SnapshotDamaged if the versions of a key do not follow each other."""
         self._db.executemany("INSERT INTO leases VALUES (?)", ((lease,) for lease in leases))
-        self._db.executemany("INSERT INTO found VALUES (?, ?, ?, ?, ?, ?, ?)", changes)
-        rows = _retained(self._changes("found ORDER BY key, main, sub"), compact_revision)
+        count = self._db.executemany("INSERT INTO found VALUES (?, ?, ?, ?, ?, ?, ?)", changes).rowcount
+
+        def by_key() -> Iterator[Change]:
+            for number, change in enumerate(self._changes("found ORDER BY key, main, sub")):
+                on_progress("sorting", number / count)
+                yield change
+
+        rows = _retained(by_key(), compact_revision)
         inserted = self._db.executemany("INSERT INTO retained VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
         self.retained = inserted.rowcount
 

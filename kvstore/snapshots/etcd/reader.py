@@ -86,7 +86,7 @@ class EtcdReader:
         self._warn_of_alarms()
         compact_revision = _compact_revision(meta)
         self._revision = max(FIRST_REVISION, compact_revision)
-        history.load(self._changes(), self._lease_ids(), compact_revision)
+        history.load(self._changes(), self._lease_ids(), compact_revision, on_progress)
         self.header = SnapshotHeader(
             keys.FORMAT_WITH_AUTH,
             cluster_id=0,
