@@ -1,8 +1,8 @@
 """Measures the time and the peak memory of converting a large snapshot of etcd, in both directions.
 
-A real etcd is filled with random values, about a quarter of which overwrite earlier keys. Its snapshot is restored,
-saved as a backup, exported, and restored by etcdutl. The first and the last etcd must have the same hash of
-their history. The directory needs room for eight times --bytes.
+A real etcd is filled with random values, about a quarter of which overwrite earlier keys. Its snapshot is
+restored, saved as a backup, exported, and restored by etcdutl. The first and the last etcd must have the same
+hash of their history. The directory needs room for eight times --bytes.
 
     python -m tests.soak.conversion                                  2 GB, in values of 3,900 bytes
     python -m tests.soak.conversion --bytes 2e8 --value-bytes 50
