@@ -28,6 +28,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.server.backups import BACKUPS_MAX, BLOB_BYTES_MAX, BackupService
+from kvstore.server.guards import Guards
 from kvstore.slices import SLICE_BYTES, run_at_once
 from kvstore.snapshots.backup import (
     SnapshotDamaged,
@@ -348,7 +349,8 @@ async def test_a_reader_that_takes_nothing_is_given_up(store: Store) -> None:
     do(store, *(PutRequest(key=b"%06d" % number, value=b"v" * 20_000) for number in range(1000)))
     context = ApiContext(store, LocalReplica(store))
     service = BackupService(context)
-    methods = {method.path: context.access.guard(method) for method in service.methods()}
+    guards = Guards(store, context.access, (), context.settings.max_txn_ops)
+    methods = {method.path: guards.guard(method) for method in service.methods()}
     grpc_server = GrpcServer(methods, GrpcServerSettings(stalled_write_s=0.2))
     async with grpc.aio.insecure_channel(f"127.0.0.1:{await grpc_server.start('127.0.0.1:0')}") as channel:
         call = channel.unary_stream(PATH)(b"")

@@ -132,8 +132,12 @@ def _is_time(number: float) -> bool:
     return number > 1e9 and any(first < number < last for first, last in _UNIX_TIMES)
 
 
-def is_container(value: Any) -> bool:
-    """Return whether a digest covers the values in an argument."""
+def containers_in(argument: Any) -> Iterator[Any]:
+    """Yield an argument and its parts, as far as they are containers."""
+    return filter(_is_container, [argument, *_descendants(argument)])
+
+
+def _is_container(value: Any) -> bool:
     is_dataclass = dataclasses.is_dataclass(value) and not isinstance(value, type)
     return isinstance(value, list | tuple | set | frozenset | dict) or is_dataclass or is_model(value)
 
@@ -141,13 +145,18 @@ def is_container(value: Any) -> bool:
 def _values_in(argument: Any) -> list[str]:
     if argument is None or isinstance(argument, str | int | float):
         return []
+    return [*filter(None, map(text_of, _descendants(argument)))]
+
+
+def _descendants(argument: Any) -> list[Any]:
+    """Return the parts of an argument at any depth; none if there are too many."""
     found: list[Any] = [argument]
     for value in found:
         parts = _parts(value)
         if len(found) + len(parts) > VALUES_MAX:
             return []
         found += parts
-    return [*filter(None, map(text_of, found[1:]))]
+    return found[1:]
 
 
 def _parts(value: Any) -> Sequence[Any]:

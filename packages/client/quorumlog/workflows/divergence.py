@@ -22,7 +22,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from .._protocol.entries import ELSEWHERE, Entry
-from .digests import Digest, is_container, text_of
+from .digests import Digest, containers_in, text_of
 from .sharing import shared_among
 from .signals import Halted
 
@@ -94,7 +94,7 @@ class Divergence:
             return
         recorded = self._last[step.id].arguments
         is_simple = recorded.split(":")[:2] != digest.text_like(recorded).split(":")[:2]
-        containers = filter(is_container, digest.arguments)
+        containers = (each for argument in digest.arguments for each in containers_in(argument))
         if is_simple or not shared_among(map(id, containers), [workflow], []):
             raise Halted(
                 f"nondeterminism: step {step.id}, {step.name}, had other arguments in the first run than its"
