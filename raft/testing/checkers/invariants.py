@@ -199,6 +199,8 @@ def policy_is_met(cluster: Cluster, record: NodeRecord, index: LogIndex) -> None
     entry = record.log[index]
     if index <= record.commit_index or entry.kind != EntryKind.COMMAND:
         return
+    if at(index).ack.state is AckState.DEGRADED:  # the policy has begun to recover only after this command
+        return
     required = policy.requirement
     counts = membership.voters
     if required.counts_learners:
