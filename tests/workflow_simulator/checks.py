@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from math import inf
 
 from tests.workflow_simulator.actions import check_reruns
+from tests.workflow_simulator.loop import now
 from tests.workflow_simulator.programs import LIMITED
 from tests.workflow_simulator.services import PLAIN
 
@@ -55,6 +56,7 @@ def _check_owner(simulation, gid, before):
     if before and before.process and run and run.process != before.process:
         owner = simulation.worker_ids[before.process]
         is_given_up = run.is_suspended or run.generation != before.generation or before.rewinds_to
+        owner.may_lose_claims |= not is_given_up and now() < history.late_heartbeats_until
         if owner.is_open and not (is_given_up or owner.may_lose_claims or owner.may_halt):
             history.fail("lease", f"{gid} is taken from {owner.name}, which is healthy")
 

@@ -4,6 +4,7 @@ import asyncio
 
 from quorumlog.http import Reply
 from tests.workflow_simulator.loop import now
+from tests.workflow_simulator.workers import PATIENCE_S
 
 
 class Faults:
@@ -156,9 +157,9 @@ class Faults:
         """Delay some messages between the members, so that writes are committed after their timeout."""
         cluster = self._simulation.cluster
         cluster.congestion = 0.1
-        for worker in self._simulation.workers:  # its heartbeats may be among them
-            worker.may_lose_claims = True
-        await self._lasts("the store is congested", self._seconds())
+        history, seconds = self._simulation.history, self._seconds()
+        history.late_heartbeats_until = max(history.late_heartbeats_until, now() + seconds + PATIENCE_S)
+        await self._lasts("the store is congested", seconds)
         cluster.congestion = 0.0
 
     async def restore(self):

@@ -118,6 +118,8 @@ class History:
         """For each workflow: the result that its caller got, or None if it was rolled back."""
         self.restarts = []
         """When nodes were started again."""
+        self.late_heartbeats_until = 0.0
+        """Until then, a healthy worker may lose its lease because a congested store delays its heartbeats."""
         self.clock_lag_s = 0.0
         """The most that a node's steady clock was behind the loop's: it follows readings that arrive late."""
         self.rewound = set()
