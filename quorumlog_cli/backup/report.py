@@ -5,13 +5,13 @@ These are pure functions. `force-new-cluster` and the restores print their resul
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Set
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.snapshots.backup import SnapshotHeader
-from quorumlog_cli.commands.backup_file import time_text
 from raft import AckPolicy, Membership, NodeId, OnTimeout, impossible
 
 BUMP_MIN: Final = 1_000_000_000
@@ -137,3 +137,11 @@ def reused_revisions(header: SnapshotHeader) -> str:
         f"revisions continue from {header.revision}. If the old cluster got further, fencing tokens repeat, "
         "and its clients' watches miss changes"
     )
+
+
+def time_text(time_ms: int) -> str:
+    """Return the time in a backup's header, in UTC."""
+    try:
+        return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time_ms / 1000))
+    except (OverflowError, ValueError, OSError):
+        return f"{time_ms} ms"

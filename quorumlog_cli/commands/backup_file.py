@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -70,11 +69,3 @@ def read_through(file: BinaryIO, name: str, *, skip_hash_check: bool = False) ->
     except SnapshotUnusable as error:
         raise UsageError(f"{name} is not a usable snapshot: {error}") from None
     return reader.summary, keys
-
-
-def time_text(time_ms: int) -> str:
-    """Return the time in a backup's header, in UTC."""
-    try:
-        return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time_ms / 1000))
-    except (OverflowError, ValueError, OSError):
-        return f"{time_ms} ms"

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from quorumlog_cli.commands.arguments import add_command, count
-from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through, time_text
+from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through
 from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.output_file import is_same_file
@@ -302,6 +302,8 @@ def run_status(args: argparse.Namespace) -> Exit:
     _warn(args, summary.warnings)
 
     def show(output: Output) -> None:
+        from quorumlog_cli.backup.report import time_text
+
         if output.is_json:
             output.json(_summary_json(summary, keys))
             return

@@ -29,7 +29,7 @@ import logging
 import os
 import random
 import signal
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, Final
@@ -63,7 +63,6 @@ from kvstore.server.client_port import ClientPort
 from kvstore.server.http import Handler, StoreHttpServer
 from ngrpc.tls import server_credentials
 from quorumlog_cli.backup.restored_note import read_base, read_recovery
-from quorumlog_cli.commands.exits import complain
 from quorumlog_cli.faults.client import SOCKET_NAME
 from quorumlog_cli.faults.control import FaultControl, FaultSocket, MemberName
 from quorumlog_cli.monitoring.monitor import Monitor, answer_unready, listening
@@ -95,7 +94,6 @@ from raft import (
 
 logger = logging.getLogger("quorumlog.serve")
 
-COMMAND: Final = "quorumlog serve"
 EXIT_FATAL: Final = 1
 
 HEARTBEAT_TICKS: Final = 2
@@ -144,8 +142,16 @@ class _EndedEarly(Exception):
 class Member:
     """One member, for the life of the process."""
 
-    def __init__(self, config: ServeConfig, *, owns_process: bool = False) -> None:
-        """`owns_process`: end the process with this member, by force if necessary."""
+    def __init__(
+        self,
+        config: ServeConfig,
+        *,
+        owns_process: bool = False,
+        complain: Callable[[str], None] = logger.error,
+    ) -> None:
+        """`owns_process`: end the process with this member, by force if necessary. `complain` then gets the
+        reason, since no exception reaches the caller."""
+        self._complain = complain
         self._config = config
         self._owns_process = owns_process
         self._ended = asyncio.Event()
@@ -238,8 +244,7 @@ class Member:
         the exit does not.
         """
         _end_process_after(LAST_MESSAGE_S_MAX)
-        complain(
-            COMMAND,
+        self._complain(
             f"the event loop of the member in {self._config.data_dir} has stood still for {hung_s:.3g} s: "
             "most likely the disk hangs. Acknowledged writes are on disk; writes that were not answered "
             "may or may not have been applied. What to do: repair the disk, then start the member again",
@@ -248,7 +253,7 @@ class Member:
 
     def _exit(self) -> None:
         if self._fatal is not None:
-            complain(COMMAND, str(self._fatal))
+            self._complain(str(self._fatal))
         _exit_now(EXIT_FATAL)
 
     async def _start(self, stack: AsyncExitStack) -> None:

@@ -22,7 +22,7 @@ from quorumlog_cli.commands.exits import complain
 from quorumlog_cli.server.descriptors import raise_limit, warn_if_few
 from quorumlog_cli.server.flags import ServeConfig, add_options, load
 from quorumlog_cli.server.log_lines import log_to_standard_error
-from quorumlog_cli.server.member import COMMAND, EXIT_FATAL, LEADER_ACK_STATEMENT, Member
+from quorumlog_cli.server.member import EXIT_FATAL, LEADER_ACK_STATEMENT, Member
 from raft import ConfigError, InvariantViolation, MemberRemoved, RaftError
 
 logger = logging.getLogger("quorumlog.serve")
@@ -101,7 +101,7 @@ def run(args: argparse.Namespace) -> int:
     warn_if_few()
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(Member(config, owns_process=True).run())
+            runner.run(Member(config, owns_process=True, complain=_complain).run())
     except ConfigError as error:
         for fault in error.faults:
             _complain(fault)
@@ -122,7 +122,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _complain(text: str) -> None:
-    complain(COMMAND, text)
+    complain("quorumlog serve", text)
 
 
 def _port_help(config: ServeConfig, text: str) -> str:

@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.text import files
 from kvstore.text.autocorrect import quoted_meant
+from kvstore.text.typos import did_you_mean
 from kvstore.text.words import plain
-from quorumlog_cli.commands.typos import did_you_mean
 from quorumlog_cli.environment import ENV_PREFIX, given, plain_setting
 from raft import ConfigError
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
-from quorumlog_cli.commands.typos import did_you_mean
+from kvstore.text.typos import did_you_mean
 from quorumlog_cli.server.etcd.flags import FLAGS, Implemented, NoEffect
 from quorumlog_cli.server.sources import ConfigFile, Findings, Given, as_text
 

@@ -1,0 +1,22 @@
+"""Guesses what a mistyped name was meant to be.
+
+The guess is only shown: carrying it out could delete what nobody wanted to delete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+_LIKENESS_MIN: Final = 0.65
+"""Low enough to match a three-letter word with two letters swapped."""
+
+
+def did_you_mean(word: str, words: Collection[str]) -> str:
+    """Return ": did you mean ...?" with the nearest of `words`, or "" if none is near."""
+    import difflib  # imported late: it takes 5 ms, and only a typo needs it
+
+    plain = word.lower()
+    begun = [other for other in words if len(plain) > 1 and other.startswith(plain)]
+    found = begun if len(begun) == 1 else difflib.get_close_matches(plain, words, n=1, cutoff=_LIKENESS_MIN)
+    return f": did you mean '{found[0]}'?" if found else ""
