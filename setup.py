@@ -13,7 +13,7 @@ from urllib.parse import urljoin
 
 from setuptools import find_packages, setup
 
-_SERVER = ["ngrpc*", "raft*", "kvstore*", "coordinator*", "quorumlog_cli*"]
+_SERVER = ["ngrpc*", "raft*", "kvstore*", "coordinator*", "quorumlog_server*", "quorumlog_cli*"]
 _LIBRARY = "packages/client"
 """The library for services. This distribution includes it, since it is not published to depend on."""
 _MANUAL = {f"quorumlog_cli.{directory}": directory for directory in ("docs", "deploy", "examples")}

@@ -2,9 +2,9 @@
 
 import sys
 
-from quorumlog_cli.cluster.commands import main
-from quorumlog_cli.commands.exits import Exit, complain
-from quorumlog_cli.streams import occupy_standard_streams
+from quorumlog_cli.commands.cluster.subcommands import main
+from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.streams import occupy_standard_streams
 
 if __name__ == "__main__":
     occupy_standard_streams()

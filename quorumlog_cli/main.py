@@ -13,10 +13,10 @@ from importlib import import_module
 from itertools import chain, takewhile
 from typing import Any, Final
 
-from quorumlog_cli.commands.arguments import CommandParser, Parser, add_global_options
-from quorumlog_cli.commands.exits import EXIT_STATUS_HELP, Exit, UsageError, complain, drop_output
-from quorumlog_cli.commands.login import LOGIN_OPTIONS
-from quorumlog_cli.streams import occupy_standard_streams
+from quorumlog_cli.console.arguments import CommandParser, Parser, add_global_options
+from quorumlog_cli.console.exits import EXIT_STATUS_HELP, Exit, UsageError, complain, drop_output
+from quorumlog_cli.console.login import LOGIN_OPTIONS
+from quorumlog_cli.console.streams import occupy_standard_streams
 
 _DESCRIPTION = """\
 quorumlog is a Raft-replicated log with optional semi-sync acknowledgements. On that log it runs a key-value
@@ -43,16 +43,16 @@ _LIBRARY_MISSING: Final = (
 _HELP: Final = ("-h", "--help")
 
 _SERVERS: Final = {
-    "serve": ("quorumlog_cli.server.serve", "run a member of a cluster"),
+    "serve": ("quorumlog_cli.commands.serve", "run a member of a cluster"),
     "coordinator": (
-        "quorumlog_cli.standalone.command",
+        "quorumlog_cli.commands.coordinator",
         "run a coordinator of transactions on an existing etcd",
     ),
 }
 """The commands that run a server, each with its module and its summary. --help does not import these."""
 
 _COMMANDS: Final = {
-    "cluster": ("cluster",),
+    "cluster.command": ("cluster",),
     "demo": ("demo",),
     "bench": ("bench",),
     "kv": ("put", "get", "del"),
@@ -191,7 +191,7 @@ class _VersionAction(argparse.Action):
         super().__init__(option_strings, dest, nargs=0, help="print the version and exit")
 
     def __call__(self, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> None:
-        from quorumlog_cli.release import release
+        from quorumlog_server.release import release
 
         print(f"quorumlog {release() or '(not installed: run from a source tree)'}")
         parser.exit()

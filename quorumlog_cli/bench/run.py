@@ -22,11 +22,11 @@ from quorumlog_cli.bench.suite import Result, Settings, Suite
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import Nodes
-from quorumlog_cli.commands.exits import Exit, complain
-from quorumlog_cli.commands.output import Output, OutputError
-from quorumlog_cli.commands.progress import Progress
-from quorumlog_cli.commands.runner import report_output_failure
-from quorumlog_cli.server.descriptors import raise_limit
+from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.output import Output, OutputError
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.console.runner import report_output_failure
+from quorumlog_server.descriptors import raise_limit
 
 T = TypeVar("T")
 

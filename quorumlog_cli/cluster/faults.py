@@ -14,10 +14,10 @@ from quorumlog_cli.cluster.names import no_such_node, node_called
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.cluster.settings import SIZE_MAX
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output, OutputError
-from quorumlog_cli.commands.runner import report_output_failure
-from quorumlog_cli.faults.client import (
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output, OutputError
+from quorumlog_cli.console.runner import report_output_failure
+from quorumlog_server.faults.client import (
     AskError,
     NotRunning,
     PendingRequest,

@@ -9,7 +9,7 @@ from typing import Final
 
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.environment import plain_setting, without_etcd_variables
+from quorumlog_server.environment import plain_setting, without_etcd_variables
 
 LAST_LINES_MAX: Final = 12
 _STARTING: Final = " quorumlog.cluster: starting "
@@ -45,7 +45,7 @@ def _first_line(node: Node) -> str:
     """Return the log line that marks a start, even if the process dies before it logs anything."""
     import logging  # imported late: it is slow, and most commands start no node
 
-    from quorumlog_cli.server.log_lines import LineFormatter
+    from quorumlog_server.log_lines import LineFormatter
 
     fields = {"name": "quorumlog.cluster", "levelname": "INFO", "msg": f"starting {node.name}"}
     return LineFormatter().format(logging.makeLogRecord(fields))

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from kvstore.client import Client, ClientError, OutcomeUnknown, Unavailable
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.commands.exits import login_hint
+from quorumlog_cli.console.exits import login_hint
 
 T = TypeVar("T")
 

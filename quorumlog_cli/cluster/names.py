@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.console.exits import UsageError
 
 
 def node_called(text: str, cluster: Cluster) -> Node:

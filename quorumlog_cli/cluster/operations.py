@@ -15,8 +15,8 @@ from quorumlog_cli.cluster.node import ClusterError, Node, State
 from quorumlog_cli.cluster.ports import check_ports
 from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT, Cluster, check_unused
 from quorumlog_cli.cluster.settings import SIZE_MAX
-from quorumlog_cli.commands.exits import UsageError, complain
-from quorumlog_cli.commands.output import Output
+from quorumlog_cli.console.exits import UsageError, complain
+from quorumlog_cli.console.output import Output
 
 START_S: Final = 60.0
 """Enough to replay a long log. If a node dies, the wait ends at once."""
@@ -84,9 +84,9 @@ def _plan(cluster: Cluster, size: int | None) -> None:
 def restore(cluster: Cluster, output: Output, backup: str, size: int | None = None) -> None:
     """Start a new cluster that begins with the content of a backup."""
     from coordinator.storage.keys import FORMAT
-    from quorumlog_cli.backup.report import backup_recovery, reused_revisions
     from quorumlog_cli.cluster.probe import may_have_key
     from quorumlog_cli.cluster.restore import restore_nodes
+    from quorumlog_server.backup.report import backup_recovery, reused_revisions
 
     _plan(cluster, size)
     summary = restore_nodes(cluster, backup)

@@ -17,7 +17,7 @@ from typing import Final
 
 from quorumlog_cli.cluster.node import POLL_S, ClusterError, Node
 from quorumlog_cli.cluster.settings import PORTS_PER_NODE, Settings
-from quorumlog_cli.commands.login import Credentials
+from quorumlog_cli.console.login import Credentials
 
 FIRST_PORT: Final = 2379
 FIRST_COORDINATOR_PORT: Final = 36789

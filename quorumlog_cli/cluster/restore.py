@@ -15,10 +15,10 @@ from pathlib import Path
 
 from kvstore.snapshots.backup import SnapshotSummary, SnapshotUnusable
 from kvstore.storage.errors import StateError
-from quorumlog_cli.backup.restore import restore
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.ids import member_id
+from quorumlog_server.backup.restore import restore
+from quorumlog_server.ids import member_id
 from raft import InitialMember, StorageError
 
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from quorumlog_cli.commands.exits import UsageError
-from quorumlog_cli.environment import given, plain_setting
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_server.environment import given, plain_setting
 
 SIZE_MAX: Final = 9
 """The most nodes that a local cluster can have: node numbers are single digits."""

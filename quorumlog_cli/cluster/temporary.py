@@ -19,7 +19,7 @@ from quorumlog_cli.cluster.launch import serve_command
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.ports import port_block
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.environment import ENV_PREFIX, without_etcd_variables
+from quorumlog_server.environment import ENV_PREFIX, without_etcd_variables
 
 POLL_S: Final = 0.02
 

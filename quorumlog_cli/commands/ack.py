@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.text.words import plain, split_pair
-from quorumlog_cli.commands.ack_options import replicas
-from quorumlog_cli.commands.arguments import add_command, count, duration_s, word
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.members import find_member
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import run
+from quorumlog_cli.console.ack_options import replicas
+from quorumlog_cli.console.arguments import add_command, count, duration_s, word
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import AckMember, AckSettings, AckStatus, Client, ClientError, LeaderAck

@@ -7,8 +7,8 @@ import os
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, BinaryIO
 
-from quorumlog_cli.commands.exits import UsageError
-from quorumlog_cli.commands.progress import Progress
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_cli.console.progress import Progress
 
 if TYPE_CHECKING:
     from kvstore.snapshots.backup import SnapshotSummary

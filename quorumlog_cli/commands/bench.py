@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorumlog_cli.cluster.settings import SIZE_MAX
-from quorumlog_cli.commands.arguments import add_command, count, duration_s
-from quorumlog_cli.commands.exits import UsageError
-from quorumlog_cli.commands.output import Output
+from quorumlog_cli.console.arguments import add_command, count, duration_s
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_cli.console.output import Output
 
 IN_FLIGHT_MAX: Final = 1024
 """Beyond this, one load generator adds only queueing delay."""

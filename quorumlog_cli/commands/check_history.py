@@ -13,12 +13,12 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.commands.arguments import add_command, count, read_input
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.output_file import is_in_directory, is_same_file, write_whole
-from quorumlog_cli.commands.progress import Progress
-from quorumlog_cli.commands.runner import print_locally, run
+from quorumlog_cli.console.arguments import add_command, count, read_input
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.output_file import is_in_directory, is_same_file, write_whole
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.console.runner import print_locally, run
 
 if TYPE_CHECKING:
     from kvstore.checking.acknowledged import State

@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.commands.arguments import add_command, count
-from quorumlog_cli.commands.exits import Exit, complain, login_hint
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import run
+from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.exits import Exit, complain, login_hint
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import Client

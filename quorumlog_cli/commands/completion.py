@@ -8,9 +8,9 @@ from __future__ import annotations
 import argparse
 from typing import Any, Final
 
-from quorumlog_cli.commands.arguments import add_command
-from quorumlog_cli.commands.exits import Exit
-from quorumlog_cli.commands.runner import print_locally
+from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.console.exits import Exit
+from quorumlog_cli.console.runner import print_locally
 
 SHELLS: Final = ("bash", "zsh", "fish")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import Any, Final
 
-from quorumlog_cli.commands.arguments import add_global_options
-from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.console.arguments import add_global_options
+from quorumlog_cli.console.exits import UsageError
 
 _HELP: Final = """\
 Inject a failure, show what clients see meanwhile, check the result, and clean up. A demo uses a temporary

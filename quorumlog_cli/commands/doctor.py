@@ -7,11 +7,11 @@ import ssl
 from typing import TYPE_CHECKING, Any
 
 from ngrpc.tls import channel_credentials
-from quorumlog_cli.commands.arguments import add_command, tls_files
-from quorumlog_cli.commands.exits import Exit, UsageError
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import print_locally, run
 from quorumlog_cli.commands.wal import inspect
+from quorumlog_cli.console.arguments import add_command, tls_files
+from quorumlog_cli.console.exits import Exit, UsageError
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import print_locally, run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -9,11 +9,11 @@ import argparse
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from quorumlog_cli.commands.arguments import add_command, word
-from quorumlog_cli.commands.exits import Exit, complain
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import print_locally
-from quorumlog_cli.faults.client import (
+from quorumlog_cli.console.arguments import add_command, word
+from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import print_locally
+from quorumlog_server.faults.client import (
     DELAY_MS_MAX,
     LOSS_PERCENT_MAX,
     NoAnswer,

@@ -6,16 +6,16 @@ import argparse
 import time
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.arguments import add_command, count
-from quorumlog_cli.commands.confirmation import check_confirmation, confirms, not_confirmed
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import print_locally
 from quorumlog_cli.commands.snapshot import replayed_json, replayed_text
 from quorumlog_cli.commands.status import size_text
+from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.confirmation import check_confirmation, confirms, not_confirmed
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import print_locally
 
 if TYPE_CHECKING:
-    from quorumlog_cli.backup.stopped_member import Stopped
+    from quorumlog_server.backup.stopped_member import Stopped
 
 _HELP = """\
 Turn the stopped member in --data-dir into the only member of a new cluster, after the majority of the old
@@ -96,10 +96,10 @@ def run_force(args: argparse.Namespace) -> Exit:
 
 def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
     """Create the new cluster. Return the result as JSON fields and as lines; None without a confirmation."""
-    from quorumlog_cli.backup import new_cluster
-    from quorumlog_cli.backup.interrupted import unfinished
-    from quorumlog_cli.backup.restored_note import read_recovery
-    from quorumlog_cli.backup.stopped_member import stopped_member
+    from quorumlog_server.backup import new_cluster
+    from quorumlog_server.backup.stopped_member import stopped_member
+    from quorumlog_server.files.interrupted import unfinished
+    from quorumlog_server.files.restored_note import read_recovery
 
     data_dir: str = args.data_dir
     kept = unfinished(data_dir)
@@ -143,7 +143,7 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
 def _bump(revision: int, given: int | None) -> int:
     """Return by how much the revision is raised. Raises UsageError."""
     from kvstore.snapshots.restore import REVISION_MAX
-    from quorumlog_cli.backup.report import safe_bump
+    from quorumlog_server.backup.report import safe_bump
 
     bump = safe_bump(revision, time.time()) if given is None else given
     if revision + bump > REVISION_MAX:

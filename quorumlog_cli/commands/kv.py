@@ -6,14 +6,14 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
-from quorumlog_cli.commands import output as out
-from quorumlog_cli.commands.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
-from quorumlog_cli.commands.arguments import add_command, count, lease_id, read_input, to_bytes, word
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.quick_get import quick_get
 from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
-from quorumlog_cli.commands.runner import print_locally, run
+from quorumlog_cli.console import output as out
+from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
+from quorumlog_cli.console.arguments import add_command, count, lease_id, read_input, to_bytes, word
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import print_locally, run
 
 if TYPE_CHECKING:
     from kvstore.client import Client, Delete, Put, Range, RangeResult, SortOrder, SortTarget

@@ -6,10 +6,10 @@ import argparse
 from base64 import b64encode
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.arguments import add_command, lease_id, whole_seconds
-from quorumlog_cli.commands.exits import Exit, complain
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import run
+from quorumlog_cli.console.arguments import add_command, lease_id, whole_seconds
+from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -8,16 +8,16 @@ import sys
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.commands.arguments import CommandParser, add_command, whole_seconds
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.program import (
     check_program,
     run_program,
     sigterm_event,
     take_sigterm_for_ctrl_c,
 )
-from quorumlog_cli.commands.runner import run
+from quorumlog_cli.console.arguments import CommandParser, add_command, whole_seconds
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from asyncio import TimerHandle

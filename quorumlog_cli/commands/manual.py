@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from glob import glob
 from typing import Any, Final
 
-from quorumlog_cli.commands.arguments import add_command
-from quorumlog_cli.commands.exits import Exit, UsageError
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import print_locally
-from quorumlog_cli.commands.typos import did_you_mean
+from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.console.exits import Exit, UsageError
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import print_locally
+from quorumlog_cli.console.typos import did_you_mean
 
 _HELP = """\
 Print a page of the manual, or an example file: a unit for systemd, settings, a container, or a program that

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.text.words import split_list
-from quorumlog_cli.commands import output as out
-from quorumlog_cli.commands.arguments import add_command, word
-from quorumlog_cli.commands.exits import Exit, UsageError
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import run
-from quorumlog_cli.environment import stray_part
+from quorumlog_cli.console import output as out
+from quorumlog_cli.console.arguments import add_command, word
+from quorumlog_cli.console.exits import Exit, UsageError
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
+from quorumlog_server.environment import stray_part
 
 if TYPE_CHECKING:
     from kvstore.client import Client, Member, MemberAddResult, MemberListResult

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
+from quorumlog_cli.console.exits import Exit, UsageError, complain
 
 if TYPE_CHECKING:
     import asyncio

@@ -13,8 +13,8 @@ import re
 from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.text.words import split_list
-from quorumlog_cli.commands.arguments import endpoints_text, tls_files
-from quorumlog_cli.commands.login import wants_login
+from quorumlog_cli.console.arguments import endpoints_text, tls_files
+from quorumlog_cli.console.login import wants_login
 
 if TYPE_CHECKING:
     from kvstore.client import RangeResult

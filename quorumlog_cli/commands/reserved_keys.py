@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from quorumlog_cli.commands.exits import complain
+from quorumlog_cli.console.exits import complain
 
 
 def add_repair_option(parser: argparse.ArgumentParser) -> None:

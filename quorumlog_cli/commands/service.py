@@ -8,11 +8,11 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 from kvstore.text.words import split_pair
-from quorumlog_cli.commands.arguments import add_command, whole_seconds
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output
 from quorumlog_cli.commands.program import check_program, run_program, sigterm_event
-from quorumlog_cli.commands.runner import run
+from quorumlog_cli.console.arguments import add_command, whole_seconds
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import Client, ServiceInstance

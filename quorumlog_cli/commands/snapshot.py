@@ -9,19 +9,19 @@ from collections.abc import Iterable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from quorumlog_cli.commands.arguments import add_command, count
 from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.output_file import is_same_file
-from quorumlog_cli.commands.progress import Progress
-from quorumlog_cli.commands.runner import print_locally, run
+from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.output_file import is_same_file
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.console.runner import print_locally, run
 
 if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.snapshots.backup import SnapshotSummary
-    from quorumlog_cli.backup.part_file import PartFile
-    from quorumlog_cli.server.flags import NewMember
+    from quorumlog_server.files.part_file import PartFile
+    from quorumlog_server.settings.flags import NewMember
     from raft import ReplayedLog
 
 _SAVE_HELP = """\
@@ -194,7 +194,7 @@ def run_save(args: argparse.Namespace) -> Exit:
 
 
 def _part_file(path: str) -> PartFile:
-    from quorumlog_cli.backup.part_file import PartFile, PartFileBusy
+    from quorumlog_server.files.part_file import PartFile, PartFileBusy
 
     try:
         return PartFile(path)
@@ -207,7 +207,7 @@ def _part_file(path: str) -> PartFile:
 def _save_stopped(args: argparse.Namespace) -> Exit:
     """Save the store of the stopped member in --data-dir."""
     from kvstore.storage.errors import StateError
-    from quorumlog_cli.backup.stopped_member import stopped_member
+    from quorumlog_server.backup.stopped_member import stopped_member
     from raft import StorageError
 
     path: str = args.file
@@ -302,7 +302,7 @@ def run_status(args: argparse.Namespace) -> Exit:
     _warn(args, summary.warnings)
 
     def show(output: Output) -> None:
-        from quorumlog_cli.backup.report import time_text
+        from quorumlog_server.backup.report import time_text
 
         if output.is_json:
             output.json(_summary_json(summary, keys))
@@ -368,8 +368,8 @@ def run_restore(args: argparse.Namespace) -> Exit:
     config = _settings(args)
     from kvstore.snapshots.backup import SnapshotUnusable
     from kvstore.storage.errors import StateError
-    from quorumlog_cli.backup.report import backup_recovery, reused_revisions, safe_bump
-    from quorumlog_cli.backup.restore import check_is_new, restore
+    from quorumlog_server.backup.report import backup_recovery, reused_revisions, safe_bump
+    from quorumlog_server.backup.restore import check_is_new, restore
     from raft import StorageError
 
     command = f"quorumlog {args.command}"
@@ -418,7 +418,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
 
 def _settings(args: argparse.Namespace) -> NewMember:
     """Check the flags as `serve` does. Raises UsageError."""
-    from quorumlog_cli.server.flags import load_new_member
+    from quorumlog_server.settings.flags import load_new_member
     from raft import ConfigError
 
     try:
@@ -437,7 +437,7 @@ def run_export(args: argparse.Namespace) -> Exit:
     from kvstore.snapshots.backup import SnapshotReader, SnapshotUnusable
     from kvstore.snapshots.etcd.export import export
     from kvstore.snapshots.formats import is_from_etcd
-    from quorumlog_cli.backup.part_file import SUFFIX
+    from quorumlog_server.files.part_file import SUFFIX
 
     path: str = args.file
     if is_same_file(args.backup, path) or is_same_file(args.backup, path + SUFFIX):

@@ -6,11 +6,11 @@ import argparse
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands import output as out
-from quorumlog_cli.commands.arguments import add_command
-from quorumlog_cli.commands.exits import Exit, complain
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import run
+from quorumlog_cli.console import output as out
+from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import Client, ClientError, MemberStatus

@@ -13,14 +13,14 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from kvstore.printable import printable
-from quorumlog_cli.commands.arguments import add_command, duration_s
 from quorumlog_cli.commands.doctor import tls_context
-from quorumlog_cli.commands.exits import Exit
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import run
-from quorumlog_cli.commands.screen import whole_screen
 from quorumlog_cli.commands.status import role, size_text
-from quorumlog_cli.commands.tx.format import columns
+from quorumlog_cli.console.arguments import add_command, duration_s
+from quorumlog_cli.console.exits import Exit
+from quorumlog_cli.console.format import columns
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.screen import whole_screen
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Final
 from kvstore.text.autocorrect import quoted_meant
 from kvstore.text.files import utf8
 from quorumlog_cli.commands import kv
-from quorumlog_cli.commands.arguments import OperationParser, to_bytes
-from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.console.arguments import OperationParser, to_bytes
+from quorumlog_cli.console.exits import UsageError
 
 if TYPE_CHECKING:
     from kvstore.client import Compare, Operation, Txn

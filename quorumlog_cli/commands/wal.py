@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.commands.arguments import add_command, count
-from quorumlog_cli.commands.exits import Exit, UsageError
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.runner import print_locally
+from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.exits import Exit, UsageError
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import print_locally
 
 if TYPE_CHECKING:
     from raft import Inspection
@@ -293,7 +293,7 @@ def _print_entries(output: Output, shown: list[Any], is_cut: bool) -> None:
 
 
 def _print_findings(output: Output, found: Inspection) -> None:
-    from quorumlog_cli.backup.interrupted import interruption
+    from quorumlog_server.files.interrupted import interruption
 
     if problem := interruption(found.path):
         output.line(problem)

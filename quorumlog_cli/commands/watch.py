@@ -9,11 +9,11 @@ import subprocess
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.arguments import add_command, count
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
 from quorumlog_cli.commands.kv import bounds, define_range
-from quorumlog_cli.commands.output import Output, event_json, print_kvs
-from quorumlog_cli.commands.runner import run
+from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output, event_json, print_kvs
+from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import Client, WatchEvent

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from pathlib import Path
 
-from quorumlog_cli.commands.tx.format import columns
+from quorumlog_cli.console.format import columns
 from quorumlog_cli.demo.commit_protocols import Fault, FaultKind
 from quorumlog_cli.demo.outcomes import BREAKABLE, PATTERNS, STEPS, Outcome, Parts
 from quorumlog_cli.demo.patterns_page import as_html, in_words

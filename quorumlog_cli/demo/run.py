@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 from kvstore.checking.history_file import save_history
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.settings import SOURCE_TREE
-from quorumlog_cli.commands.exits import Exit, complain, drop_output
+from quorumlog_cli.console.exits import Exit, complain, drop_output
 from quorumlog_cli.demo import patterns
 from quorumlog_cli.demo.commit_protocols import Fault
 from quorumlog_cli.demo.failover import run_failover

@@ -26,9 +26,9 @@ from quorumlog._protocol.signing import SECRET_VARIABLE
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import Nodes, wait_until
-from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
-from quorumlog_cli.commands.tx.story import describe, is_over
 from quorumlog_cli.demo.screen import Screen
+from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.tx.story import describe, is_over
 
 NODES: Final = 3
 TIMEOUT_S: Final = 60.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from quorumlog_cli.commands.tx.format import columns
+from quorumlog_cli.console.format import columns
 from quorumlog_cli.demo.commit_protocols import (
     THREE_PHASE,
     TIMEOUTS_ALONE,

@@ -8,9 +8,9 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from quorumlog_cli.backup.interrupted import unfinished
 from quorumlog_cli.doctor.findings import Finding, Section
-from quorumlog_cli.server.disk_reserve import free_bytes
+from quorumlog_server.files.disk_reserve import free_bytes
+from quorumlog_server.files.interrupted import unfinished
 from raft import Inspection
 
 SPACE_BYTES_MIN: Final = 1 << 30

@@ -9,7 +9,7 @@ from typing import Final
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import load
 from quorumlog_cli.cluster.settings import PROGRAM, settings_of
-from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.console.exits import UsageError
 
 DEFAULT_NODES: Final = (1, 2, 3)
 """Those of a local cluster whose directory is not known here. `quorumlog tx` asks the same."""

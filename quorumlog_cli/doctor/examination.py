@@ -21,7 +21,7 @@ from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observati
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.doctor.workers import reported_unserved
 from quorumlog_cli.member_status import ask_members
-from quorumlog_cli.monitoring.workflows import UNSERVED_FUNCTIONS
+from quorumlog_server.monitoring.workflows import UNSERVED_FUNCTIONS
 
 _ANSWER_BYTES_MAX: Final = 4 << 20
 FAILING_MAX: Final = 10

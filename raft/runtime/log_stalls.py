@@ -1,4 +1,4 @@
-"""Detects stalls of the log's disk. `quorumlog_cli.server.loop_watchdog` watches the event loop.
+"""Detects stalls of the log's disk. `quorumlog_server.member.loop_watchdog` watches the event loop.
 
     healthy --one job takes `stall_ticks`--> stalled --it returns--> healthy
                                                 |

@@ -11,7 +11,7 @@ from quorumlog_cli.bench import report, run
 from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.suite import Result, Settings, Step
-from quorumlog_cli.cluster import commands as cluster
+from quorumlog_cli.commands.cluster import subcommands as cluster
 from quorumlog_cli.main import main
 
 from .test_reports import undocumented

@@ -13,8 +13,8 @@ import pytest
 import raft
 from kvstore import ApiSettings, publish_member
 from kvstore.client import AckSettings, Client, RequestRefused
-from quorumlog_cli.commands.ack_options import REPLICAS_MAX
-from quorumlog_cli.commands.exits import Exit
+from quorumlog_cli.console.ack_options import REPLICAS_MAX
+from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.main import main
 from raft import AckedResult, AckState, AckView, MemberAcks, PolicyUnmet, WriteFate
 from raft.core.types import Membership

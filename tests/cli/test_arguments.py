@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client import prefix_range
-from quorumlog_cli.commands.arguments import (
+from quorumlog_cli.console.arguments import (
     ENDPOINTS_VARIABLE,
     count,
     duration_s,
@@ -21,7 +21,7 @@ from quorumlog_cli.commands.arguments import (
     to_bytes,
     whole_seconds,
 )
-from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import build_parser, command_in, main
 from tests.cli.helpers import assert_one_line, quorumlog
 

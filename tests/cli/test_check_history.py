@@ -14,7 +14,7 @@ import pytest
 from kvstore.checking import state_file
 from kvstore.checking.history import History, Mark, Operation, Put, PutResult, Range, RangeResult
 from kvstore.checking.history_file import save_history
-from quorumlog_cli.commands import progress
+from quorumlog_cli.console import progress
 from quorumlog_cli.main import main
 from tests.checking.histories import A, B, Scribe, kv
 from tests.cli.helpers import assert_one_line, quorumlog
@@ -203,7 +203,7 @@ def test_the_picture_is_written_atomically(
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr("quorumlog_cli.commands.output_file.os.replace", fail)
+        patch.setattr("quorumlog_cli.console.output_file.os.replace", fail)
         assert main(["check-history", path, "--html", str(link)]) == 6
     assert page.read_text() == "of yesterday"
     assert {one.name for one in tmp_path.iterdir()} == {"history.jsonl", "page.html", "link.html"}

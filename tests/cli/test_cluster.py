@@ -16,20 +16,20 @@ import pytest
 
 from coordinator.participants import AllowList
 from quorumlog.initiator import DEFAULT_URLS
-from quorumlog_cli.backup.restored_note import read_base
 from quorumlog_cli.cluster import operations, probe
-from quorumlog_cli.cluster.commands import COMMANDS
 from quorumlog_cli.cluster.launch import labels_of, last_log_lines, launch, serve_command
 from quorumlog_cli.cluster.names import node_called, numbers
 from quorumlog_cli.cluster.node import ClusterError, process_state
 from quorumlog_cli.cluster.record import Cluster, parse
 from quorumlog_cli.cluster.restore import restore_nodes
 from quorumlog_cli.cluster.settings import Settings, default_directory, settings_of
-from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.commands.cluster.subcommands import COMMANDS
 from quorumlog_cli.commands.tx import options
-from quorumlog_cli.ids import cluster_id
+from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import main
-from quorumlog_cli.server.flags import add_options, load
+from quorumlog_server.files.restored_note import read_base
+from quorumlog_server.ids import cluster_id
+from quorumlog_server.settings.flags import add_options, load
 from raft import DataDirectory
 from tests.cli.test_snapshot import snapshot_file
 

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.cluster.commands import main
 from quorumlog_cli.cluster.node import process_state
+from quorumlog_cli.commands.cluster.subcommands import main
 from quorumlog_cli.demo.run import SCENARIOS
 from raft import DataDirectory, InitialMember
 from tests.cluster.script import Script, started_at

@@ -15,12 +15,12 @@ from typing import IO
 import pytest
 
 from quorumlog_cli.cluster import faults
-from quorumlog_cli.cluster.commands import main
 from quorumlog_cli.cluster.faults import groups_of
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.commands.exits import UsageError
-from quorumlog_cli.faults.client import socket_path
+from quorumlog_cli.commands.cluster.subcommands import main
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_server.faults.client import socket_path
 
 CLUSTER = Cluster(Path("/nowhere"), "./cluster.sh", 4000, 4002, "token", 3, [1, 2, 3, 4, 7, 9])
 URLS = {node.number: node.peer_url for node in CLUSTER.nodes}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.commands.exits import Exit
+from quorumlog_cli.console.exits import Exit
 from tests.docs.pages import Page
 
 from .helpers import quorumlog

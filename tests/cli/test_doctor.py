@@ -20,7 +20,7 @@ from quorumlog_cli.doctor.directory import diagnose as diagnose_directory
 from quorumlog_cli.doctor.examination import _numbers
 from quorumlog_cli.doctor.facts import Facts, Failing, Observation
 from quorumlog_cli.doctor.findings import Section
-from quorumlog_cli.server.flags import ServeConfig
+from quorumlog_server.settings.flags import ServeConfig
 from raft import Inspection, Verdict, inspect_directory
 from raft.storage.inspection import Finding as Fault
 from raft.transport.handshake import OTHER_DISK

@@ -15,8 +15,8 @@ from typing import NoReturn
 
 import pytest
 
-from quorumlog_cli.commands.arguments import read_input
-from quorumlog_cli.commands.exits import UsageError
+from quorumlog_cli.console.arguments import read_input
+from quorumlog_cli.console.exits import UsageError
 from tests.cli.helpers import Outcome, assert_one_line, quorumlog
 from tests.endpoints import (
     ScriptedServer,

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from quorumlog_cli.faults.client import (
+from quorumlog_cli.main import main
+from quorumlog_server.faults.client import (
     DELAY_MS_MAX,
     LINE_BYTES_MAX,
     LOSS_PERCENT_MAX,
@@ -25,8 +26,7 @@ from quorumlog_cli.faults.client import (
     describe_links,
     peer_name,
 )
-from quorumlog_cli.faults.control import CLIENTS_MAX, FaultControl, FaultSocket, MemberName
-from quorumlog_cli.main import main
+from quorumlog_server.faults.control import CLIENTS_MAX, FaultControl, FaultSocket, MemberName
 from raft import Direction, FaultyTransport, Link, LinkRule, ListenError, MemoryNetwork
 
 N1, N2, N3 = (f"http://127.0.0.1:{port}" for port in (2380, 2390, 2400))

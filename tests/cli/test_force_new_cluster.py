@@ -15,13 +15,13 @@ import pytest
 
 from kvstore import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
-from quorumlog_cli.backup import new_cluster
-from quorumlog_cli.backup.interrupted import unfinished
-from quorumlog_cli.backup.report import BUMP_MIN
-from quorumlog_cli.backup.restored_note import read_recovery
-from quorumlog_cli.backup.stopped_member import stopped_member
-from quorumlog_cli.ids import cluster_id, member_id
-from quorumlog_cli.server.data_directory import open_directory
+from quorumlog_server.backup import new_cluster
+from quorumlog_server.backup.report import BUMP_MIN
+from quorumlog_server.backup.stopped_member import stopped_member
+from quorumlog_server.files.interrupted import unfinished
+from quorumlog_server.files.restored_note import read_recovery
+from quorumlog_server.ids import cluster_id, member_id
+from quorumlog_server.member.data_directory import open_directory
 from raft import DataDirectory, InitialMember, StorageError, WrongIdentity, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState, Membership
 from raft.runtime.membership.members import encode_details

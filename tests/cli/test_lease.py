@@ -16,8 +16,8 @@ import pytest
 
 from kvstore.client import Client, SyncClient
 from quorumlog_cli.commands import lock
-from quorumlog_cli.commands.exits import Exit
 from quorumlog_cli.commands.program import run_program
+from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.kvstore.helpers import until

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.commands.exits import UsageError
-from quorumlog_cli.commands.login import Credentials, credentials
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_cli.console.login import Credentials, credentials
 from quorumlog_cli.main import build_parser, command_in
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.etcd import running_etcd

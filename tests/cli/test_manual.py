@@ -48,7 +48,7 @@ def test_a_page_that_does_not_exist() -> None:
 
 
 def test_every_page_that_a_message_names_exists() -> None:
-    sources = [*(ROOT / "quorumlog_cli").rglob("*.py"), *(ROOT / "deploy").iterdir()]
+    sources = [*ROOT.glob("quorumlog_*/**/*.py"), *(ROOT / "deploy").iterdir()]
     text = "".join(path.read_text() for path in sources)
     named = set(re.findall(r"`quorumlog manual ([\w.-]+)`", text))
     assert "ack-policy" in named

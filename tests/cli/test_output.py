@@ -6,8 +6,8 @@ import io
 
 import pytest
 
-from quorumlog_cli.commands.exits import complain
-from quorumlog_cli.commands.output import Output
+from quorumlog_cli.console.exits import complain
+from quorumlog_cli.console.output import Output
 
 HOSTILE = b"\x1b]0;title\x07 \xff\x9b2J\nnext line"
 SHOWN = rb"\x1b]0;title\x07 \xff\x9b2J" + b"\nnext line"

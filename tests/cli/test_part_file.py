@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.backup.part_file import PartFile, PartFileBusy
+from quorumlog_server.files.part_file import PartFile, PartFileBusy
 
 
 def test_a_part_file_appears_whole(tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.client import SyncClient, prefix_range
 from quorumlog_cli.commands.kv import bounds
-from quorumlog_cli.commands.output import range_json
 from quorumlog_cli.commands.quick_get import quick_get
+from quorumlog_cli.console.output import range_json
 from quorumlog_cli.main import build_parser
 from tests.cli.helpers import ok, quorumlog
 from tests.endpoints import refusing_endpoint

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog_cli.backup.report import BUMP_MIN, Survivor, safe_bump
+from quorumlog_server.backup.report import BUMP_MIN, Survivor, safe_bump
 from raft import AckPolicy, AckRequirement, AckSettings, LabelRule, Membership, OnTimeout
 
 NOW_S = 1_800_000_000

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.backup.restored_note import read_base, read_recovery
-from quorumlog_cli.commands import progress
+from quorumlog_cli.console import progress
+from quorumlog_server.files.restored_note import read_base, read_recovery
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.cli.test_snapshot import snapshot_file
 from tests.kvstore.snapshots.etcd.files import sample

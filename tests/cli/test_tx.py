@@ -18,16 +18,16 @@ from coordinator.repairs import REPAIRS
 from coordinator.scope import UNBOUND
 from coordinator.transaction import Status, Transaction
 from quorumlog_cli import main as cli
-from quorumlog_cli.commands.exits import Exit
 from quorumlog_cli.commands.tx import top
-from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient
 from quorumlog_cli.commands.tx.options import (
     COORDINATOR_VARIABLE,
     DEFAULT_URLS,
     TOKEN_VARIABLE,
     coordinator_urls,
 )
-from quorumlog_cli.commands.tx.story import stop_warning
+from quorumlog_cli.console.exits import Exit
+from quorumlog_cli.tx.client import AskError, CoordinatorClient
+from quorumlog_cli.tx.story import stop_warning
 from tests.cli.helpers import Outcome, assert_one_line, ok
 from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
 from tests.coordinator.api.idle import idle_coordinator, pause, store, submitted

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog_cli.commands.typos import did_you_mean
+from quorumlog_cli.console.typos import did_you_mean
 from quorumlog_cli.main import as_options, build_parser, main
 
 COMMANDS = ("put", "get", "del", "txn", "compact", "status", "members", "member", "snapshot")

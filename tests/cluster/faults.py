@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from quorumlog_cli.faults.client import AskError
+from quorumlog_server.faults.client import AskError
 from tests.cluster import links
 from tests.cluster.cluster import LocalCluster
 

@@ -14,7 +14,7 @@ from kvstore.commands import CommandKind
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server import Method
 from quorumlog_cli.main import main
-from quorumlog_cli.server import member
+from quorumlog_server.member import process as member
 
 LATER = max(CommandKind) + 1
 METHOD = "Later/Put"

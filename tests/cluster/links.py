@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Collection
 from typing import Any
 
-from quorumlog_cli.faults.client import PendingRequest
+from quorumlog_server.faults.client import PendingRequest
 from tests.cluster.cluster import HANG_S, ClusterError, LocalCluster
 from tests.cluster.cuts import Link
 

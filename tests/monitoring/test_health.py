@@ -12,7 +12,7 @@ from kvstore import ApiContext, Store
 from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
 from ngrpc.http_messages import Request
-from quorumlog_cli.monitoring.monitor import Monitor
+from quorumlog_server.monitoring.monitor import Monitor
 from raft import NoQuorum
 from tests.kvstore.replicas import LocalMember, LocalReplica
 
@@ -88,7 +88,7 @@ async def test_a_scrape_tells_which_checks_pass_although_nobody_has_asked_for_th
 
 
 async def test_a_scrape_does_not_wait_for_a_majority(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog_cli.monitoring.health.SCRAPE_CHECK_S_MAX", 0.001)
+    monkeypatch.setattr("quorumlog_server.monitoring.health.SCRAPE_CHECK_S_MAX", 0.001)
     monkeypatch.setattr(member.replica, "read_barrier", lambda **_: asyncio.Event().wait())
     async with asyncio.timeout(10):
         assert not (await member.monitor.health.results())["readyz", "linearizable_read"]

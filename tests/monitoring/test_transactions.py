@@ -12,9 +12,9 @@ from coordinator.storage import keys, workflows
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result
 from coordinator.workflows import Start, Worker
-from quorumlog_cli.monitoring import workflows as workflow_metrics
-from quorumlog_cli.monitoring.metrics import as_text
-from quorumlog_cli.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
+from quorumlog_server.monitoring import workflows as workflow_metrics
+from quorumlog_server.monitoring.metrics import as_text
+from quorumlog_server.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
 from tests.coordinator.world import World, message, saga, saga_at, tcc, virtually
 
 ROOT = Path(__file__).parents[2]

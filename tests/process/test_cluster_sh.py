@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.cluster.commands import COMMANDS
+from quorumlog_cli.commands.cluster.subcommands import COMMANDS
 from tests.cluster.script import Script, table_of
 from tests.ports import port_block
 

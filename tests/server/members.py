@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from kvstore.client import Client, ClientError
-from quorumlog_cli.server.flags import ServeConfig, add_options, load
-from quorumlog_cli.server.member import Member
+from quorumlog_server.member.process import Member
+from quorumlog_server.settings.flags import ServeConfig, add_options, load
 from tests.ports import free_port
 
 

@@ -26,7 +26,7 @@ from quorumlog import (
     outbox,
     xa_branch,
 )
-from quorumlog_cli.server import coordinator as serving
+from quorumlog_server.coordinator import service as serving
 from raft import ConfigError
 from tests.certificates import make_authority, make_certificate
 from tests.cluster.cluster import run

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.server.data_directory import open_directory
-from quorumlog_cli.server.flags import ServeConfig, add_options, load
+from quorumlog_server.member.data_directory import open_directory
+from quorumlog_server.settings.flags import ServeConfig, add_options, load
 from raft import ConfigError, NodeId, StorageError, WrongIdentity
 from tests.endpoints import refusing_endpoint
 from tests.runtime.cluster import until

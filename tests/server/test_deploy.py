@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from quorumlog_cli.environment import unknown_variables
-from quorumlog_cli.server.flags import OPTIONS
+from quorumlog_server.environment import unknown_variables
+from quorumlog_server.settings.flags import OPTIONS
 from tests.server.test_settings import settings
 
 DEPLOY = Path(__file__).parents[2] / "deploy"

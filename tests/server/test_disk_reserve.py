@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.server import disk_reserve
-from quorumlog_cli.server.disk_reserve import DiskReserve
+from quorumlog_server.files import disk_reserve
+from quorumlog_server.files.disk_reserve import DiskReserve
 
 RESERVE = 9000
 HELD = 3000

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.backup.restore import check_is_new
+from quorumlog_server.backup.restore import check_is_new
 from raft import DataDirectory
 from tests.server.test_settings import faults, new_member, settings
 

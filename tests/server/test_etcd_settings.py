@@ -14,11 +14,11 @@ import pytest
 from kvstore import AutoCompaction
 from ngrpc.restrictions import Restrictions
 from quorumlog_cli.main import build_parser
-from quorumlog_cli.server.addresses import TlsFiles
-from quorumlog_cli.server.data_directory import open_directory
-from quorumlog_cli.server.etcd.flags import FLAGS, Implemented, NoEffect, Refused, variable_of
-from quorumlog_cli.server.etcd.marker import MARKER_NAME
-from quorumlog_cli.server.flags import OPTIONS, ServeConfig, load
+from quorumlog_server.files.etcd_marker import MARKER_NAME
+from quorumlog_server.member.data_directory import open_directory
+from quorumlog_server.settings.addresses import TlsFiles
+from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, Refused, variable_of
+from quorumlog_server.settings.flags import OPTIONS, ServeConfig, load
 from tests.cluster.cluster import command_of
 from tests.server.test_etcd_data import in_empty_directory, use  # noqa: F401 (a fixture)
 from tests.server.test_settings import CLIENTS_TOO, N1, N2, N3, PEERS, faults, new_member, settings

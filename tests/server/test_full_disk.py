@@ -17,8 +17,9 @@ import pytest
 
 from kvstore import StateFailed
 from kvstore.client import Client, ClientError
-from quorumlog_cli.server import disk_reserve, full_disk
-from quorumlog_cli.server import member as member_module
+from quorumlog_server.files import disk_reserve
+from quorumlog_server.member import full_disk
+from quorumlog_server.member import process as member_module
 from tests.server.members import config_for, running, served
 
 

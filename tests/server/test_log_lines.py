@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from quorumlog_cli.server.log_lines import LineFormatter
+from quorumlog_server.log_lines import LineFormatter
 
 
 def test_an_entry_begins_at_the_margin_and_nothing_else_does() -> None:

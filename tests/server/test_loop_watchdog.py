@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.server import loop_watchdog
-from quorumlog_cli.server.loop_watchdog import LoopWatchdog, queued_for_cpu_s
+from quorumlog_server.member import loop_watchdog
+from quorumlog_server.member.loop_watchdog import LoopWatchdog, queued_for_cpu_s
 
 
 async def test_a_blocked_loop_is_reported_once() -> None:

@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from coordinator.alerts import Notice, Recipient, Undelivered
-from quorumlog_cli.server import notices
+from quorumlog_server.coordinator import notices
 
 SECRET = "whsec_" + b64encode(b"a secret of 24 characters").decode()
 NOTICE = Notice("n1", "http://pay:80", "it has failed for 6 minutes", 1_766_199_999_123, 12, ("a", "b;ls"))

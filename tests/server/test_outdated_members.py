@@ -9,7 +9,7 @@ import pytest
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.tasks.publication import JOURNAL_FORMAT
 from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, FORMAT_STEPS
-from quorumlog_cli.server.member_backend import journal_format, outdated_members
+from quorumlog_server.member.backend import journal_format, outdated_members
 
 
 def test_only_current_members_count_that_have_published_without_journals() -> None:

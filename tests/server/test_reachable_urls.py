@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog_cli.server.addresses import reachable_urls
+from quorumlog_server.settings.addresses import reachable_urls
 
 
 @pytest.mark.parametrize(

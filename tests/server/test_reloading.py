@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.server.reloading import ReloadedFile
+from quorumlog_server.coordinator.reloading import ReloadedFile
 
 
 def numbers(path: Path) -> list[int]:

@@ -23,7 +23,7 @@ from coordinator.api import app
 from coordinator.participants import AllowList, Participants
 from coordinator.participants.protocol import Request
 from quorumlog import Coordinator, Message, Saga, Tcc, TransactionError, Workflows, outbox
-from quorumlog_cli.server import notices
+from quorumlog_server.coordinator import notices
 from tests.ports import free_port
 from tests.server.members import config_for, running
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from quorumlog_cli.server import member as member_module
-from quorumlog_cli.server.service_manager import notify
+from quorumlog_server.member import process as member_module
+from quorumlog_server.service_manager import notify
 from tests.server.members import config_for, running
 
 

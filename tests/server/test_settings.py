@@ -13,13 +13,20 @@ from pathlib import Path
 import pytest
 
 from kvstore import AutoCompaction
-from quorumlog_cli.commands.arguments import ENDPOINTS_VARIABLE
 from quorumlog_cli.commands.tx.options import COORDINATOR_VARIABLE, TOKEN_VARIABLE
-from quorumlog_cli.environment import unknown_variables
-from quorumlog_cli.ids import cluster_id, member_id
-from quorumlog_cli.server.addresses import TlsFiles
-from quorumlog_cli.server.flags import OPTIONS, NewMember, ServeConfig, add_options, load, load_new_member
-from quorumlog_cli.server.member import LEADER_ACK_STATEMENT
+from quorumlog_cli.console.arguments import ENDPOINTS_VARIABLE
+from quorumlog_server.environment import unknown_variables
+from quorumlog_server.ids import cluster_id, member_id
+from quorumlog_server.member.process import LEADER_ACK_STATEMENT
+from quorumlog_server.settings.addresses import TlsFiles
+from quorumlog_server.settings.flags import (
+    OPTIONS,
+    NewMember,
+    ServeConfig,
+    add_options,
+    load,
+    load_new_member,
+)
 from raft import ConfigError, DataDirectory, InitialMember
 from tests.ports import free_port
 from tests.saved_text import SAVED

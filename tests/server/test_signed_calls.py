@@ -29,8 +29,8 @@ from quorumlog import (
     create_table,
     verify_call,
 )
-from quorumlog_cli.server import reloading
-from quorumlog_cli.server.signing_secrets import signing_keys
+from quorumlog_server.coordinator import reloading
+from quorumlog_server.coordinator.signing_secrets import signing_keys
 from raft import ConfigError
 from tests.library.test_signing import OTHER, SECRET
 from tests.ports import free_port

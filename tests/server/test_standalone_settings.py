@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.main import build_parser
-from quorumlog_cli.standalone.flags import StandaloneConfig, load
+from quorumlog_server.standalone.flags import StandaloneConfig, load
 from raft import ConfigError
 
 STORE = "--store=etcd://127.0.0.1:1"

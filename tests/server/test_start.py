@@ -22,9 +22,9 @@ from kvstore.client import Client, RequestRefused
 from kvstore.mvcc.keys import INDEX
 from kvstore.storage import repair
 from kvstore.storage.leveldb import mark_corrupt
-from quorumlog_cli.release import release
-from quorumlog_cli.server import member as member_module
-from quorumlog_cli.server import serve
+from quorumlog_cli.commands import serve
+from quorumlog_server.member import process as member_module
+from quorumlog_server.release import release
 from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved
 from raft.storage.errors import CorruptLog
 from tests.cluster.cluster import wait_until

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from quorumlog_cli.server import member as member_module
+from quorumlog_server.member import process as member_module
 from raft import StorageError
 from raft.storage.log_store import LogStore
 from tests.server.members import config_for, served
@@ -39,7 +39,7 @@ async def test_a_log_that_cannot_be_closed_is_no_clean_stop(
 
 HANG = """
 import ctypes
-from quorumlog_cli.server import member
+from quorumlog_server.member import process as member
 
 member._end_process_after(0.1)
 ctypes.PyDLL(None).sleep(600)

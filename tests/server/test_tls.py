@@ -14,8 +14,8 @@ import pytest
 
 import ngrpc
 from kvstore.client import Client, Unavailable
-from quorumlog_cli.server.flags import ServeConfig
-from quorumlog_cli.server.member import Member
+from quorumlog_server.member.process import Member
+from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError
 from tests.certificates import make_authority, make_certificate
 from tests.cluster.cluster import run

@@ -31,9 +31,9 @@ from kvstore.client import Client, lease
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.storage import sweeper
 from kvstore.store import open_or_rebuild
-from quorumlog_cli.backup.restored_note import read_base, read_recovery, write_base
 from quorumlog_cli.commands import force_new_cluster
-from quorumlog_cli.server.member_backend import member_backend
+from quorumlog_server.files.restored_note import read_base, read_recovery, write_base
+from quorumlog_server.member.backend import member_backend
 from raft import DataDirectory, InitialMember, Node, NodeConfig
 from raft.runtime.factories import NodeFactories
 from raft.transport.memory_network import DROP, MemoryNetwork

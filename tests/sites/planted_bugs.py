@@ -65,7 +65,7 @@ PLANTED_BUGS = {
         "kvstore.mvcc.history.gap_end", lambda *_: 0, "fail", "lost_site", "a watcher has other keys"
     ),
     "a recovery keeps the revision": PlantedBug(
-        "quorumlog_cli.backup.report.safe_bump", lambda *_: 0, "degrade", "lost_site", "token has fallen"
+        "quorumlog_server.backup.report.safe_bump", lambda *_: 0, "degrade", "lost_site", "token has fallen"
     ),
     "expiry waits for the policy": PlantedBug(
         _EXPIRY + "propose_own", _waits, "fail", "outage", "expired late"
@@ -90,7 +90,7 @@ PLANTED_BUGS = {
         "raft.Node.ack_wait_s", 0.0, "mysql", "outage", "a write failed"
     ),
     "a recovery drops the policy in silence": PlantedBug(
-        "quorumlog_cli.backup.report.policy_flags", lambda _: "", "fail", "lost_site", "status is wrong"
+        "quorumlog_server.backup.report.policy_flags", lambda _: "", "fail", "lost_site", "status is wrong"
     ),
     "the status misses an unmet policy": PlantedBug(
         _HEALTH + "_suffice", lambda *_: True, "fail", "outage", "status is wrong"

@@ -13,8 +13,8 @@ from kvstore.client import AckSettings, AckWish, ClientError, HistoryCompacted, 
 from kvstore.client.connection import Method
 from kvstore.pb import lock_pb2, rpc_pb2
 from quorumlog_cli.doctor.acks import diagnose_acks
-from quorumlog_cli.monitoring.acks import ack_metrics
-from quorumlog_cli.server.cluster_view import ClusterView
+from quorumlog_server.member.cluster_view import ClusterView
+from quorumlog_server.monitoring.acks import ack_metrics
 from raft import AckPolicy
 from tests.sites.cluster import peer_urls, run_sites
 from tests.sites.features import LOCK, ROLE_ADD

@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FUNCTION_LINES_MAX = 70
 """From `def` to the last line, docstring included (TigerBeetle's limit)."""
 
-LAYERS = ("raft", "kvstore", "coordinator", "quorumlog_cli", "packages")
+LAYERS = ("raft", "kvstore", "coordinator", "quorumlog_server", "quorumlog_cli", "packages")
 
 
 class Source(NamedTuple):

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Final
 
-from quorumlog_cli.commands.exits import Exit, UsageError
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.progress import Progress
-from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
-from quorumlog_cli.commands.tx.format import short
 from quorumlog_cli.commands.tx.interventions import Intervening, Intervention, concurrently
+from quorumlog_cli.console.exits import Exit, UsageError
+from quorumlog_cli.console.format import short
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
 
 _PARAMETERS: Final = ("event", "message", "message_id", "step", "reason")
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvstore.printable import printable
-from quorumlog_cli.commands.tx.client import Json
-from quorumlog_cli.commands.tx.format import columns, short
 from quorumlog_cli.commands.tx.options import STATES
+from quorumlog_cli.console.format import columns, short
+from quorumlog_cli.tx.client import Json
 
 _WORKERS_HEADER: Final = ("SERVICE", "WORKER", "HOST", "RUNNING", "FUNCTIONS")
 _FUNCTIONS_HEADER: Final = ("SERVICE", "FUNCTION", "WORKERS", *map(str.upper, STATES), "REMARK")

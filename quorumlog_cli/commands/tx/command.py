@@ -6,13 +6,7 @@ import argparse
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.arguments import add_command, count, duration_s, tls_files
-from quorumlog_cli.commands.confirmation import check_confirmation, confirms, not_confirmed
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output, OutputError
-from quorumlog_cli.commands.runner import report_output_failure
 from quorumlog_cli.commands.tx import action_options
-from quorumlog_cli.commands.tx.format import columns
 from quorumlog_cli.commands.tx.options import (
     add_coordinator_options,
     add_filters,
@@ -22,9 +16,15 @@ from quorumlog_cli.commands.tx.options import (
     token,
     transaction_id,
 )
+from quorumlog_cli.console.arguments import add_command, count, duration_s, tls_files
+from quorumlog_cli.console.confirmation import check_confirmation, confirms, not_confirmed
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.format import columns
+from quorumlog_cli.console.output import Output, OutputError
+from quorumlog_cli.console.runner import report_output_failure
 
 if TYPE_CHECKING:
-    from quorumlog_cli.commands.tx.client import CoordinatorClient
+    from quorumlog_cli.tx.client import CoordinatorClient
 
 _HELP = """\
 Inspect distributed transactions and intervene: see the state of each, what happens next, and who has to act.
@@ -418,7 +418,7 @@ def _command(
 
 def run_list(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import story
+        from quorumlog_cli.tx import story
 
         query = [*filters(args), ("limit", str(args.limit))]
         page = client.transactions([*query, ("cursor", args.cursor)] if args.cursor else query)
@@ -450,8 +450,8 @@ def run_list(args: argparse.Namespace) -> Exit:
 
 def run_show(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import story
-        from quorumlog_cli.commands.tx.client import UnknownTransaction
+        from quorumlog_cli.tx import story
+        from quorumlog_cli.tx.client import UnknownTransaction
 
         transaction = client.transaction(args.gid)
         query = [(name, str(value)) for name in ("step", "limit", "offset") if (value := getattr(args, name))]
@@ -474,7 +474,7 @@ def run_show(args: argparse.Namespace) -> Exit:
 
 def run_timeline(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import story
+        from quorumlog_cli.tx import story
 
         transaction = client.transaction(args.gid)
         if output.is_json:
@@ -540,7 +540,7 @@ def run_repair(args: argparse.Namespace) -> Exit:
     """Run skip, done or redirect."""
 
     def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import story
+        from quorumlog_cli.tx import story
 
         parameters = {"step": args.step, "reason": args.reason}
         if "url" in args:
@@ -559,7 +559,7 @@ def run_repair(args: argparse.Namespace) -> Exit:
 
 def run_resume(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import story
+        from quorumlog_cli.tx import story
 
         if not args.yes:
             cluster = client.status()
@@ -687,7 +687,7 @@ def run_top(args: argparse.Namespace) -> Exit:
 
 def _run(args: argparse.Namespace, action: Action) -> Exit:
     """Run `action` with a client, and explain a failure in one line."""
-    from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient
+    from quorumlog_cli.tx.client import AskError, CoordinatorClient
 
     command = f"quorumlog {args.command}"
     client = CoordinatorClient(

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.printable import printable
-from quorumlog_cli.commands.confirmation import can_ask, confirms, not_confirmed, tell
-from quorumlog_cli.commands.exits import Exit, UsageError, complain
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.progress import Progress
-from quorumlog_cli.commands.tx import story
-from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
-from quorumlog_cli.commands.tx.format import columns, short
 from quorumlog_cli.commands.tx.options import filters
+from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed, tell
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.format import columns, short
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.tx import story
+from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
 
 CONCURRENT_REQUESTS: Final = 8
 """Sent one by one, thousands of requests would take minutes. More at once would delay the participants' own

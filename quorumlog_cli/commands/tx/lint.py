@@ -6,8 +6,8 @@ import argparse
 import sys
 
 from coordinator.api.lint import lint
-from quorumlog_cli.commands.exits import Exit
-from quorumlog_cli.commands.output import Output
+from quorumlog_cli.console.exits import Exit
+from quorumlog_cli.console.output import Output
 
 
 def run(args: argparse.Namespace, output: Output) -> Exit:

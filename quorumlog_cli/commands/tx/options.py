@@ -11,12 +11,10 @@ from typing import Final
 from kvstore.text.durations import duration_s
 from kvstore.text.files import utf8
 from kvstore.text.words import plain
-from quorumlog_cli.commands.arguments import word
-from quorumlog_cli.commands.exits import UsageError
-from quorumlog_cli.environment import plain_setting
+from quorumlog_cli.console.arguments import word
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_server.environment import plain_setting
 
-DEFAULT_PORT: Final = 36789
-"""The port of DTM, whose API the coordinator speaks."""
 DEFAULT_URLS: Final = "http://127.0.0.1:36789,http://127.0.0.1:36799,http://127.0.0.1:36809"
 """The nodes of `quorumlog cluster start`."""
 COORDINATOR_VARIABLE: Final = "QUORUMLOG_COORDINATOR"

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from quorumlog.databases import Source, use
 from quorumlog.databases.prepared import InDoubt, list_prepared
-from quorumlog_cli.commands.exits import Exit
-from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json, UnknownTransaction
-from quorumlog_cli.commands.tx.format import duration, short
-from quorumlog_cli.commands.tx.story import Row, is_over
+from quorumlog_cli.console.exits import Exit
+from quorumlog_cli.console.format import duration, short
+from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json, UnknownTransaction
+from quorumlog_cli.tx.story import Row, is_over
 
 HEADER: Final = ("PREPARED", "AGE", "DATABASE", "WHY", "LOCKS")
 

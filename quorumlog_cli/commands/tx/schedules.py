@@ -7,8 +7,8 @@ from datetime import datetime
 from typing import Final
 
 from kvstore.printable import printable
-from quorumlog_cli.commands.tx.client import Json
-from quorumlog_cli.commands.tx.format import parse_time, until
+from quorumlog_cli.console.format import parse_time, until
+from quorumlog_cli.tx.client import Json
 
 HEADER: Final = ("SCHEDULE", "SERVICE", "WORKFLOW", "WHEN", "NEXT")
 

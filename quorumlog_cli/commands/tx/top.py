@@ -9,12 +9,12 @@ from datetime import datetime
 from typing import Final
 
 from kvstore.printable import printable
-from quorumlog_cli.commands.output import Output
-from quorumlog_cli.commands.screen import whole_screen
-from quorumlog_cli.commands.tx.client import AskError, CoordinatorClient, Json
-from quorumlog_cli.commands.tx.format import clock, columns, parse_time
-from quorumlog_cli.commands.tx.participants import PARTICIPANTS_HEADER, participant_rows
-from quorumlog_cli.commands.tx.story import LIST_HEADER, list_rows, obstacle
+from quorumlog_cli.console.format import clock, columns, parse_time
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.screen import whole_screen
+from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.tx.participants import PARTICIPANTS_HEADER, participant_rows
+from quorumlog_cli.tx.story import LIST_HEADER, list_rows, obstacle
 
 _ROWS_MAX: Final = 10
 """Rows of each table. Those that have waited longest come first."""

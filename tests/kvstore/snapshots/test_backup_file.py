@@ -25,7 +25,7 @@ from kvstore.snapshots.backup import (
     snapshot_pieces,
 )
 from kvstore.snapshots.chunks import RECORD_BYTES_MAX
-from quorumlog_cli.server.flags import REQUEST_BYTES_MAX
+from quorumlog_server.settings.flags import REQUEST_BYTES_MAX
 
 HEADER = SnapshotHeader(FORMAT, 0xC1, 0xA1, 77, 3, 42, -1, 1_790_000_000_000)
 SMALL = [(b"c" + bytes([i]), b"value" * i) for i in range(4)]

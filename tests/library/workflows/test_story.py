@@ -12,8 +12,8 @@ import pytest
 
 from coordinator.storage import failures
 from quorumlog import NeedsAttention, Refused, Retry, Run, Workflows
-from quorumlog_cli.commands.tx.story import describe, retry_warning
-from quorumlog_cli.commands.tx.workflow_story import as_in_a_call
+from quorumlog_cli.tx.story import describe, retry_warning
+from quorumlog_cli.tx.workflow_story import as_in_a_call
 from tests.coordinator.api.guarded import Api
 from tests.library.workflows.world import PATIENCE_S, Process, World, outcome, running, virtually
 

@@ -1,0 +1,1 @@
+"""`quorumlog cluster`: the commands of a cluster on this machine."""

@@ -1,0 +1,401 @@
+"""The commands of `quorumlog cluster`: their arguments, their help, and how each is run."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+import signal
+import textwrap
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from quorumlog_cli.cluster import faults, operations
+from quorumlog_cli.cluster.names import node_called, numbers
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.record import Cluster, load, locked, name_of
+from quorumlog_cli.cluster.settings import SIZE_MAX, Settings, settings_of
+from quorumlog_cli.commands.demo import DEMOS
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.login import add_login_options, credentials
+from quorumlog_cli.console.output import Output, OutputError
+from quorumlog_cli.console.runner import report_output_failure
+from quorumlog_cli.console.typos import did_you_mean
+
+_WIDTH: Final = 110
+_INDENT: Final = 23
+_HELP_WORDS: Final = ("help", "-h", "--help")
+_WRAPPERS: Final = ("ctl", "demo", "bench")
+"""These pass all their arguments on to `quorumlog`."""
+
+
+class Command(NamedTuple):
+    usage: str
+    """Its arguments. `run` gets the node for each NODE, FROM and TO, and the text of all others."""
+    help: str
+    run: Callable[..., int | None]
+    """Is called with the cluster, the output and the arguments. Returns the exit status; None is 0."""
+    changes: bool = True
+    """Whether it changes the cluster, and so holds the lock that other such commands wait for."""
+    logs_in: bool = False
+    """Whether it lists or changes the members, which needs a user if authentication is on."""
+
+    def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
+        """Return the arguments for `run`. Raises UsageError, and ClusterError if there is no leader."""
+        parameters = self.usage.split()
+        least = sum(not parameter.startswith("[") for parameter in parameters)
+        if not given and parameters[:1] == ["NODE"]:
+            raise UsageError(f"which node? Give its number, {numbers(cluster)}, or say leader")
+        if not least <= len(given) <= len(parameters) and "..." not in self.usage:
+            raise UsageError(f"{name} takes {_IN_WORDS.get(self.usage, self.usage)}")
+        return [
+            _READERS.get(parameter.strip("[]"), _text)(word, cluster)
+            for parameter, word in zip([*parameters, *[""] * len(given)], given, strict=False)
+        ]
+
+
+def _text(word: str, _: Cluster) -> str:
+    return word
+
+
+def _size(word: str, _: Cluster) -> int:
+    if not re.fullmatch(f"[1-{SIZE_MAX}]", word):
+        raise UsageError(f"a cluster has 1 to {SIZE_MAX} nodes, not {word!r}")
+    return int(word)
+
+
+def _backup(path: str, _: Cluster) -> str:
+    from quorumlog_cli.commands.backup_file import check_backup
+
+    check_backup(path)
+    return path
+
+
+_READERS: Final[Mapping[str, Callable[[str, Cluster], Any]]] = {
+    "N": _size,
+    "FILE": _backup,
+    "NODE": node_called,
+    "FROM": node_called,
+    "TO": node_called,
+}
+
+_IN_WORDS: Final = {
+    "": "nothing",
+    "[N]": "one number",
+    "FILE [N]": "the file of a backup, and the number of nodes if that is not 3",
+    "NODE": "the number of one node",
+    "[NODE]": "the number of one node, or nothing",
+    "GROUPS": 'GROUPS, e.g. "1|2,3"',
+    "[--learner]": "nothing but --learner",
+}
+"""Hints for users who gave too many arguments, or too few."""
+
+
+def _kill(_: Cluster, output: Output, node: Node) -> None:
+    operations.send(output, node, signal.SIGKILL, "stopped")
+
+
+def _pause(_: Cluster, output: Output, node: Node) -> None:
+    operations.send(output, node, signal.SIGSTOP, "paused")
+
+
+def _resume(cluster: Cluster, output: Output, node: Node | None = None) -> None:
+    paused = [one for one in cluster.nodes if one.state == "paused"]
+    for one in paused if node is None else [node]:
+        operations.send(output, one, signal.SIGCONT, "running")
+    if node is None and not paused:
+        output.line("no node is paused")
+    elif node is not None and paused and node not in paused:  # as after `pause leader`: another one leads now
+        output.line(f"still paused: {' '.join(one.name for one in paused)}")
+
+
+def _logs(_: Cluster, __: Output, node: Node, *options: str) -> None:
+    if options and not options[0].startswith("-"):
+        raise UsageError("logs takes the number of one node, and options of tail")
+    if not node.log.exists():
+        raise ClusterError(f"{node.name} was never started")
+    os.execvp("tail", ["tail", "-n", "50", *options, str(node.log)])  # noqa: S606, S607 (no shell)
+
+
+def _ctl(cluster: Cluster, _: Output, *arguments: str) -> int:
+    from quorumlog_cli.main import main  # which may have called this module
+
+    os.environ["QUORUMLOG_ENDPOINTS"] = ",".join(node.client_url for node in cluster.nodes)
+    os.environ["QUORUMLOG_COORDINATOR"] = ",".join(node.coordinator_url for node in cluster.nodes)
+    return main(arguments)
+
+
+def _demo(_: Cluster, __: Output, *arguments: str) -> int:
+    from quorumlog_cli.main import main
+
+    return main(["demo", *arguments])
+
+
+def _bench(_: Cluster, __: Output, *arguments: str) -> int:
+    from quorumlog_cli.main import main
+
+    return main(["bench", *arguments])
+
+
+def _faults(make: Callable[..., faults.Requests]) -> Callable[..., int]:
+    def run(cluster: Cluster, output: Output, *arguments: Any) -> int:
+        return faults.send_and_report(make(cluster, *arguments), output, cluster.name)
+
+    return run
+
+
+def _partition(cluster: Cluster, output: Output, text: str) -> int:
+    groups = faults.groups_of(text, cluster)
+    words = " | ".join(" ".join(node.name for node in group) for group in groups)
+    requests = faults.partition(groups)
+    return faults.send_and_report(requests, output, cluster.name, first_line=f"cut: {words}")
+
+
+COMMANDS: Final[Mapping[str, Command]] = {
+    "start": Command(
+        "[N]",
+        f"start a cluster of N nodes (1 to {SIZE_MAX}; 3 by default; 1 is enough to develop with), and wait "
+        "until all of them serve requests. On an existing cluster: start stopped nodes, resume paused ones",
+        operations.start,
+    ),
+    "restore": Command(
+        "FILE [N]",
+        "start a new cluster of N nodes (3 by default) from a backup that `snapshot save` wrote",
+        operations.restore,
+    ),
+    "status": Command(
+        "",
+        "show a table of the nodes; exit status 1 unless all of them are running",
+        operations.status,
+        changes=False,
+    ),
+    "stop": Command("[NODE]", "stop a node cleanly (SIGTERM), or all nodes", operations.stop),
+    "kill": Command("NODE", "kill a node (SIGKILL)", _kill),
+    "pause": Command("NODE", "freeze a node (SIGSTOP)", _pause),
+    "resume": Command("[NODE]", "resume a paused node (SIGCONT), or all paused nodes", _resume),
+    "restart": Command(
+        "NODE",
+        "stop a node if it is running, start it, and wait until it serves requests",
+        operations.restart,
+        logs_in=True,
+    ),
+    "logs": Command(
+        "NODE [-f] ...",
+        "show the end of a node's log; -f follows it (tail gets all further options)",
+        _logs,
+        changes=False,
+    ),
+    "partition": Command(
+        "GROUPS",
+        'partition the network into groups of nodes: "1|2,3" cuts n1 off from n2 and n3. Nodes that are '
+        "not named form one more group. Clients still reach every node. Replaces any earlier partition",
+        _partition,
+    ),
+    "isolate": Command("NODE", "cut a node off from all others", _faults(faults.isolate)),
+    "cut": Command(
+        "FROM TO", "drop the messages from node FROM to node TO, in that direction only", _faults(faults.cut)
+    ),
+    "slow": Command(
+        "NODE MS",
+        "delay all messages to and from a node by MS milliseconds (0 to 60000, e.g. 100 or 100ms); 0 removes "
+        "the delay",
+        _faults(faults.slow),
+    ),
+    "flaky": Command(
+        "NODE PERCENT",
+        "drop a random PERCENT of the messages to and from a node (0 to 100, e.g. 5 or 5%); 0 removes the "
+        "loss",
+        _faults(faults.flaky),
+    ),
+    "heal": Command("", "remove all partitions, delays and message loss", _faults(faults.heal)),
+    "faults": Command(
+        "",
+        "show the active network faults. A node forgets its own when it stops",
+        _faults(faults.show),
+        changes=False,
+    ),
+    "add": Command(
+        "[--learner]",
+        "add a node and start it. It becomes a voter once it has caught up; with --learner it stays a "
+        "non-voting learner",
+        operations.add,
+        logs_in=True,
+    ),
+    "remove": Command(
+        "NODE",
+        "remove a node from the cluster and delete its data; its log file is kept",
+        operations.remove,
+        logs_in=True,
+    ),
+    "replace": Command(
+        "NODE",
+        "replace a node by a new, empty member at the same addresses, as after the loss of its disk. The "
+        "other nodes must form a majority",
+        operations.replace,
+        logs_in=True,
+    ),
+    "wipe": Command(
+        "[NODE]",
+        "kill all nodes and delete the cluster with all its data; or delete the data of one node, which must "
+        "be stopped",
+        operations.wipe,
+    ),
+    "ctl": Command(
+        "ARGS...",
+        "run `quorumlog ARGS...` against this cluster: it tries the nodes in order, unless --endpoints names "
+        "one",
+        _ctl,
+        changes=False,
+    ),
+    "demo": Command(
+        "NAME...",
+        f"show what clients see during a failure. NAME is one of {', '.join(DEMOS)}. A demo does not touch "
+        "this cluster, and takes less than a minute",
+        _demo,
+        changes=False,
+    ),
+    "bench": Command(
+        "[OPTIONS...]",
+        "measure throughput and latency, and print a table. The benchmark starts a temporary cluster of its "
+        "own, and takes about 30 seconds; `bench --help` lists its options",
+        _bench,
+        changes=False,
+    ),
+}
+
+_HELP: Final = """\
+usage: {program} COMMAND
+
+Start, stop and break a cluster of nodes on this machine.
+
+{commands}
+
+NODE, FROM and TO are numbers (2), names (n2) or `leader`.
+
+If authentication is on, add, remove and replace need `--user root`, and ctl needs any suitable --user. The
+password comes from a prompt, --password-file, or the environment.
+
+examples:
+  {program} start
+  {program} ctl put greeting hello
+  {program} kill leader
+  {program} status
+  {program} stop
+
+a network partition, on a cluster with all three nodes running:
+  {program} partition "1|2,3"
+  {program} ctl put a 1 --endpoints 127.0.0.1:2379     fails: n1 is in the minority
+  {program} ctl put a 2 --endpoints 127.0.0.1:2389     succeeds once n2 or n3 is the leader
+  {program} heal
+
+By default, n1 serves clients at 127.0.0.1:2379, peers at port 2380, and distributed transactions at port
+36789. Each further node adds 10 to these ports. With another first client port P, n1 uses P, P + 1 and P + 2.
+Transactions may call services anywhere on loopback.
+
+environment:
+  QUORUMLOG_CLUSTER_DIR       the directory for data and logs; currently {directory}
+  QUORUMLOG_CLUSTER_PORT      the first client port (default: 2379). Set both to run several clusters
+  QUORUMLOG_COORDINATOR_PORT  the first port for distributed transactions
+  QUORUMLOG_CLUSTER_LABELS    labels of the nodes for `start`, one word per node: "zone=a zone=b,rack=2"
+  QUORUMLOG_USER              the user to log in as, with QUORUMLOG_PASSWORD or QUORUMLOG_PASSWORD_FILE
+"""
+
+
+def main(arguments: Sequence[str], program: str) -> int:
+    """Run a command, and return its exit status. `program` is what the user typed before the arguments."""
+    name = name_of(program)
+    output = Output("simple", is_hex=False)
+    try:
+        status = _run(list(arguments), settings_of(os.environ, program), output)
+        output.flush()
+        return status
+    except UsageError as error:
+        complain(name, f"{error} (see {program} help)")
+        return Exit.USAGE
+    except ClusterError as error:
+        output.flush_quietly()
+        complain(name, str(error))
+        return Exit.REFUSED
+    except OutputError as error:
+        return report_output_failure(name, error)
+    except OSError as error:
+        output.flush_quietly()
+        complain(name, f"{error.filename}: {error.strerror}" if error.filename else str(error))
+        return Exit.REFUSED
+
+
+def _run(arguments: list[str], settings: Settings, output: Output) -> int:
+    name, *given = arguments or ["help"]
+    options, rest = _login_options([] if name in _WRAPPERS else given)
+    given = given if name in _WRAPPERS else rest
+    if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in _WRAPPERS):
+        for line in _help(settings, given if name in _HELP_WORDS else [name]).splitlines():
+            output.line(line)
+        return 0
+    command = _command(name)
+    cluster = _cluster(settings, name)
+    words = command.read(name, given, cluster)
+    login = credentials(options) if command.logs_in else cluster.login  # a prompt must not hold the lock
+    with locked(settings.directory) if command.changes else contextlib.nullcontext():
+        now = _cluster(settings, name)
+        if now != cluster:  # another command changed it while this one waited for the lock
+            words = command.read(name, given, now)
+        now.login = login
+        return command.run(now, output, *words) or 0
+
+
+def _login_options(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Return the login options, and the other arguments. Raises UsageError."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    add_login_options(parser, default=None)
+    try:
+        return parser.parse_known_args(arguments)
+    except argparse.ArgumentError as error:
+        raise UsageError(str(error)) from None
+
+
+def _cluster(settings: Settings, name: str) -> Cluster:
+    """Return the cluster for this command. Raises ClusterError if it needs one and there is none, or the
+    other way round."""
+    cluster = load(settings)
+    if cluster.size and name == "restore":
+        raise ClusterError(
+            f"there is a cluster in {settings.directory} already, and restore deletes nothing. Delete it "
+            f"with {settings.program} wipe; or keep it, and set QUORUMLOG_CLUSTER_DIR and "
+            "QUORUMLOG_CLUSTER_PORT for another one"
+        )
+    if cluster.size == 0 and name not in ("start", "restore", "demo", "bench"):
+        raise ClusterError(
+            f"there is no cluster in {settings.directory}; create one with: {settings.program} start"
+        )
+    return cluster
+
+
+def _command(name: str) -> Command:
+    """Raises UsageError."""
+    if name not in COMMANDS:
+        from quorumlog_cli.main import COMMAND_NAMES  # which may have called this module
+
+        hint = f": did you mean 'ctl {name}'?" if name in COMMAND_NAMES else did_you_mean(name, COMMANDS)
+        raise UsageError(f"unknown command {name!r}{hint}")
+    return COMMANDS[name]
+
+
+def _help(settings: Settings, about: Sequence[str]) -> str:
+    """Return the help for all commands, or for one. Raises UsageError."""
+    program = settings.program
+    if about:
+        if len(about) > 1 or about[0] not in COMMANDS:
+            raise UsageError("help takes nothing, or the name of a command")
+        command = COMMANDS[about[0]]
+        return f"usage: {program} {about[0]} {command.usage}\n\n{textwrap.fill(command.help, _WIDTH)}"
+    texts = {f"{name} {command.usage}": command.help for name, command in COMMANDS.items()}
+    texts["help [COMMAND]"] = "show this text, or what it says about a command"
+    lines = [
+        textwrap.fill(
+            text, _WIDTH, initial_indent=f"  {usage} ".ljust(_INDENT), subsequent_indent=" " * _INDENT
+        )
+        for usage, text in texts.items()
+    ]
+    return _HELP.format(program=program, directory=settings.directory, commands="\n".join(lines)).rstrip()

@@ -1,0 +1,167 @@
+"""`quorumlog serve`: the command, and its messages for fatal errors.
+
+Exit statuses: 0 after SIGTERM or SIGINT; 1 after a fatal error (failed disk, untrustworthy files, port in
+use) or when this member was removed; 2 for invalid settings.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import shlex
+import textwrap
+from collections.abc import Iterable
+from typing import Any, Final
+
+import uvloop
+
+from kvstore import StateError, shown_with_tls
+from quorumlog_cli.console.exits import complain
+from quorumlog_server.descriptors import raise_limit, warn_if_few
+from quorumlog_server.log_lines import log_to_standard_error
+from quorumlog_server.member.process import EXIT_FATAL, LEADER_ACK_STATEMENT, Member
+from quorumlog_server.settings.flags import ServeConfig, add_options, load
+from raft import ConfigError, InvariantViolation, MemberRemoved, RaftError
+
+logger = logging.getLogger("quorumlog.serve")
+
+EXIT_OK: Final = 0
+EXIT_CONFIG: Final = 2
+
+_LOG_LEVELS: Final = {
+    "debug": logging.DEBUG,
+    "info": logging.INFO,
+    "warn": logging.WARNING,
+    "error": logging.ERROR,
+}
+
+_ADD_AGAIN: Final = "add it again"
+"""The library gives this advice if a member has lost its data."""
+
+_VIOLATION_HELP: Final = (
+    "This is a bug in this program. Writes that were not answered may or may not have been applied. "
+    "What to do: report it with the log of this member, and start it again"
+)
+
+_EPILOG: Final = f"""\
+You can also give every flag as an environment variable (QUORUMLOG_DATA_DIR for --data-dir), or without its
+dashes in the TOML file of --config-file. A flag overrides a variable, and a variable overrides the file. An
+empty variable counts as not set.
+
+etcd's other flags, its ETCD_* variables and its YAML file (--config-file) are read too, and all of the above
+overrides them: see `quorumlog manual etcd-settings`.
+
+exit status:
+  0  stopped by SIGTERM or SIGINT
+  1  fatal error: the disk failed or hangs; the data directory or a port cannot be used; or this member was
+     removed from its cluster
+  2  invalid settings
+
+example, the first of three members on one machine:
+  quorumlog serve --name n1 --data-dir n1.data \\
+    --listen-client-urls http://127.0.0.1:2379 --listen-peer-urls http://127.0.0.1:2380 \\
+    --initial-cluster n1=http://127.0.0.1:2380,n2=http://127.0.0.1:2390,n3=http://127.0.0.1:2400
+
+a fourth member for the running cluster (`quorumlog member add` prints its particular settings):
+  quorumlog member add n4 --peer-urls http://127.0.0.1:2410
+  quorumlog serve --name n4 ... --initial-cluster-state existing --initial-cluster n1=...,n2=...,n3=...,n4=...
+
+what --unsafe-allow-leader-ack means:
+{textwrap.indent(textwrap.fill(LEADER_ACK_STATEMENT, 100, break_on_hyphens=False), "  ")}
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register the command."""
+    parser = subparsers.add_parser(
+        "serve",
+        help="run a member of a cluster",
+        description="Run a member of a cluster until SIGTERM or SIGINT.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run a member, and return the exit status."""
+    try:
+        config = load(args, os.environ)
+    except ConfigError as error:
+        for fault in error.faults:
+            _complain(fault)
+        return EXIT_CONFIG
+    log_to_standard_error(_LOG_LEVELS[config.log_level])
+    for warning in config.warnings:
+        logger.warning("%s", warning)
+    raise_limit()
+    warn_if_few()
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(Member(config, owns_process=True, complain=_complain).run())
+    except ConfigError as error:
+        for fault in error.faults:
+            _complain(fault)
+        return EXIT_CONFIG
+    except MemberRemoved as error:
+        _complain(f"{error}. {_removed_help(config)}")
+        return EXIT_FATAL
+    except (RaftError, StateError, OSError) as error:
+        _complain(
+            f"{error}{_lost_help(config) if _ADD_AGAIN in str(error) else _port_help(config, str(error))}"
+        )
+        return EXIT_FATAL
+    except InvariantViolation as error:
+        logger.critical("an internal invariant was violated", exc_info=error)
+        _complain(f"{error}. {_VIOLATION_HELP}")
+        return EXIT_FATAL
+    return EXIT_OK
+
+
+def _complain(text: str) -> None:
+    complain("quorumlog serve", text)
+
+
+def _port_help(config: ServeConfig, text: str) -> str:
+    """Name the flag that chooses another port, if `text` says that one is taken; otherwise return ""."""
+    flags = {
+        "--listen-client-urls": config.listen_client_urls,
+        "--listen-peer-urls": config.listen_peer_urls,
+        "--listen-metrics-urls": config.listen_metrics_urls,
+    }
+    for flag, urls in flags.items():
+        if any(f"{url.partition('//')[2]}: another process" in text for url in urls):
+            return f". Choose another port with {flag}"
+    return ""
+
+
+def _lost_help(config: ServeConfig) -> str:
+    """Return the commands for a member that has lost its data."""
+    return (
+        f". In one step: {_as_new_member('replace', config)}. If the others have no majority, see `quorumlog "
+        "manual recovery`"
+    )
+
+
+def _removed_help(config: ServeConfig) -> str:
+    """Return the commands for a member that was removed, and maybe replaced by one of the same name."""
+    return (
+        f"That is {_as_new_member('add', config)}. If `quorumlog members` lists another {config.name}, use "
+        f"`quorumlog member replace {config.name}` instead"
+    )
+
+
+def _as_new_member(change: str, config: ServeConfig) -> str:
+    """Say how this machine becomes a new member: by `quorumlog member add` or `replace`."""
+    urls: Iterable[str] = config.advertise_peer_urls
+    if config.peer_tls is not None:
+        urls = map(shown_with_tls, urls)
+    name = shlex.quote(config.name)
+    names = name if change == "add" else f"{name} {name}"
+    return (
+        f"`quorumlog member {change} {names} --peer-urls {','.join(urls)}`, and then a start with the "
+        f"settings that it prints, once {config.data_dir} is moved away"
+    )

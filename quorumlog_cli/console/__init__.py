@@ -1,0 +1,1 @@
+"""What all commands share: options, logins, output, progress and exit statuses."""

@@ -1,0 +1,115 @@
+"""The --ack options of writes, and what a command prints about acknowledgements."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from kvstore.text.words import plain
+from quorumlog_cli.console import output as out
+from quorumlog_cli.console.arguments import duration_s, word
+from quorumlog_cli.console.exits import UsageError, complain
+from quorumlog_cli.console.output import Output, OutputError
+
+if TYPE_CHECKING:
+    from kvstore.client import AckReport, AckWish
+
+T = TypeVar("T")
+
+REPLICAS_MAX: Final = 255
+"""raft.ACK_REPLICAS_MAX, copied so that a usage error need not wait for an import."""
+
+
+def replicas(text: str) -> int:
+    """Parse a number of acknowledging members."""
+    digits = plain(text)
+    if not (digits.isascii() and digits.isdigit() and len(digits) <= 3 and int(digits) <= REPLICAS_MAX):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 0 to {REPLICAS_MAX}")
+    return int(digits)
+
+
+def add_ack_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group(
+        "semi-sync: more acknowledgements than a majority (not supported by etcd)"
+    )
+    group.add_argument(
+        "--ack-replicas",
+        metavar="N",
+        type=replicas,
+        default=None,
+        help="wait for N members besides the leader, or for more if the cluster's ack policy requires it; "
+        "print whether they acknowledged",
+    )
+    group.add_argument(
+        "--ack-stage",
+        type=word,
+        choices=("persisted", "applied"),
+        help="persisted: these members have the write on disk; applied: they have applied it, so that their "
+        "readers see it",
+    )
+    group.add_argument(
+        "--ack-timeout",
+        metavar="TIME",
+        type=duration_s,
+        help="how long to wait for these members, e.g. 500ms",
+    )
+
+
+def ack_wish(args: argparse.Namespace) -> AckWish | None:
+    """Return what the options ask for; None if they ask for nothing. Raises UsageError."""
+    if args.ack_replicas is None and not args.ack_stage and not args.ack_timeout:
+        return None
+    from kvstore.client import AckWish
+
+    if args.ack_timeout and args.ack_timeout >= args.timeout:
+        raise UsageError("--ack-timeout must be shorter than --timeout, or the command times out first")
+    if args.ack_replicas == 0 and (args.ack_stage or args.ack_timeout):
+        raise UsageError("--ack-replicas 0 asks no member, so --ack-stage and --ack-timeout have no effect")
+    return AckWish(args.ack_replicas or 0, args.ack_stage, args.ack_timeout)
+
+
+async def or_unmet_json(output: Output, write: Awaitable[T]) -> T:
+    """Return the result of `write`. If the policy was not met, the write is still committed: print
+    the JSON for programs before the error is raised."""
+    from kvstore.client import PolicyUnmet
+
+    try:
+        return await write
+    except PolicyUnmet as error:
+        if output.is_json:
+            with contextlib.suppress(OutputError):  # the error of the write matters more
+                output.json(out.unmet_json(error))
+        raise
+
+
+def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -> None:
+    """Print the acknowledgements, if the user asked for them. Warn in any case if the ack policy was not
+    met."""
+    if ack is None:
+        return
+    if ack.met != "yes":
+        complain(f"quorumlog {args.command}", describe_unmet(ack))
+    elif args.ack_replicas is None and not (args.ack_stage or args.ack_timeout):
+        return
+    elif ack.state == "off" and not ack.needed:
+        complain(
+            f"quorumlog {args.command}",
+            "done: a majority has it. Nothing more was asked for: the ack policy is off, and no "
+            "--ack-replicas above 0 is given",
+        )
+    else:
+        output.line(f"acknowledged: {_describe(ack)}")
+
+
+def describe_unmet(ack: AckReport) -> str:
+    """Say that a request is carried out, but that the ack policy is not known to be met."""
+    if ack.met == "unknown":
+        return "done, but it is unknown whether the ack policy was met"
+    labels = "members with the required labels are missing; " if ack.acked >= ack.needed else ""
+    return f"done, but the ack policy was not met: {labels}{_describe(ack)}"
+
+
+def _describe(ack: AckReport) -> str:
+    return f"{ack.acked} of {ack.needed} replicas, the ack policy is {ack.state}"

@@ -1,0 +1,347 @@
+"""Parsers of the command line, the options that all commands share, and the values that they accept."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, BinaryIO, Final, NoReturn
+
+from kvstore.text import durations
+from kvstore.text.autocorrect import option_meant, quoted_meant
+from kvstore.text.words import plain
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.login import add_login_options
+from quorumlog_cli.console.typos import did_you_mean
+from quorumlog_server.environment import ENV_PREFIX, plain_setting
+
+DEFAULT_ENDPOINTS: Final = "127.0.0.1:2379"
+ENDPOINTS_VARIABLE: Final = "QUORUMLOG_ENDPOINTS"
+TLS_OPTIONS: Final = {
+    "cacert": "CA certificate (PEM) for verifying the members, if the system does not trust their CA",
+    "cert": "client certificate, if the members require one",
+    "key": "private key of --cert",
+}
+DEFAULT_TIMEOUT_S: Final = 5.0
+TIMEOUT_S_MAX: Final = 86_400.0
+
+INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The limit for one value or one transaction. Servers accept 1.5 MiB by default; this limit keeps `put k <
+/dev/zero` from filling the memory."""
+
+
+class Parser(argparse.ArgumentParser):
+    """Reports a usage error in one line, with our exit status.
+
+    It accepts no abbreviated options: a script that used one would break when a similar option is added."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        kwargs.setdefault("allow_abbrev", False)
+        kwargs.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
+        super().__init__(*args, **kwargs)
+
+    def error(self, message: str) -> NoReturn:
+        complain(self.prog, f"{message} (try '{self.prog} --help')")
+        raise SystemExit(int(Exit.USAGE))
+
+    def refuse_command(self, name: str, commands: Collection[str]) -> NoReturn:
+        option = option_meant(name)
+        hint = f": did you mean '{option}'?" if option else did_you_mean(name, commands)
+        self.error(f"there is no command {name!r}{hint}")
+
+    def _check_value(self, action: argparse.Action, value: Any) -> None:
+        if action.nargs == argparse.PARSER and action.choices is not None and value not in action.choices:
+            self.refuse_command(value, list(action.choices))
+        super()._check_value(action, value)
+
+
+class CommandParser(Parser):
+    """The parser of one command. It accepts options anywhere, e.g. `put KEY --prev-kv VALUE`.
+
+    argparse leaves an optional positional empty as soon as an option follows, and its own remedy
+    (parse_intermixed_args) loses "--". So this parser first moves the options to the front.
+    """
+
+    takes_program = False
+    """Whether what follows "--" is a program with its arguments, for `args.program`."""
+
+    def format_help(self) -> str:
+        text = super().format_help()
+        return text.replace("\n\n", " [-- PROGRAM ...]\n\n", 1) if self.takes_program else text
+
+    def parse_known_args(  # type: ignore[override]
+        self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
+    ) -> tuple[argparse.Namespace, list[str]]:
+        passes_on = any(action.nargs == argparse.REMAINDER for action in self._actions)
+        if self._subparsers is not None or passes_on:  # `snapshot save ...`: another parser handles the rest
+            return super().parse_known_args(args, namespace)
+        program: list[str] = []
+        if self.takes_program and "--" in (args := list(args or ())):
+            at = args.index("--")
+            args, program = args[:at], args[at + 1 :]
+            if not program:
+                self.error("no program follows --")
+        parsed, unknown = super().parse_known_args(self._options_first(args or ()), namespace)
+        parsed.program = program
+        if unknown:
+            # Reported here rather than by the outer parser: so the message names this command, and no "--"
+            # that the user did not type.
+            given = [arg for arg in unknown if arg != "--" or "--" in (args or ())]
+            options = [name for action in self._actions for name in action.option_strings]
+            hints = [did_you_mean(arg.partition("=")[0], options) for arg in given if arg.startswith("--")]
+            if any(map(quoted_meant, args or ())):
+                hints.append(': the shell knows only straight quotes, "..."')
+            if not any(arg.startswith("-") for arg in given):
+                hints.append(self._hint_for_words(given))
+            self.error(f"unrecognized arguments: {' '.join(given)}{next(filter(None, hints), '')}")
+        return parsed, unknown
+
+    def _hint_for_words(self, words: Sequence[str]) -> str:
+        """Say where surplus words belong."""
+        if self.takes_program:
+            return ": write -- before a program, and quotes around a name with spaces"
+        if any(not action.option_strings for action in self._actions):
+            return ": an argument with spaces needs quotes"
+        return f": did you mean '--endpoints {words[0]}'?" if ":" in words[0] else ""
+
+    def _options_first(self, args: Sequence[str]) -> list[str]:
+        takes_value = {
+            name
+            for action in self._actions
+            if action.nargs not in (0, "?")  # "?": only as --name=value
+            for name in action.option_strings
+        }
+        options: list[str] = []
+        positionals: list[str] = []
+        rest = iter(args)
+        for arg in rest:
+            if arg == "--":
+                positionals.extend(rest)
+            elif len(arg) > 1 and arg[0] == "-" and not _NEGATIVE_NUMBER.fullmatch(arg):
+                options.append(arg)
+                if arg in takes_value:
+                    options.extend(next_one for next_one in [next(rest, None)] if next_one is not None)
+            else:
+                self._refuse_autocorrected(arg)
+                positionals.append(arg)
+        return [*options, "--", *positionals] if positionals else options
+
+    def _refuse_autocorrected(self, arg: str) -> None:
+        """Refuse a key or value that was probably typed as an option."""
+        meant = option_meant(arg)
+        if meant is not None:
+            way = "give it in hexadecimal with --hex" if self.takes_program else "write it after --"
+            self.error(
+                f"{arg!r} has a typographic dash or space: did you mean {meant!r}? If it is a key or value, "
+                f"{way}"
+            )
+
+
+_NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
+
+
+class OperationParser(CommandParser):
+    """The parser of an operation inside a transaction."""
+
+    def error(self, message: str) -> NoReturn:
+        raise UsageError(message)
+
+
+def add_command(
+    subparsers: Any,
+    name: str,
+    run: Callable[[argparse.Namespace], int],
+    summary: str,
+    description: str = "",
+    examples: str = "",
+    *,
+    asks_endpoints: bool = True,
+) -> CommandParser:
+    """Register a command with the global options. `name` is its full name, such as `lease grant`."""
+    parser = subparsers.add_parser(
+        name.rpartition(" ")[2],
+        help=summary,
+        description=description or f"{summary[0].upper()}{summary[1:]}.",
+        epilog=examples,
+    )
+    assert isinstance(parser, CommandParser)
+    add_global_options(parser, with_defaults=False, asks_endpoints=asks_endpoints)
+    parser.set_defaults(run=run, command=name)
+    return parser
+
+
+def add_global_options(
+    parser: argparse.ArgumentParser, *, with_defaults: bool, asks_endpoints: bool = True
+) -> None:
+    """Add the options that may come before or after the command's name.
+
+    Only the outer parser has defaults: those of the inner one would overwrite what was given before the
+    command. A command that asks no endpoint accepts these options silently, for scripts that always give
+    them.
+    """
+
+    def default(value: object) -> object:
+        return value if with_defaults else argparse.SUPPRESS
+
+    group = parser.add_argument_group("cluster and output (before or after the command)")
+    group.add_argument(
+        "--endpoints",
+        metavar="HOST:PORT,...",
+        default=default(None),
+        help=f"members to contact, tried in this order (environment: {ENDPOINTS_VARIABLE}; default: "
+        f"{DEFAULT_ENDPOINTS})"
+        if asks_endpoints
+        else argparse.SUPPRESS,
+    )
+    for name, text in TLS_OPTIONS.items():
+        group.add_argument(
+            f"--{name}",
+            dest=f"tls_{name}",
+            metavar="FILE",
+            default=default(None),
+            help=f"{text} (environment: {ENV_PREFIX}{name.upper()})" if asks_endpoints else argparse.SUPPRESS,
+        )
+    add_login_options(group, default=default(None), is_shown=asks_endpoints)
+    group.add_argument(
+        "--timeout",
+        metavar="TIME",
+        type=duration_s,
+        default=default(DEFAULT_TIMEOUT_S),
+        help=f"request timeout, e.g. 5, 5s, 500ms (default: {DEFAULT_TIMEOUT_S:g} s)",
+    )
+    group.add_argument(
+        "-o",
+        "--output",
+        type=word,
+        choices=("simple", "table", "json"),
+        default=default(None),
+        help="simple: plain text; table: for people; json: for programs, in the form of `etcdctl -w json`",
+    )
+    # The names of these two options in etcdctl.
+    group.add_argument(
+        "-w",
+        "--write-out",
+        dest="output",
+        type=word,
+        choices=("simple", "table", "json"),
+        default=argparse.SUPPRESS,
+        help=argparse.SUPPRESS,
+    )
+    group.add_argument(
+        "--command-timeout",
+        dest="timeout",
+        type=duration_s,
+        default=argparse.SUPPRESS,
+        help=argparse.SUPPRESS,
+    )
+
+
+def endpoints_text(args: argparse.Namespace) -> str:
+    """Return the endpoints as given, from the option, the environment, or the default."""
+    text: str | None = args.endpoints
+    return text if text is not None else plain_setting(os.environ, ENDPOINTS_VARIABLE) or DEFAULT_ENDPOINTS
+
+
+def tls_files(args: argparse.Namespace) -> tuple[str, ...]:
+    """Return the files of TLS_OPTIONS from the options or the environment; "" for a missing one."""
+    return tuple(
+        getattr(args, f"tls_{name}") or plain_setting(os.environ, ENV_PREFIX + name.upper()) or ""
+        for name in TLS_OPTIONS
+    )
+
+
+def duration_s(text: str) -> float:
+    """Parse "5", "1.5s", "500ms" or "2m" to a number of seconds above 0."""
+    try:
+        seconds = durations.duration_s(text, plain_s=1.0)
+    except ValueError:
+        seconds = 0.0
+    if not 0 < seconds <= TIMEOUT_S_MAX:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a time above 0 and up to {TIMEOUT_S_MAX:.0f} s, a day: give seconds (5, 2.5s), "
+            "500ms or 2m"
+        )
+    return seconds
+
+
+def count(text: str) -> int:
+    """Parse an integer from 0 to 2**63 - 1."""
+    digits = plain(text)
+    if not (digits.isascii() and digits.isdigit()) or len(digits) > 19 or int(digits) >= 2**63:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 0 to 2^63-1")
+    return int(digits)
+
+
+def whole_seconds(text: str) -> int:
+    """Parse "10", "10s" or "2m" to a whole number of seconds."""
+    if plain(text).isdigit():
+        return count(text)
+    try:
+        seconds = durations.duration_s(text, plain_s=1.0)
+    except ValueError:
+        seconds = 0.5
+    if not seconds.is_integer():
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a whole number of seconds: write e.g. 10, 10s or 2m"
+        )
+    return int(seconds)
+
+
+def word(text: str) -> str:
+    """Parse one of a few `choices`, in upper or lower case."""
+    return plain(text).lower()
+
+
+def lease_id(text: str) -> int:
+    """Parse a lease id, which is hexadecimal as in etcdctl."""
+    try:
+        number = int(text, 16)
+    except ValueError:
+        number = -1
+    if not 0 <= number < 2**63:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a lease id (hexadecimal)")
+    return number
+
+
+def to_bytes(text: str, *, is_hex: bool) -> bytes:
+    """Return the bytes that an argument stands for. Raises UsageError.
+
+    Without --hex these are exactly the bytes that the shell passed, valid UTF-8 or not. With --hex the
+    argument has pairs of hexadecimal digits: 6b31, 0x6b31 or, as etcdctl prints them, \\x6b\\x31.
+    """
+    if not is_hex:
+        return os.fsencode(text)
+    try:
+        digits = text.removeprefix("0x").replace("\\x", "")
+        return bytes.fromhex(digits)
+    except ValueError:
+        raise UsageError(f"{text!r} is not hexadecimal (--hex takes e.g. 6b31)") from None
+
+
+def read_input(path: str | None) -> bytes:
+    """Read a whole file, or standard input if `path` is None or "-". Raises UsageError."""
+    try:
+        if path is None or path == "-":
+            return _read_standard_input()
+        with open(path, "rb") as file:
+            return _read_bounded(file, path)
+    except OSError as error:
+        name = "standard input" if path in (None, "-") else path
+        raise UsageError(f"cannot read {name}: {error.strerror or error}") from None
+
+
+def _read_standard_input() -> bytes:
+    if sys.stdin is None:
+        raise UsageError("standard input is closed")
+    if sys.stdin.isatty():
+        complain("quorumlog", "reading from the terminal; end with Ctrl-D")
+    return _read_bounded(sys.stdin.buffer, "standard input")
+
+
+def _read_bounded(file: BinaryIO, name: str) -> bytes:
+    data = file.read(INPUT_BYTES_MAX + 1)
+    if len(data) > INPUT_BYTES_MAX:
+        raise UsageError(f"{name} is larger than {INPUT_BYTES_MAX // 2**20} MiB")
+    return data

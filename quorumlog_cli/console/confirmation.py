@@ -1,0 +1,38 @@
+"""Asks the user before a command does something that cannot be undone."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterable
+
+from kvstore.printable import printable
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+
+
+def can_ask() -> bool:
+    """Return whether there is a terminal, and so perhaps somebody who answers."""
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+
+
+def check_confirmation(args: argparse.Namespace) -> None:
+    """Raise UsageError if there is nobody to ask."""
+    if not args.yes and not can_ask():
+        raise UsageError("this needs a confirmation, but there is no terminal; --yes confirms it")
+
+
+def tell(warning: Iterable[str]) -> None:
+    """Print the warning without asking for a confirmation."""
+    if sys.stderr is not None:
+        print(*map(printable, warning), sep="\n", file=sys.stderr, flush=True)
+
+
+def confirms(warning: Iterable[str]) -> bool:
+    """Ask the user at the terminal. Anything but yes means no."""
+    print(*map(printable, warning), "Continue? [y/N] ", sep="\n", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+def not_confirmed(args: argparse.Namespace) -> Exit:
+    complain(f"quorumlog {args.command}", "not confirmed, nothing was changed")
+    return Exit.INTERRUPTED

@@ -1,0 +1,313 @@
+"""Prints results: plain text, tables for people, JSON for programs.
+
+The JSON has the form of `etcdctl -w json`: field names of etcd's messages, bytes in base64, no fields that
+are zero, and 64-bit numbers as JSON numbers.
+"""
+
+from __future__ import annotations
+
+import binascii
+import io
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+from kvstore.printable import printable, printable_lines
+from quorumlog_cli.console.exits import drop_output
+
+if TYPE_CHECKING:
+    from kvstore.client import (
+        AckReport,
+        DeleteResult,
+        Header,
+        KeyValue,
+        Member,
+        MemberAddResult,
+        MemberListResult,
+        MemberStatus,
+        Operation,
+        OpResult,
+        PolicyUnmet,
+        PutResult,
+        RangeResult,
+        Txn,
+        TxnResult,
+        WatchEvent,
+    )
+
+_CELL_CHARACTERS_MAX: Final = 60
+"""Tables truncate longer keys and values, and mark them. The other formats show them completely."""
+
+
+class OutputError(Exception):
+    """The output could not be written. `__cause__` is the OSError."""
+
+
+class Output:
+    """Standard output in one of the formats. Methods that print raise OutputError."""
+
+    def __init__(self, output_format: str, *, is_hex: bool, stream: BinaryIO | None = None) -> None:
+        self.format = output_format
+        self.is_hex = is_hex
+        self._stream = stream or _standard_output()
+        self.is_terminal = self._stream.isatty()
+
+    @property
+    def is_json(self) -> bool:
+        return self.format == "json"
+
+    @property
+    def is_table(self) -> bool:
+        return self.format == "table"
+
+    def text(self, data: bytes) -> bytes:
+        """Return a key or value as plain text shows it: unchanged for programs, harmless for a terminal."""
+        if self.is_hex:
+            return data.hex().encode()
+        return printable_lines(_decoded(data)).encode() if self.is_terminal else data
+
+    def cell(self, data: bytes) -> str:
+        """Return a key or value for a table: in one line, printable, truncated if it is long."""
+        shown = data.hex() if self.is_hex else printable(_decoded(data))
+        if len(shown) > _CELL_CHARACTERS_MAX:
+            return f"{shown[:_CELL_CHARACTERS_MAX]}... ({len(data)} bytes)"
+        return shown
+
+    def write(self, data: bytes) -> None:
+        try:
+            self._stream.write(data)
+        except OSError as error:
+            raise OutputError from error
+
+    def line(self, text: str | bytes) -> None:
+        """Print a line. Only bytes, which `text` returns, may contain line breaks."""
+        self.write((text if isinstance(text, bytes) else printable(text).encode()) + b"\n")
+
+    def json(self, value: Any) -> None:
+        import json  # imported late: it takes 5 ms, and plain text does not need it
+
+        self.line(json.dumps(value, separators=(",", ":")))
+
+    def table(self, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+        """Print aligned columns."""
+        lines = [list(map(printable, row)) for row in (header, *rows)]
+        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        for cells in lines:
+            padded = (cell.ljust(width) for cell, width in zip(cells, widths, strict=True))
+            self.line("  ".join(padded).rstrip())
+
+    def flush(self) -> None:
+        try:
+            self._stream.flush()
+        except OSError as error:
+            raise OutputError from error
+
+    def flush_quietly(self) -> None:
+        """Flush the output after a failure that matters more than the output."""
+        try:
+            self.flush()
+        except OutputError:
+            drop_output()
+
+
+def _standard_output() -> BinaryIO:
+    """Return standard output for bytes. If the caller closed it (`>&-`), the output is dropped."""
+    return sys.stdout.buffer if sys.stdout is not None else io.BytesIO()
+
+
+def _decoded(data: bytes) -> str:
+    return data.decode("utf-8", "backslashreplace")
+
+
+def table_of_kvs(output: Output, kvs: Iterable[KeyValue]) -> None:
+    output.table(
+        ("KEY", "VALUE", "CREATED", "MODIFIED", "VERSION", "LEASE"),
+        [
+            (
+                output.cell(kv.key),
+                output.cell(kv.value),
+                str(kv.create_revision),
+                str(kv.mod_revision),
+                str(kv.version),
+                f"{kv.lease:x}" if kv.lease else "",
+            )
+            for kv in kvs
+        ],
+    )
+
+
+def print_kvs(output: Output, kvs: Iterable[KeyValue]) -> None:
+    """Print keys and values on alternating lines, as etcdctl does."""
+    for kv in kvs:
+        output.line(output.text(kv.key))
+        output.line(output.text(kv.value))
+
+
+def print_range(output: Output, result: RangeResult, *, count_only: bool, keys_only: bool) -> None:
+    if count_only:
+        output.line(str(result.count))
+    elif keys_only:
+        for kv in result.kvs:
+            output.line(output.text(kv.key))
+    else:
+        print_kvs(output, result.kvs)
+
+
+def print_result(output: Output, operation: Operation, result: OpResult) -> None:
+    """Print the result of `operation` as plain text. Transactions use this for their parts."""
+    from kvstore.client import DeleteResult, PutResult, Range, RangeResult, Txn
+
+    if isinstance(result, PutResult):
+        output.line("OK")
+        if result.prev_kv is not None:
+            print_kvs(output, [result.prev_kv])
+    elif isinstance(result, DeleteResult):
+        output.line(str(result.deleted))
+        print_kvs(output, result.prev_kvs)
+    elif isinstance(result, RangeResult):
+        assert isinstance(operation, Range)
+        print_range(output, result, count_only=operation.count_only, keys_only=operation.keys_only)
+    elif isinstance(operation, Txn):
+        print_txn(output, operation, result)
+
+
+def print_txn(output: Output, txn: Txn, result: TxnResult) -> None:
+    """Print which branch was taken, and the results of its operations."""
+    output.line("SUCCESS" if result.succeeded else "FAILURE")
+    operations = txn.success if result.succeeded else txn.failure
+    for operation, response in zip(operations, result.responses, strict=True):
+        output.line("")
+        print_result(output, operation, response)
+
+
+# JSON. `_without_zeros` stands in for Go's "omitempty".
+
+
+def _without_zeros(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value not in (0, "", None, [])}
+
+
+def _base64(data: bytes) -> str:
+    return binascii.b2a_base64(data, newline=False).decode("ascii")
+
+
+def header_json(header: Header) -> dict[str, Any]:
+    return _without_zeros(
+        {
+            "cluster_id": header.cluster_id,
+            "member_id": header.member_id,
+            "revision": header.revision,
+            "raft_term": header.raft_term,
+        }
+    )
+
+
+def kv_json(kv: KeyValue) -> dict[str, Any]:
+    return _without_zeros(
+        {
+            "key": _base64(kv.key),
+            "create_revision": kv.create_revision,
+            "mod_revision": kv.mod_revision,
+            "version": kv.version,
+            "value": _base64(kv.value),
+            "lease": kv.lease,
+        }
+    )
+
+
+def event_json(event: WatchEvent) -> dict[str, Any]:
+    fields: dict[str, Any] = {"type": event.kind, "kv": kv_json(event.kv)}
+    if event.prev_kv is not None:
+        fields["prev_kv"] = kv_json(event.prev_kv)
+    return fields
+
+
+def put_json(result: PutResult) -> dict[str, Any]:
+    fields: dict[str, Any] = {"header": header_json(result.header)}
+    if result.prev_kv is not None:
+        fields["prev_kv"] = kv_json(result.prev_kv)
+    return fields | _ack_json(result.ack)
+
+
+def _ack_json(ack: AckReport | None) -> dict[str, Any]:
+    """Return the acknowledgements, if the server reported any. etcdctl has no such field."""
+    return {"ack": ack._asdict()} if ack is not None else {}
+
+
+def unmet_json(error: PolicyUnmet) -> dict[str, Any]:
+    """Return the JSON of a write that is done, but did not meet the ack policy. There is no normal
+    response."""
+    from kvstore.client.acks import revision_in
+
+    return {"header": _without_zeros({"revision": revision_in(error.message)}), **_ack_json(error.ack)}
+
+
+def range_json(result: RangeResult) -> dict[str, Any]:
+    fields = {"kvs": [kv_json(kv) for kv in result.kvs], "more": result.more, "count": result.count}
+    return {"header": header_json(result.header), **_without_zeros(fields)}
+
+
+def delete_json(result: DeleteResult) -> dict[str, Any]:
+    fields = {"deleted": result.deleted, "prev_kvs": [kv_json(kv) for kv in result.prev_kvs]}
+    return {"header": header_json(result.header), **_without_zeros(fields), **_ack_json(result.ack)}
+
+
+def txn_json(result: TxnResult) -> dict[str, Any]:
+    fields = {
+        "succeeded": result.succeeded,
+        "responses": [{"Response": _response_json(response)} for response in result.responses],
+    }
+    return {"header": header_json(result.header), **_without_zeros(fields), **_ack_json(result.ack)}
+
+
+def _response_json(result: OpResult) -> dict[str, Any]:
+    from kvstore.client import DeleteResult, PutResult, RangeResult
+
+    if isinstance(result, PutResult):
+        return {"response_put": put_json(result)}
+    if isinstance(result, RangeResult):
+        return {"response_range": range_json(result)}
+    if isinstance(result, DeleteResult):
+        return {"response_delete_range": delete_json(result)}
+    return {"response_txn": txn_json(result)}
+
+
+def members_json(result: MemberListResult) -> dict[str, Any]:
+    members = list(map(_member_json, result.members))
+    return {"header": header_json(result.header), **_without_zeros({"members": members})}
+
+
+def member_add_json(result: MemberAddResult) -> dict[str, Any]:
+    return {
+        "header": header_json(result.header),
+        "member": _member_json(result.member),
+        "members": list(map(_member_json, result.members)),
+    }
+
+
+def _member_json(member: Member) -> dict[str, Any]:
+    return _without_zeros(
+        {
+            "ID": member.member_id,
+            "name": member.name,
+            "peerURLs": list(member.peer_urls),
+            "clientURLs": list(member.client_urls),
+            "isLearner": member.is_learner,
+        }
+    )
+
+
+def status_json(status: MemberStatus) -> dict[str, Any]:
+    fields = {
+        "version": status.version,
+        "dbSize": status.db_size_bytes,
+        "leader": status.leader,
+        "raftIndex": status.raft_index,
+        "raftTerm": status.raft_term,
+        "raftAppliedIndex": status.raft_applied_index,
+        "errors": list(status.errors),
+        "dbSizeInUse": status.db_size_in_use_bytes,
+        "isLearner": status.is_learner,
+        "release": status.release,
+    }
+    return {"header": header_json(status.header), **_without_zeros(fields)}

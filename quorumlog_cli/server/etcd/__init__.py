@@ -1,1 +1,0 @@
-"""What an operator brings along from etcd: its settings, and its data directory."""

@@ -1,0 +1,199 @@
+"""Describes the story of a workflow (docs/stories.md): its call, its waits, its steps and their failures.
+
+These are pure functions of the coordinator's JSON and its time.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from itertools import groupby
+from typing import Final
+
+from kvstore.printable import printable
+from quorumlog_cli.console.format import clock, columns, duration, parse_time, short, until
+from quorumlog_cli.tx.client import Json
+
+_STEPS_HEADER: Final = ("STEP", "NAME", "STATE", "BEGUN", "TOOK", "ATTEMPTS", "RESULT")
+_LISTED_MAX: Final = 10
+"""Waits, children and messages in the summary."""
+_CELL_CHARACTERS_MAX: Final = 80
+_FAILING_SHOWN_MAX: Final = 3
+"""Steps whose failures are printed. `--step` prints those of any other."""
+_CODE: Final = ("step", "transaction", "undo")
+"""The types of steps that are named after a function."""
+_START_OF_MEMBER: Final = re.compile(r"[^\s,:]")
+
+
+def facts(story: Json, now: datetime) -> Iterator[tuple[str, str]]:
+    """Yield the lines of a workflow's summary, each as a label and a text."""
+    if story["function"]:
+        service = f" of {short(story['service'])}" if story["service"] else ""
+        yield "function", f"{short(story['function'])}{service}"
+    if story["values_hidden"]:
+        yield "values", "hidden by its service"
+    if arguments := as_in_a_call(story["arguments"]):
+        yield "arguments", short(arguments)
+    if story["generation"]:
+        yield "continued", f"as new {_times(story['generation'])}; the steps are those of its current run"
+    yield from ((name, short(story[name])) for name in ("progress", "result") if story[name])
+    yield from _listed("waits for", [_wait(each, now) for each in story["waits"]], len(story["waits"]))
+    yield from _listed("unreceived", [*map(_delivery, story["unreceived"])], story["unreceived_total"])
+    if story["parent"]:
+        yield "parent", _link(story["parent"])
+    yield from _listed("children", [*map(_link, story["children"][-_LISTED_MAX:])], story["children_total"])
+
+
+def _listed(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str, str]]:
+    shown = texts[:_LISTED_MAX]
+    yield from ((label if number == 0 else "", text) for number, text in enumerate(shown))
+    if total > len(shown):
+        yield (
+            "",
+            "and more, which -o json lists" if label == "waits for" else f"and {total - len(shown)} more",
+        )
+
+
+def as_in_a_call(arguments: str | None) -> str:
+    """Return `[[1], {"a": 2}]` as `1, a=2`. The arguments of DTM's clients may be any text."""
+    text = arguments or "[[], {}]"
+    with suppress(ValueError, RecursionError):
+        match json.loads(text):
+            case [list(), dict()]:
+                positional, named = map(_members, _members(text.strip()))
+                pairs = zip(named[::2], named[1::2], strict=True)
+                return ", ".join([*positional, *(f"{json.loads(name)}={value}" for name, value in pairs)])
+    return text
+
+
+def _members(text: str) -> list[str]:
+    """Split a JSON array into its values, or an object into names and values. Each stays as it is written,
+    since parsing would round long numbers."""
+    decoder, members, end = json.JSONDecoder(), [], 1
+    while found := _START_OF_MEMBER.search(text, end, len(text) - 1):
+        _, end = decoder.raw_decode(text, found.start())
+        members.append(text[found.start() : end])
+    return members
+
+
+def _wait(wait: Json, now: datetime) -> str:
+    kind, name = wait["type"], short(wait["name"] or "")
+    due = until(parse_time(wait["until"]), now) if wait["until"] else ""
+    texts = {
+        "retry": f"the next attempt of {name}" + (due and f", {due}"),
+        "step": f"{name}, which is running",
+        "timer": f"the end of a sleep, {due}",
+        "event": f"the event {name}".rstrip()
+        + (f", which times out {due}" if due else ", without a timeout"),
+        "message": f"a message {name}" + (f", which times out {due}" if due else ", without a timeout"),
+        "lock": f"the lock on {name}" + f", behind {short(', '.join(wait['behind']))}" * bool(wait["behind"]),
+        "child": f"its child {name}",
+        "slot": f"a slot in the queue of {name}",
+        "worker": f"a worker that can run {name}",
+        "operator": "an operator",
+    }
+    step = f"{_step_id(wait['step'], wait['op'])}: " if wait["step"] else ""
+    return step + texts.get(kind, f"{printable(kind)} {name}")
+
+
+def _delivery(sent: Json) -> str:
+    return f"{printable(sent['type'])} {short(sent['name'])}" + (
+        f": {_cell(sent['value'])}" if sent["value"] else ""
+    )
+
+
+def _link(link: Json) -> str:
+    known = ", ".join(printable(link[name]) for name in ("function", "status") if link[name])
+    return printable(link["gid"]) + (known and f" ({known})")
+
+
+def steps(story: Json, now: datetime) -> Iterator[str]:
+    """List the steps, and then the failures of the function and of the steps that matter most."""
+    shown, first, total = story["steps"], story["steps_offset"], story["steps_total"]
+    if shown:
+        yield from columns([_STEPS_HEADER, *(_row(step, now) for step in shown)])
+    elif not total:
+        yield "No step has ended yet."
+    if len(shown) < total:
+        part = f"Steps {first + 1} to {first + len(shown)}" if shown else "None"
+        yield f"{part} of {total}. --offset and --limit show others."
+    if story["failures"]:
+        yield from ("", "The function itself has raised an exception:")
+        yield from _failures(story["failures"], now)
+    failing = sorted((step for step in shown if step["failures"]), key=lambda step: step["state"] == "done")
+    for step in failing[:_FAILING_SHOWN_MAX]:
+        yield ""
+        yield from _failures_of(step, now)
+    if len(failing) > _FAILING_SHOWN_MAX:
+        yield from ("", "--step shows the failed attempts of the other steps.")
+
+
+def whole_steps(story: Json, now: datetime) -> Iterator[str]:
+    """Describe a step and its compensation, with nothing left out."""
+    yield from columns([_STEPS_HEADER[:-1], *(_row(step, now)[:-1] for step in story["steps"])])
+    for step in story["steps"]:
+        for label in ("result", "reason", "undo", "child", "worker"):
+            if step[label] and step["op"] != "compensate":
+                yield f"  {label:6}  {printable(step[label])}"
+        if step["failures"]:
+            yield ""
+            yield from _failures_of(step, now)
+
+
+def _row(step: Json, now: datetime) -> Sequence[str]:
+    started, ended = (step[name] and parse_time(step[name]) for name in ("started", "ended"))
+    name = step["name"] if step["type"] in _CODE else f"{step['type']} {step['name']}".rstrip()
+    outcome = step["result"] or step["reason"] or ""
+    if step["failures"] and step["state"] not in ("done", "refused"):
+        outcome = _exception(step["failures"][-1])
+    elif step["state"] == "waiting" and step["until"]:
+        outcome = f"until {clock(parse_time(step['until']), now)}"
+    return (
+        _step_id(step["id"], step["op"]),
+        _cell(name + (f" ({step['child']})" if step["child"] else "")),
+        printable(step["state"]) + ", undone" * step["undone"],
+        clock(started, now) if started else "",
+        duration((ended - started).total_seconds()) if started and ended else "",
+        str(step["attempts"] or ""),
+        _cell(outcome),
+    )
+
+
+def _step_id(step_id: str, op: str) -> str:
+    return printable(step_id if op == "action" else f"{step_id}/{op}")
+
+
+def _cell(text: str) -> str:
+    return printable(text if len(text) <= _CELL_CHARACTERS_MAX else f"{text[: _CELL_CHARACTERS_MAX - 3]}...")
+
+
+def _failures_of(step: Json, now: datetime) -> Iterator[str]:
+    title = f"Step {_step_id(step['id'], step['op'])}, {short(step['name'])},"
+    yield f"{title} has failed {_times(step['failures_total'])}:"
+    yield from _failures(step["failures"], now)
+
+
+def _failures(failures: Sequence[Json], now: datetime) -> Iterator[str]:
+    """List failed attempts. Consecutive ones with the same traceback share it."""
+    number = 0
+    for traceback, group in groupby(failures, key=lambda failure: failure["traceback"]):
+        rows: list[Sequence[str]] = []
+        for failure in group:
+            if missing := failure["number"] - number - 1:
+                rows.append((f"  -- {missing} more, not kept --",))
+            number = failure["number"]
+            when = clock(parse_time(failure["ended"]), now) if failure["ended"] else ""
+            rows.append((f"  {number}", when, short(failure["worker"]), printable(_exception(failure))))
+        yield from columns(rows)
+        yield from (f"    {printable(line)}" for line in (traceback or "").splitlines())
+
+
+def _exception(failure: Json) -> str:
+    return ": ".join(filter(None, (failure["error"], failure["message"])))
+
+
+def _times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"

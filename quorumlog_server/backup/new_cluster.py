@@ -1,0 +1,127 @@
+"""Turns a member whose cluster has permanently lost its majority into the only member of a new cluster.
+
+This saves a backup of the member and restores it in the same data directory, so that the member starts with
+the flags that it had:
+
+    DIR/new-cluster-*/            the backup and the new member are built here
+    DIR/old-cluster-ID/new/       the new member, complete
+    DIR/                          it moves here. What was here moves to DIR/old-cluster-ID, the old log last
+    DIR/old-cluster-ID/           a data directory like any other, until somebody removes it
+
+Like every restored cluster, the new one has its own cluster id, incarnation, empty log and first start. So
+it admits no member of the old cluster (restore.py). Its revision is raised, its leases are renewed, and
+its ack policy is suspended (report.py).
+
+After a crash before the old identity has moved, the old member is as it was. After a later one `serve`
+refuses the directory, because the identity is missing or does not fit the log; `finish` resumes from there.
+Once the old log has moved, the directory is that of the new member.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from typing import Final
+
+from kvstore.server.ack_status import undismissed_recovery
+from kvstore.snapshots.backup import SnapshotSummary
+from quorumlog_server.backup.report import Survivor
+from quorumlog_server.backup.restore import LOST_AND_FOUND, NEW_NAMES, build, give_to_owner, move_in
+from quorumlog_server.backup.stopped_member import Stopped
+from quorumlog_server.files.interrupted import IDENTITY, KEPT_PREFIX, NEW
+from quorumlog_server.files.part_file import sync_directory
+from quorumlog_server.files.restored_note import read_recovery
+from quorumlog_server.ids import NO_TOKEN, member_id
+from raft import InitialMember, StorageError, logged_members, logged_membership
+
+WORK_PREFIX: Final = "new-cluster-"
+_LOG: Final = "log"
+
+
+def own_entry(stopped: Stopped) -> InitialMember:
+    """Return the member's name and current peer URLs. Raises StorageError."""
+    directory = stopped.found.directory
+    assert directory is not None
+    node_id = directory.identity.node_id
+    info = logged_members(stopped.found).get(node_id)
+    if info is None or not info.peer_urls or directory.is_removed:
+        raise StorageError(
+            f"{directory.path} belongs to a member that was removed from its cluster. What to do: save a "
+            "backup of it (quorumlog snapshot save --data-dir), and restore that"
+        )
+    if node_id in directory.members:
+        return InitialMember(directory.members[node_id].name, info.peer_urls)
+    published = stopped.member.store.published_members()
+    return InitialMember(published[node_id].name if node_id in published else f"{node_id:x}", info.peer_urls)
+
+
+def survivor_of(stopped: Stopped) -> Survivor:
+    """Return what the member knows of its old cluster. Raises StorageError."""
+    directory, published = stopped.found.directory, stopped.member.store.published_members()
+    assert directory is not None
+    earlier = undismissed_recovery(published, read_recovery(directory.path))
+    return Survivor(
+        directory.identity.node_id,
+        logged_membership(stopped.found),
+        {node_id: record.name for node_id, record in published.items()},
+        stopped.member.replayed.has_lost_data,
+        earlier.policy if earlier is not None else "",
+    )
+
+
+def prepare(stopped: Stopped, bump_revision: int) -> tuple[str, SnapshotSummary]:
+    """Build the new member. Return the directory in which it waits for `finish`, and a summary of its state.
+
+    Raises StorageError, StateError and OSError; then nothing has changed.
+    """
+    directory = stopped.found.directory
+    assert directory is not None
+    own = own_entry(stopped)
+    for name in os.listdir(directory.path):
+        path = os.path.join(directory.path, name)
+        if os.path.ismount(path):
+            raise StorageError(
+                f"{path} is a mount point, and cannot be moved to the old data. What to do: save a backup of "
+                "this member (quorumlog snapshot save --data-dir), and restore that"
+            )
+        if name.startswith(WORK_PREFIX) and not os.path.samefile(path, stopped.work):
+            shutil.rmtree(path)  # left by a process that was killed
+    new = os.path.join(stopped.work, NEW)
+    os.mkdir(new, 0o700)
+    with open(os.path.join(stopped.work, "backup.snap"), "w+b") as file:
+        stopped.member.save(file)
+        size_bytes = file.tell()
+        file.seek(0)
+        node_id = member_id(own.peer_urls, NO_TOKEN)
+        summary = build(file, size_bytes, node_id, {node_id: own}, new, bump_revision, survivor_of(stopped))
+    kept = os.path.join(directory.path, f"{KEPT_PREFIX}{directory.identity.cluster_id:x}")
+    shutil.rmtree(os.path.join(kept, NEW), ignore_errors=True)  # left by an earlier attempt
+    os.makedirs(kept, 0o700, exist_ok=True)
+    give_to_owner(os.path.join(directory.path, IDENTITY), kept, new)
+    sync_directory(new)
+    _move(NEW, stopped.work, kept)
+    return kept, summary
+
+
+def finish(data_dir: str, kept: str) -> None:
+    """Replace the old member by the new one. Call it again after a crash. Raises OSError."""
+    new = os.path.join(kept, NEW)
+    if os.path.exists(os.path.join(new, IDENTITY)):
+        for name in sorted(os.listdir(data_dir), key=lambda name: name != IDENTITY):
+            is_new = name in NEW_NAMES and not os.path.exists(os.path.join(new, name))
+            if not is_new and not _stays(name):
+                _move(name, data_dir, kept)
+        move_in(new, data_dir)
+    if not os.path.exists(os.path.join(kept, _LOG)):
+        _move(_LOG, data_dir, kept)
+    shutil.rmtree(new)
+
+
+def _stays(name: str) -> bool:
+    return name in ("LOCK", LOST_AND_FOUND, _LOG) or name.startswith((WORK_PREFIX, KEPT_PREFIX))
+
+
+def _move(name: str, source: str, target: str) -> None:
+    os.rename(os.path.join(source, name), os.path.join(target, name))
+    sync_directory(target)
+    sync_directory(source)

@@ -1,0 +1,171 @@
+"""Creates the data directory of a member of a new cluster from a backup, or from a snapshot of etcd.
+
+    DIR/restoring-*/      everything is built here and synced: identity, state and restored.json
+    DIR/                  then it is moved here, identity.json last
+
+So DIR may be the mount point of a volume, which cannot be renamed. A crash before the first move leaves
+restoring-*, which nothing uses and anybody may remove. After the last move the member is complete. In
+between, `serve` refuses the state, because it does not fit a member that was not restored. A directory that
+holds anything is never touched.
+
+Members of a restored cluster do not learn the content of the backup from each other. Each must begin with
+the same state, or they would differ forever without noticing. So the state that they begin with is part of
+the cluster id (`quorumlog_server.ids`), and members refuse a peer with another one: one restored from another
+file, one that was not restored, and members of the old cluster, whatever their flags.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import BinaryIO, Final
+
+from kvstore.snapshots.backup import SnapshotSummary
+from kvstore.snapshots.progress import OnProgress, no_progress
+from kvstore.snapshots.restore import Base, restore_state
+from quorumlog_server.backup.report import Survivor, backup_recovery
+from quorumlog_server.files.etcd_data import has_etcd_data
+from quorumlog_server.files.etcd_marker import MARKER_NAME, mark
+from quorumlog_server.files.part_file import sync_directory
+from quorumlog_server.files.restored_note import RESTORED_NAME, write_note
+from quorumlog_server.ids import cluster_id
+from raft import DataDirectory, InitialMember, NodeId
+
+NEW_NAMES: Final = ("state", RESTORED_NAME, MARKER_NAME, "identity.json")
+"""Everything that a new member begins with. Only the last one makes it a member."""
+WORK_PREFIX: Final = "restoring-"
+LOST_AND_FOUND: Final = "lost+found"
+"""File systems have this directory at their root."""
+
+
+def check_is_new(data_dir: str) -> None:
+    """Raise FileExistsError unless `data_dir` is missing or an empty directory. Raises
+    OSError."""
+    if os.path.lexists(data_dir) and not os.path.isdir(data_dir):
+        raise FileExistsError(f"{data_dir} is there already, and is not a directory")
+    if has_etcd_data(data_dir):
+        raise FileExistsError(f"{data_dir} has etcd's data: move it away, or give another --data-dir")
+    with suppress(FileNotFoundError):
+        for name in os.listdir(data_dir):
+            if name != LOST_AND_FOUND and not name.startswith(WORK_PREFIX):
+                raise FileExistsError(
+                    f"{data_dir} is there already, with {name} in it: a restore needs a new data directory"
+                )
+
+
+def restore(
+    file: BinaryIO,
+    data_dir: str,
+    node_id: NodeId,
+    members: Mapping[NodeId, InitialMember],
+    *,
+    bump_revision: int = 0,
+    skip_hash_check: bool = False,
+    on_progress: OnProgress = no_progress,
+) -> SnapshotSummary:
+    """Create `data_dir` for one of the `members` of a new cluster. Return a summary of the backup.
+
+    Raises StorageError and what `restore_state` raises, and then leaves nothing behind.
+    """
+    target = os.path.abspath(data_dir)
+    size_bytes = os.fstat(file.fileno()).st_size
+    check_is_new(target)
+    is_made = not os.path.isdir(target)
+    os.makedirs(target, mode=0o700, exist_ok=True)
+    try:
+        with tempfile.TemporaryDirectory(prefix=WORK_PREFIX, dir=target) as work:
+            summary = build(
+                file,
+                size_bytes,
+                node_id,
+                members,
+                work,
+                bump_revision,
+                skip_hash_check=skip_hash_check,
+                on_progress=on_progress,
+            )
+            mark(work)
+            if os.geteuid() == 0:
+                with suppress(PermissionError):  # root of a container may lack this right
+                    give_to_owner(target, work)
+            check_is_new(target)
+            move_in(work, target)
+    except BaseException:
+        if is_made:
+            with suppress(OSError):
+                os.rmdir(target)
+        raise
+    sync_directory(os.path.dirname(target))
+    return summary
+
+
+def give_to_owner(old: str, *made: str) -> None:
+    """Give the directories `made`, with everything in them, to the owner of the path `old`. The member may
+    run as another user than the operator. Raises OSError."""
+    owner = os.stat(old)
+    if owner.st_uid != os.geteuid():
+        for top in made:
+            os.chown(top, owner.st_uid, owner.st_gid)
+            for parent, directories, files in os.walk(top):
+                for name in (*directories, *files):
+                    os.chown(os.path.join(parent, name), owner.st_uid, owner.st_gid)
+
+
+def move_in(work: str, target: str) -> None:
+    """Move what `build` made in `work` to `target`, where it becomes a member. Call it again after a crash.
+    Raises OSError."""
+    for name in NEW_NAMES:
+        with suppress(FileNotFoundError):  # it was moved before a crash
+            os.rename(os.path.join(work, name), os.path.join(target, name))
+            sync_directory(target)
+
+
+def build(
+    file: BinaryIO,
+    size_bytes: int,
+    node_id: NodeId,
+    members: Mapping[NodeId, InitialMember],
+    work: str,
+    bump_revision: int,
+    survivor: Survivor | None = None,
+    *,
+    skip_hash_check: bool = False,
+    on_progress: OnProgress = no_progress,
+) -> SnapshotSummary:
+    """Create the files of a member in `work`, for `move_in`. Raises what `restore` raises.
+
+    `survivor`: the member that continues alone, if the backup was just made from its data.
+    """
+    state_path = os.path.join(work, "state")
+    summary = restore_state(
+        file,
+        size_bytes,
+        state_path,
+        bump_revision=bump_revision,
+        renews_leases=survivor is not None,
+        skip_hash_check=skip_hash_check,
+        on_progress=on_progress,
+    )
+    base = Base(summary.digest, bump_revision)
+    sync_directory(state_path)
+    directory = DataDirectory.open(
+        work,
+        cluster_id=cluster_id(list(members), base.packed()),
+        node_id=node_id,
+        members=members,
+    )
+    try:
+        assert os.path.samefile(directory.state_path, state_path)
+        header = summary.header
+        origin = "etcd" if summary.is_from_etcd else f"{header.cluster_id:x}"
+        more: dict[str, object] = {"from_cluster": origin, "revision": header.revision}
+        recovery = backup_recovery(header) if survivor is None else survivor.recovery()
+        may_have_had_policy = not summary.is_from_etcd if survivor is None else bool(recovery.policy)
+        if may_have_had_policy:  # otherwise an operator has nothing to decide
+            more["recovery"] = {"policy": recovery.policy, "report": recovery.report}
+        write_note(work, base, more)
+    finally:
+        directory.close()
+    return summary

@@ -1,0 +1,60 @@
+"""Opens the data directory of a stopped member, and replays its log to the end."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import NamedTuple
+
+from kvstore.offline.reading import is_only_voter
+from kvstore.offline.stopped_member import StoppedMember
+from quorumlog_server.files.interrupted import interruption
+from quorumlog_server.files.restored_note import read_base
+from raft import DataDirectory, DataDirectoryLocked, Inspection, StorageError, inspect_directory
+
+
+class Stopped(NamedTuple):
+    member: StoppedMember
+    found: Inspection
+    work: str
+    """A temporary directory, removed at the end."""
+
+
+@contextmanager
+def stopped_member(
+    data_dir: str, work_prefix: str, work_parent: str, *, has_log: bool = True, is_served: bool = False
+) -> Iterator[Stopped]:
+    """Lock the data directory, so that no member starts on it meanwhile, and yield its content.
+
+    `is_served`: the state is served to clients, so it includes only entries known to be committed. It takes
+    no space on the disk of the data directory if `work_parent` is on another one.
+
+    Raises StorageError (also if no member ever used the directory, or one is running), StateError, OSError.
+    """
+    if problem := interruption(data_dir):
+        raise StorageError(problem)
+    if not DataDirectory.is_used(data_dir):
+        raise StorageError(f"{data_dir} is not the data directory of a member")
+    try:
+        held = DataDirectory.open(data_dir)
+    except DataDirectoryLocked as error:
+        raise StorageError(f"process {error.holder or '?'} is using {data_dir}: stop it first") from error
+    with closing(held) as directory:
+        found = inspect_directory(directory.path, disk=directory.disk)
+        with (
+            tempfile.TemporaryDirectory(prefix=work_prefix, dir=work_parent) as work,
+            tempfile.TemporaryDirectory(prefix="state-", dir=work) as copy,
+            closing(
+                StoppedMember(
+                    found,
+                    read_base(data_dir),
+                    copy,
+                    has_log=has_log,
+                    is_only_committed=is_served and not is_only_voter(found),
+                    link=os.symlink if is_served else os.link,
+                )
+            ) as member,
+        ):
+            yield Stopped(member, found, work)

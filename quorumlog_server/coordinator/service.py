@@ -1,0 +1,215 @@
+"""Runs the coordinator of distributed transactions: inside a member, or in a process of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import ssl
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from coordinator.acks import AckBarrier, no_policy
+from coordinator.alerts import Alerts
+from coordinator.api import Settings, build_server, read_tokens
+from coordinator.api.access import Token
+from coordinator.api.server import HANDSHAKE_S_MAX, HANDSHAKES_MAX, Server, plaintext_refusal
+from coordinator.clock import Clock
+from coordinator.cluster import Observer
+from coordinator.coordinator import Coordinator
+from coordinator.execution.membership import Leadership
+from coordinator.participants import Admission, AllowList, Participants
+from coordinator.storage.kv import KV, DeleteRange
+from coordinator.tools import HEARTBEAT_TIMEOUT_S, Tools
+from ngrpc.addresses import listening_sockets
+from ngrpc.listener import Listener
+from ngrpc.tls import server_credentials
+from quorumlog._protocol.entries import FORMAT
+from quorumlog._protocol.signing import Keys
+from quorumlog_server.coordinator import notices
+from quorumlog_server.coordinator.reloading import ReloadedFile
+from quorumlog_server.descriptors import reserved_descriptors
+from quorumlog_server.release import release
+from quorumlog_server.settings.addresses import is_https
+from quorumlog_server.settings.flags import CoordinatorConfig
+from raft import ConfigError, address_of
+
+logger = logging.getLogger("quorumlog.serve")
+
+LISTEN_RETRY_S: Final = 1.0
+MEMBERS_POLL_S: Final = 2.0
+"""Time between two checks for changed members."""
+SHUTDOWN_S: Final = 1.0
+"""How long in-flight requests get to finish when the member stops."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backend:
+    """What a coordinator needs of the store that it runs on."""
+
+    kv: KV
+    cluster_id: int
+    """Records that another cluster has written come from a backup."""
+    leadership: Leadership
+    has_space: Callable[[], bool]
+    """Returns whether the store may grow."""
+    find_service: Callable[[str], Awaitable[list[str]]]
+    own_urls: Callable[[], Iterable[str]]
+    """Returns the addresses of the store's members, and the other ones of this process."""
+    observe_cluster: Observer
+    ack_barrier: AckBarrier = no_policy
+    outdated_members: Callable[[], Sequence[str]] = tuple
+    journal_format: Callable[[], int] = lambda: FORMAT
+    heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
+    delete_range: DeleteRange | None = None
+
+
+@asynccontextmanager
+async def coordinating(
+    config: CoordinatorConfig, name: str, backend: Backend, signing_keys: Callable[[], Keys]
+) -> AsyncIterator[Coordinator]:
+    """Take part in distributed transactions inside the `async with` block. Raises ConfigError, OSError."""
+    try:
+        allowed = AllowList(config.participant_rules)
+    except ValueError as error:
+        raise ConfigError([f"--participant-allow: {error}"]) from None
+    try:
+        token_file = ReloadedFile(Path(config.token_file), read_tokens) if config.token_file else None
+    except (ValueError, OSError) as error:
+        raise ConfigError([f"--coordinator-token-file: {error}"]) from None
+    try:
+        recipients = notices.read(config.notify_file) if config.notify_file else []
+    except (ValueError, OSError) as error:
+        raise ConfigError([f"--coordinator-notify-file: {error}"]) from None
+    tokens = [*token_file.value] if token_file else []
+    settings = Settings(
+        check_url=allowed.check,
+        version=release(),
+        tokens=tokens,
+        names=[_host_and_port(url)[0] for url in config.listen_urls],
+        observe_cluster=backend.observe_cluster,
+    )
+    participants = Participants(allowed, find_service=backend.find_service, signing_keys=signing_keys)
+    await participants.start()
+    tools = Tools(
+        kv=backend.kv,
+        clock=Clock(partial(time.clock_gettime, time.CLOCK_BOOTTIME)),  # also counts a suspension
+        participants=participants,
+        admission=Admission(),
+        random=random.Random(),
+        unix_ms=lambda: time.time_ns() // 1_000_000,
+        node=name,
+        ack_barrier=backend.ack_barrier,
+        outdated_members=backend.outdated_members,
+        journal_format=backend.journal_format,
+        heartbeat_timeout_s=backend.heartbeat_timeout_s,
+        delete_range=backend.delete_range,
+    )
+    coordinator = Coordinator(
+        tools,
+        cluster=f"{backend.cluster_id:x}",
+        leadership=backend.leadership,
+        retention_s=config.retention_s,
+        has_space=backend.has_space,
+    )
+    _deny_cluster_ports(allowed, config, backend)
+    background = [asyncio.create_task(_keep_denying_cluster_ports(allowed, config, backend))]
+    if token_file:
+        background.append(asyncio.create_task(token_file.watch(partial(_replace, tokens))))
+    if recipients:
+        alerts = Alerts(coordinator.kv, coordinator, recipients, notices.deliver, tools.unix_ms)
+        background.append(asyncio.create_task(alerts.run()))
+    try:
+        async with coordinator.running(), _listening(config, build_server(coordinator, settings)):
+            yield coordinator
+    finally:
+        for task in background:
+            task.cancel()
+        await participants.close()
+
+
+def _replace(tokens: list[Token], reloaded: list[Token]) -> None:
+    tokens[:] = reloaded
+
+
+def _deny_cluster_ports(allowed: AllowList, config: CoordinatorConfig, backend: Backend) -> None:
+    """Forbid transactions to call this process, and the members of its store."""
+    allowed.deny_own(map(_host_and_port, {*config.listen_urls, *backend.own_urls()}))
+
+
+async def _keep_denying_cluster_ports(
+    allowed: AllowList, config: CoordinatorConfig, backend: Backend
+) -> None:
+    """Refresh the denied addresses periodically, for members that join or move."""
+    while True:
+        await asyncio.sleep(MEMBERS_POLL_S)
+        try:
+            _deny_cluster_ports(allowed, config, backend)
+        except Exception:
+            logger.exception("cannot update the member addresses that transactions must not call; will retry")
+
+
+def _host_and_port(url: str) -> tuple[str, int]:
+    parts = urlsplit(url)
+    assert parts.hostname and parts.port is not None, "whoever stored this URL has checked it"
+    return parts.hostname, parts.port
+
+
+@asynccontextmanager
+async def _listening(config: CoordinatorConfig, server: Server) -> AsyncIterator[None]:
+    tls = None if config.tls is None else server_credentials(*config.tls)
+    listening = [
+        asyncio.create_task(_listen(server, url, tls if is_https(url) else None))
+        for url in config.listen_urls
+    ]
+    try:
+        yield
+    finally:
+        for task in listening:
+            task.cancel()
+        await asyncio.gather(*listening, return_exceptions=True)
+        await server.close(SHUTDOWN_S)
+
+
+async def _listen(server: Server, url: str, tls: ssl.SSLContext | None) -> None:
+    """Listen on a port until cancelled. If it is taken, wait until it is free.
+
+    Linux also uses DTM's port for outgoing connections. One of them may occupy it for a while, which must
+    not keep a member from starting.
+    """
+    is_logged = False
+    while True:
+        try:
+            sockets = listening_sockets(address_of(url, may_be_https=True), reuses_port=False)
+            break
+        except OSError as error:
+            if not is_logged:
+                logger.error(
+                    "cannot listen for transactions on %s yet, and keeps retrying: %s", url, error.strerror
+                )
+            is_logged = True
+            await asyncio.sleep(LISTEN_RETRY_S)
+    listeners = [
+        Listener(
+            listening,
+            server,
+            spare_descriptors=reserved_descriptors(),
+            tls=tls,
+            handshake_timeout_s=HANDSHAKE_S_MAX,
+            handshakes_max=HANDSHAKES_MAX,
+            plaintext_reply=plaintext_refusal(),
+        )
+        for listening in sockets
+    ]
+    logger.info("takes requests for transactions on %s", url)
+    try:
+        await asyncio.Event().wait()
+    finally:
+        for listener in listeners:
+            listener.close()

@@ -1,0 +1,1 @@
+"""The files in a data directory other than the log and the store."""

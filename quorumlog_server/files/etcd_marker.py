@@ -1,0 +1,33 @@
+"""The empty file that lets ETCD_* variables configure the member of a data directory.
+
+Releases up to 0.4.0 ignored these variables. Where they are set for an etcd on the same machine, they must
+not move an upgraded member to another directory or port. So only a new directory gets the file, before its
+identity, and a restart never adds it.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+from quorumlog_server.files.interrupted import unfinished
+from quorumlog_server.files.part_file import sync_directory
+from raft import DataDirectory
+
+MARKER_NAME: Final = "reads-etcd-variables"
+
+
+def mark(data_dir: str) -> None:
+    """Create the file in a directory that is about to get its identity. Raises OSError."""
+    Path(data_dir, MARKER_NAME).touch(0o600)
+    sync_directory(data_dir)
+
+
+def has_member(data_dir: str) -> bool:
+    return DataDirectory.is_used(data_dir) or unfinished(data_dir) is not None
+
+
+def ignores_variables(data_dir: str) -> bool:
+    """Return whether an earlier release has made a member in this directory."""
+    return has_member(data_dir) and not os.path.lexists(os.path.join(data_dir, MARKER_NAME))

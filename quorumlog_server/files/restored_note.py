@@ -1,0 +1,71 @@
+"""restored.json: the backup with which a cluster began. It is part of the cluster's id (restore.py)."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from kvstore.pb.ack_pb2 import Recovery
+from kvstore.snapshots.restore import Base
+from quorumlog_server.files.part_file import PartFile
+from raft import StorageError
+
+T = TypeVar("T")
+
+RESTORED_NAME: Final = "restored.json"
+
+
+def read_base(data_dir: str) -> bytes:
+    """Return the base from which this member's cluster was restored, packed; empty if it was not restored.
+
+    Raises StorageError if the file is unreadable.
+    """
+    base = _read(
+        data_dir,
+        lambda note: Base(bytes.fromhex(note["snapshot_sha256"]), int(note["bump_revision"])).packed(),
+    )
+    return base or b""
+
+
+def read_recovery(data_dir: str) -> Recovery | None:
+    """Return what this member is to publish about the recovery that created it. Raises StorageError."""
+    return _read(data_dir, lambda note: Recovery(**note["recovery"]) if "recovery" in note else None)
+
+
+def _read(data_dir: str, parse: Callable[[Any], T]) -> T | None:
+    path = os.path.join(data_dir, RESTORED_NAME)
+    try:
+        with open(path, "rb") as file:
+            return parse(json.load(file))
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise StorageError(f"{path} cannot be read: {error.strerror or error}") from error
+    except (ValueError, KeyError, TypeError, OverflowError) as error:
+        raise StorageError(
+            f"{path} is damaged ({type(error).__name__}): restore this member again"
+        ) from error
+
+
+def write_base(data_dir: str, packed: bytes) -> None:
+    """Store the base from which a cluster was restored in an existing data directory.
+
+    Raises StorageError, and ValueError if `packed` is not a value of `read_base`.
+    """
+    base = Base.unpacked(packed)
+    try:
+        write_note(data_dir, base, {})
+    except OSError as error:
+        raise StorageError(
+            f"{os.path.join(data_dir, RESTORED_NAME)} cannot be written: {error.strerror or error}"
+        ) from error
+
+
+def write_note(directory: str, base: Base, more: dict[str, object]) -> None:
+    """Write restored.json, with the further fields in `more`. Raises OSError."""
+    content = {"snapshot_sha256": base.digest.hex(), "bump_revision": base.bump_revision, **more}
+    with PartFile(os.path.join(directory, RESTORED_NAME)) as part:
+        part.file.write(json.dumps(content, indent=1).encode() + b"\n")
+        part.commit(replaces=True)

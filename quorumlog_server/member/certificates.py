@@ -1,0 +1,26 @@
+"""Checks the certificate files in the settings before anything else starts."""
+
+from __future__ import annotations
+
+import ngrpc
+from quorumlog_server.settings.flags import ServeConfig
+from raft import ConfigError, PeerTls, TransportOptions
+
+
+def check_certificates(config: ServeConfig) -> None:
+    """Raise ConfigError if a file is missing or invalid."""
+    try:
+        if config.client_tls is not None:
+            ngrpc.server_credentials(*config.client_tls)
+        if config.coordinator is not None and config.coordinator.tls is not None:
+            ngrpc.server_credentials(*config.coordinator.tls)
+        transport_options(config)
+    except OSError as error:
+        raise ConfigError([f"{error.filename}: {error.strerror}"]) from error
+    except ValueError as error:
+        raise ConfigError([str(error)]) from error
+
+
+def transport_options(config: ServeConfig) -> TransportOptions:
+    """Return the settings for connections between members."""
+    return TransportOptions(tls=None if config.peer_tls is None else PeerTls(*config.peer_tls))

@@ -1,0 +1,121 @@
+"""Opens the data directory of a member, or makes it at the first start.
+
+A directory that was used before says who the members are, as in etcd, whatever --initial-cluster says: since
+the first start members may have joined, left and moved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+
+from quorumlog_server.files.etcd_marker import mark
+from quorumlog_server.files.interrupted import IDENTITY, interruption
+from quorumlog_server.files.restored_note import read_base
+from quorumlog_server.ids import NO_TOKEN, cluster_id, member_id
+from quorumlog_server.member.join import join_cluster
+from quorumlog_server.settings.addresses import urls_of_members
+from quorumlog_server.settings.flags import ServeConfig
+from raft import DataDirectory, StorageError, WrongIdentity
+
+logger = logging.getLogger("quorumlog.serve")
+
+
+async def open_directory(config: ServeConfig, ended: asyncio.Event) -> DataDirectory | None:
+    """Return the open data directory; None if `ended` is set before there is one.
+
+    Raises ConfigError and StorageError: WrongIdentity if the directory belongs to another member.
+    """
+    directory = _used_directory(config)
+    if directory is not None:
+        return directory
+    is_new = not DataDirectory.is_used(config.data_dir)
+    if is_new:
+        mark(config.data_dir)
+    if config.is_joining:
+        return await join_cluster(config, ended)
+    if is_new:
+        logger.info(
+            "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
+            "stop them all, and restore a backup (`quorumlog manual backup`)",
+            config.data_dir,
+        )
+    return DataDirectory.open(
+        config.data_dir,
+        cluster_id=cluster_id(config.members, read_base(config.data_dir)),
+        node_id=config.node_id,
+        members=config.members,
+    )
+
+
+def _used_directory(config: ServeConfig) -> DataDirectory | None:
+    """Return the directory if this member used it before, as far as the settings tell."""
+    if problem := interruption(config.data_dir):
+        raise StorageError(problem)
+    try:
+        directory = DataDirectory.open(config.data_dir)
+    except WrongIdentity:
+        return None  # nobody has used it: this is the first start
+    _warn_root(config.data_dir)
+    if not config.is_cluster_given or directory.is_joined:
+        return directory
+    if config.is_joining or _is_own(config, directory):
+        _warn_of_mix_up(config, directory)
+        return directory
+    directory.close()  # the caller reopens it under the configured id, and that error names its owner
+    return None
+
+
+def _warn_root(data_dir: str) -> None:
+    """Warn if root runs a member that belongs to another user, for whom it will not start any more."""
+    owner = os.stat(os.path.join(data_dir, IDENTITY)).st_uid
+    if owner and os.geteuid() == 0:
+        logger.warning(
+            "%s belongs to user %d, who cannot read what root writes there. What to do: stop this member, "
+            "run `chown -R %d %s`, and start it as that user",
+            data_dir,
+            owner,
+            owner,
+            data_dir,
+        )
+
+
+def _is_own(config: ServeConfig, directory: DataDirectory) -> bool:
+    """Return whether the configured member began here: under its present peer URLs or, if it has moved, under
+    its name and token."""
+    node_id = directory.identity.node_id
+    own = directory.members[node_id]
+    ids = [member_id(own.peer_urls, token) for token in (config.cluster_token, NO_TOKEN)]
+    return node_id == config.node_id or (own.name == config.name and node_id in ids)
+
+
+def _warn_of_mix_up(config: ServeConfig, directory: DataDirectory) -> None:
+    """Warn if the directory may belong to another cluster.
+
+    Two clusters may have members with the same name, and the same token if nobody chose one.
+    """
+    began = {url for member in directory.members.values() for url in member.peer_urls}
+    if began.isdisjoint(url for member in config.members.values() for url in member.peer_urls):
+        logger.warning(
+            "%s began with other addresses (%s) than --initial-cluster names. If it is the right directory, "
+            "and all members have moved, leave that setting out",
+            config.data_dir,
+            urls_of_members(member.peer_urls for member in directory.members.values()),
+        )
+
+
+def warn_of_outdated_beginning(config: ServeConfig, directory: DataDirectory) -> None:
+    """Warn if --initial-cluster was corrected after the first start. Call this while the cluster has not
+    begun: with an outdated list it never will."""
+    began, given = (
+        urls_of_members(member.peer_urls for member in members.values())
+        for members in (directory.members, config.members)
+    )
+    if config.is_cluster_given and began != given:
+        logger.warning(
+            "%s was made for a cluster of %s, and keeps to that, whatever --initial-cluster says now. What "
+            "to do: if that list is wrong, start with an empty data directory, or restore the backup again",
+            config.data_dir,
+            began,
+        )

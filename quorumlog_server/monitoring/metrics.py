@@ -1,0 +1,297 @@
+"""Metrics of a member in the format of Prometheus, under the names that etcd's dashboards and alerts read.
+
+They cost a request nothing: the counters exist anyway, and are read only on a scrape. A metric that does
+not apply, such as that of a quota that is not set, is left out, so that alerts on it stay silent.
+
+acks.py and transactions.py have further metrics, and monitor.py puts all together.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final
+
+from prometheus_client import ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore import ApiContext, GrpcServer, Store
+from kvstore.errors import Code
+from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
+from kvstore.server.version import etcd_version
+from raft import BOUNDS_S, Durations, Node, PeerTls
+
+if TYPE_CHECKING:
+    from kvstore.server.gate import Calls
+    from quorumlog_server.monitoring.health import CheckId, Health
+
+_BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
+_CALL_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+_CODES: Final = {code: code.name.title().replace("_", "") for code in Code} | {Code.CANCELLED: "Canceled"}
+"""The names that grpc-go gives them."""
+
+
+class Metrics:
+    """The metrics of one member and its process."""
+
+    def __init__(
+        self, node: Node, context: ApiContext, health: Health, servers: Sequence[GrpcServer]
+    ) -> None:
+        self._node = node
+        self._context = context
+        self._health = health
+        self._servers = servers
+        self._process = ProcessCollector(registry=None)
+
+    def read(self, checked: Mapping[CheckId, bool]) -> Sequence[Metric]:
+        """Return their current values. Call it on the member's event loop. `checked`: which health checks
+        pass."""
+        return [
+            *_raft(self._node, etcd_version(self._context)),
+            *_disks(self._node, self._context.store),
+            *_watches(self._context),
+            *_leases(self._context.store.lease_counts),
+            *_space(self._context),
+            *_network(self._node),
+            *_calls([server.calls for server in self._servers]),
+            *_traffic(self._servers),
+            gauge(
+                "etcd_server_health_success", "Number of successful /health checks.", self._health.successes
+            ),
+            gauge("etcd_server_health_failures", "Number of failed /health checks.", self._health.failures),
+            *_health_checks(self._health, checked),
+            *self._process.collect(),
+        ]
+
+
+class _Read(Collector):
+    def __init__(self, metrics: Sequence[Metric]) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> Sequence[Metric]:
+        return self._metrics
+
+
+def as_text(metrics: Sequence[Metric]) -> str:
+    """Format the metrics. This takes ten milliseconds or more."""
+    return generate_latest(_Read(metrics)).decode()
+
+
+def _raft(node: Node, version: str) -> Iterator[Metric]:
+    status, stats = node.status(), node.stats
+    prefix = "etcd_server_"
+    yield gauge(prefix + "has_leader", "Whether this member knows a leader.", status.leader != 0)
+    yield gauge(prefix + "is_leader", "Whether this member is the leader.", status.leader == status.node_id)
+    yield gauge(
+        prefix + "is_learner", "Whether this member is a learner (a non-voting member).", node.is_learner
+    )
+    yield gauge("quorumlog_raft_term", "The current Raft term of this member.", status.term)
+    yield _info(prefix + "id", "server_id", f"{status.node_id:x}")
+    yield _info(prefix + "version", "server_version", version)
+    yield counter(
+        prefix + "leader_changes_seen",
+        "Leader changes that this member has seen.",
+        stats.leader_changes,
+    )
+    # In etcd these are gauges, although their names end like those of counters.
+    yield gauge(
+        prefix + "proposals_committed_total", "Index of the last committed entry.", status.commit_index
+    )
+    yield gauge(prefix + "proposals_applied_total", "Index of the last applied entry.", status.applied_index)
+    yield gauge(prefix + "proposals_pending", "Proposals without a result yet.", node.proposals_pending)
+    yield counter(
+        prefix + "proposals_failed",
+        "Writes that timed out with an unknown outcome. Those that shared an entry count once.",
+        stats.proposals_expired,
+    )
+    yield counter(prefix + "read_indexes_failed", "Reads that timed out.", stats.reads_expired)
+    times = node.write_times
+    yield _histogram(
+        "quorumlog_write_committed_seconds",
+        "Commit latency: time until a majority has a write on disk. Sampled every half second.",
+        times.committed,
+    )
+    yield _histogram(
+        "quorumlog_write_applied_seconds",
+        "Time from the commit of a write until it is applied. Sampled every half second.",
+        times.applied,
+    )
+    yield gauge(
+        "quorumlog_log_stalled", "Whether a write to the write-ahead log is hanging.", status.is_log_stalled
+    )
+    yield gauge(
+        "quorumlog_recovering",
+        "Whether this member lost data, and has no vote until it has caught up.",
+        status.is_recovering,
+    )
+    own = node.members.get(status.node_id)
+    yield gauge(
+        "quorumlog_moved",
+        "Whether the member list has outdated peer URLs for this member.",
+        own is not None and set(own.peer_urls) != set(node.config.own_peer_urls),
+    )
+
+
+def _disks(node: Node, store: Store) -> Iterator[Metric]:
+    yield _histogram(
+        "etcd_disk_wal_fsync_duration_seconds", "Latency of fsync on the write-ahead log.", node.log_syncs
+    )
+    yield gauge(
+        "etcd_disk_wal_write_bytes_total", "Bytes written to the write-ahead log.", node.log_synced_bytes
+    )
+    yield _histogram(
+        "etcd_disk_backend_commit_duration_seconds",
+        "Latency of batch writes to LevelDB. It rises when the disk falls behind.",
+        store.commits,
+    )
+    size = store.size_bytes()
+    yield gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the state on disk.", size)
+    yield gauge(
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+        "Size of the state on disk that is in use. Equal to the total, since LevelDB has no free pages.",
+        size,
+    )
+    yield gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store.", store.revision)
+    yield gauge(
+        "etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compact_revision
+    )
+
+
+def _watches(context: ApiContext) -> Iterator[Metric]:
+    watches = context.watches
+    prefix = "etcd_debugging_mvcc_"
+    yield gauge(prefix + "watch_stream_total", "Open watch streams.", len(watches.streams))
+    yield gauge(prefix + "watcher_total", "Active watchers.", watches.watcher_count)
+    yield gauge(
+        prefix + "slow_watcher_total",
+        "Slow watchers, which are catching up from history.",
+        watches.slow_watcher_count,
+    )
+    yield counter(prefix + "events", "Events sent to watchers.", watches.event_count)
+
+
+def _leases(counts: LeaseCounts) -> Iterator[Metric]:
+    prefix = "etcd_debugging_"
+    yield counter(prefix + "lease_granted", "Leases granted in the whole cluster.", counts.granted)
+    yield counter(prefix + "lease_renewed", "Lease renewals in the whole cluster.", counts.renewed)
+    yield counter(prefix + "lease_revoked", "Leases revoked or expired in the whole cluster.", counts.revoked)
+    yield counter(
+        prefix + "server_lease_expired",
+        "Leases expired in the whole cluster.",
+        counts.expired,
+    )
+    bounds = (*(str(2**exponent) for exponent in range(TTL_EXPONENT_MAX + 1)), "+Inf")
+    yield HistogramMetricFamily(
+        prefix + "lease_ttl_total",
+        "TTLs of granted leases, in seconds.",
+        buckets=list(zip(bounds, accumulate(counts.granted_by_ttl), strict=True)),
+        sum_value=counts.granted_s,
+    )
+
+
+def _space(context: ApiContext) -> Iterator[Metric]:
+    yield gauge(
+        "quorumlog_no_space",
+        "Members that are out of space. While there are any, new writes are refused.",
+        len(context.shortages),
+    )
+    if context.settings.quota_backend_bytes:
+        yield gauge(
+            "etcd_server_quota_backend_bytes",
+            "Storage quota in bytes.",
+            context.settings.quota_backend_bytes,
+        )
+
+
+def peer_certificate(tls: PeerTls) -> Metric:
+    """Return the expiry time of the peer certificate. This blocks: call it in a thread."""
+    return gauge(
+        "quorumlog_peer_certificate_expiry_timestamp_seconds",
+        "Unix time at which the peer certificate expires; 0 if peers reject it.",
+        tls.examine().expires_s,
+    )
+
+
+def _network(node: Node) -> Iterator[Metric]:
+    stats = node.transport_stats
+    lost = stats.dropped_no_stream + stats.dropped_overflow + stats.dropped_disconnect
+    yield counter("etcd_network_peer_sent_bytes", "Bytes sent to peers.", stats.bytes_sent)
+    yield counter("etcd_network_peer_received_bytes", "Bytes received from peers.", stats.bytes_received)
+    yield counter("etcd_network_peer_sent_failures", "Messages to peers that were dropped unsent.", lost)
+    delays = HistogramMetricFamily(
+        "etcd_network_peer_round_trip_time_seconds",
+        "Time until the leader learns that a peer has a write on disk. Sampled every half second.",
+        labels=["To"],
+    )
+    for member, durations in node.write_times.members.items():
+        if member != node.node_id:
+            delays.add_metric([f"{member:x}"], _buckets(durations), durations.total_s)
+    yield delays
+
+
+def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:
+    """Yield counters for every code from the start: if a series began with its first failure, no monitor
+    would see an increase."""
+    started = Metric("grpc_server_started", "Client RPCs started.", "counter")
+    handled = Metric("grpc_server_handled", "Client RPCs completed, successfully or not.", "counter")
+    for path in servers[0] if servers else ():
+        calls = [server[path] for server in servers]
+        service, _, method = path[1:].rpartition("/")
+        labels = dict(zip(_CALL_LABELS, (calls[0].kind, service, method), strict=True))
+        started.add_sample("grpc_server_started_total", labels, sum(one.started for one in calls))
+        failed = sum((Counter(one.failed) for one in calls), Counter[Code]())
+        ended = {"OK": sum(one.succeeded for one in calls)} | {_CODES[code]: failed[code] for code in Code}
+        for code, count in ended.items():
+            handled.add_sample("grpc_server_handled_total", {**labels, "grpc_code": code}, count)
+    yield started
+    yield handled
+
+
+def _traffic(servers: Sequence[GrpcServer]) -> Iterator[Metric]:
+    known = [server.traffic_bytes for server in servers]
+    told = [traffic for traffic in known if traffic is not None]
+    if told:
+        received, sent = map(sum, zip(*told, strict=True))
+        yield counter("etcd_network_client_grpc_received_bytes", "Bytes received from clients.", received)
+        yield counter("etcd_network_client_grpc_sent_bytes", "Bytes sent to clients.", sent)
+
+
+def _health_checks(health: Health, checked: Mapping[CheckId, bool]) -> Iterator[Metric]:
+    labels = ("type", "name")
+    passes = GaugeMetricFamily("etcd_server_healthcheck", "Whether this check passes now.", labels=labels)
+    made = CounterMetricFamily(
+        "etcd_server_healthchecks", "Health checks performed, by result.", labels=(*labels, "status")
+    )
+    for check, is_well in checked.items():
+        passes.add_metric(check, is_well)
+        made.add_metric((*check, "success"), health.passed[check])
+        made.add_metric((*check, "error"), health.failed[check])
+    yield passes
+    yield made
+
+
+def gauge(name: str, text: str, value: float) -> Metric:
+    return GaugeMetricFamily(name, text, value=value)
+
+
+def _info(name: str, label: str, value: str) -> Metric:
+    family = GaugeMetricFamily(name, f"1 for the {label} of this member.", labels=[label])
+    family.add_metric([value], 1)
+    return family
+
+
+def counter(name: str, text: str, value: float) -> Metric:
+    """`name` comes without _total, which the format adds."""
+    metric = Metric(name, text, "counter")
+    metric.add_sample(name + "_total", {}, value)
+    return metric
+
+
+def _histogram(name: str, text: str, durations: Durations) -> Metric:
+    return HistogramMetricFamily(name, text, buckets=_buckets(durations), sum_value=durations.total_s)
+
+
+def _buckets(durations: Durations) -> list[tuple[str, float]]:
+    return list(zip(_BOUNDS, accumulate(durations.counts), strict=True))

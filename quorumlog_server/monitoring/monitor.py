@@ -1,0 +1,166 @@
+"""The HTTP endpoints of a member: /health, /livez, /readyz, /metrics and /version."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from http import HTTPStatus
+from importlib import import_module
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from kvstore import ApiContext, GrpcServer
+from kvstore.server.http import StoreHttpServer
+from kvstore.server.version import ETCD_SERIES, etcd_version
+from ngrpc.addresses import listening_sockets
+from ngrpc.http_messages import JSON, Request, Response, text_response
+from ngrpc.listener import Listener
+from quorumlog_server.descriptors import reserved_descriptors
+from quorumlog_server.monitoring.health import CheckId, Health
+from quorumlog_server.release import release
+from quorumlog_server.settings.addresses import is_https
+from raft import ListenError, Node, address_of
+
+if TYPE_CHECKING:
+    from coordinator.coordinator import Coordinator
+    from quorumlog_server.monitoring.metrics import Metrics
+
+HANDSHAKE_S_MAX: Final = 5.0
+UNREADY_REASON: Final = "this member is starting or stopping"
+METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+Query: TypeAlias = Mapping[str, Sequence[str]]
+Page: TypeAlias = Callable[[Query], Awaitable[Response]]
+
+
+class Monitor:
+    """Answers the requests of probes and monitors to one member."""
+
+    def __init__(self, context: ApiContext, node: Node) -> None:
+        self.context = context
+        self._node = node
+        self.health = Health(context)
+        self.servers: list[GrpcServer] = []
+        """Filled by `serve` as it starts them."""
+        self.coordinator: Coordinator | None = None
+        """Set by `serve` if this member takes part in distributed transactions."""
+        self._metrics: Metrics | None = None
+        self._pages: dict[str, Page] = {
+            "/version": self._version,
+            "/health": self._health,
+            "/metrics": self._show_metrics,
+        }
+        for kind in ("livez", "readyz"):
+            checks = [check for check in self.health.checks if check.kind == kind]
+            self._pages[f"/{kind}"] = partial(self._checked, checks)
+            for check in checks:
+                self._pages[f"/{kind}/{check.name}"] = partial(self._checked, [check])
+
+    async def answer(self, request: Request) -> Response:
+        page = self._pages.get(request.path)
+        if page is None:
+            return text_response(HTTPStatus.NOT_FOUND, "404 page not found\n")
+        if request.method != "GET":
+            return text_response(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", Allow="GET")
+        return await page(request.parameters())
+
+    async def _version(self, query: Query) -> Response:
+        versions = {
+            "etcdserver": etcd_version(self.context),
+            "etcdcluster": f"{ETCD_SERIES}.0",
+            "quorumlog": release(),
+        }
+        return text_response(HTTPStatus.OK, json.dumps(versions, separators=(",", ":")), JSON)
+
+    async def _health(self, query: Query) -> Response:
+        """As in etcd, `exclude` names alarms to ignore."""
+        reason = await self.health.failure_reason(
+            is_serializable=query.get("serializable", ("",))[0] == "true", excluded=query.get("exclude", ())
+        )
+        text = _health_json("false" if reason else "true", reason)
+        if reason:
+            return text_response(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
+        return text_response(HTTPStatus.OK, text)
+
+    async def _checked(self, checks: Sequence[CheckId], query: Query) -> Response:
+        excluded: Collection[str] = query.get("exclude", ())
+        is_well, lines = await self.health.run([check for check in checks if check.name not in excluded])
+        if not is_well:
+            return text_response(HTTPStatus.SERVICE_UNAVAILABLE, lines)
+        return text_response(HTTPStatus.OK, (lines if "verbose" in query else "") + "ok\n")
+
+    async def _show_metrics(self, query: Query) -> Response:
+        """Do the slow work in a thread, so that the member is not held up."""
+        in_thread = partial(asyncio.get_running_loop().run_in_executor, None)
+        if self._metrics is None:
+            await in_thread(import_module, "quorumlog_server.monitoring.metrics")
+        from quorumlog_server.monitoring.acks import ack_metrics
+        from quorumlog_server.monitoring.metrics import (  # imported late: it takes 2 MB of memory
+            Metrics,
+            as_text,
+            peer_certificate,
+        )
+
+        self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
+        read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
+        if (tls := self._node.config.transport.tls) is not None:
+            read.append(await in_thread(peer_certificate, tls))
+        if self.coordinator is not None:
+            from quorumlog_server.monitoring.transactions import transaction_metrics
+
+            read += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
+        return text_response(HTTPStatus.OK, await in_thread(as_text, read), METRICS)
+
+
+@contextmanager
+def listening(server: StoreHttpServer, urls: Iterable[str], tls: ssl.SSLContext | None) -> Iterator[None]:
+    """Serve these addresses with `server`, the https ones with `tls`. Raises ListenError."""
+    listeners: list[Listener] = []
+    try:
+        for url in urls:
+            address = address_of(url, may_be_https=True)
+            try:
+                sockets = listening_sockets(address, reuses_port=False)
+            except OSError as error:
+                raise ListenError(f"cannot listen on {address} for monitors: {error.strerror}") from error
+            listeners += [
+                Listener(
+                    listening,
+                    server,
+                    spare_descriptors=reserved_descriptors(),
+                    tls=tls if is_https(url) else None,
+                    handshake_timeout_s=HANDSHAKE_S_MAX,
+                )
+                for listening in sockets
+            ]
+        yield
+    finally:
+        for listener in listeners:
+            listener.close()
+        server.disconnect()
+
+
+# Before a member serves, and while it stops ---------------------------------------------------------------
+
+
+async def answer_unready(request: Request) -> Response:
+    """Answer probes while the member starts or stops: it is alive, and does not serve.
+
+    A start may take minutes: the member replays a long log, upgrades the state of an earlier release, or
+    gets a lost state from another member. A supervisor that restarted it meanwhile would make it start over.
+    """
+    if request.path == "/livez" or request.path.startswith("/livez/"):
+        return text_response(HTTPStatus.OK, "ok\n")
+    if request.path != "/health":
+        return text_response(HTTPStatus.SERVICE_UNAVAILABLE, f"{UNREADY_REASON}\n")
+    if request.parameters().get("serializable", ("",))[0] == "true":
+        return text_response(HTTPStatus.OK, _health_json("true", ""), JSON)
+    return text_response(HTTPStatus.SERVICE_UNAVAILABLE, _health_json("false", UNREADY_REASON), JSON)
+
+
+def _health_json(health: str, reason: str) -> str:
+    return json.dumps({"health": health, "reason": reason}, separators=(",", ":"))

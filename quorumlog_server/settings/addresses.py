@@ -1,0 +1,280 @@
+"""The settings that are addresses, and the certificates that https addresses need."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
+from urllib.parse import urlsplit
+
+from kvstore.text.words import split_list, split_pair
+from ngrpc.restrictions import UNRESTRICTED, Restrictions
+from quorumlog_server.ids import member_id
+from quorumlog_server.settings.sources import Option
+from quorumlog_server.settings.tls_restrictions import CLIENT_OPTIONS, PEER_OPTIONS
+from raft import NO_NODE, InitialMember, NodeId, address_of
+
+_Parse: TypeAlias = Callable[[str, str], tuple[str, ...]]
+"""Takes the name of the setting and its text."""
+
+
+class TlsFiles(NamedTuple):
+    """What https URLs need: paths, and restrictions."""
+
+    certificate: str
+    key: str
+    authorities: str
+    """Only clients with a certificate from these are admitted. Empty: all clients."""
+    restrictions: Restrictions = UNRESTRICTED
+
+
+class Addresses:
+    """Parses the address settings, and collects every error."""
+
+    def __init__(
+        self,
+        values: Mapping[str, str],
+        faults: list[str],
+        for_clients: Restrictions = UNRESTRICTED,
+        for_peers: Restrictions = UNRESTRICTED,
+        *,
+        is_insecure: bool,
+    ) -> None:
+        """`values`: all settings by name. `is_insecure`: allow addresses beyond loopback without
+        certificates."""
+        self._values = values
+        self._faults = faults
+        self._for_clients = for_clients
+        self._for_peers = for_peers
+        self._is_insecure = is_insecure
+        self._is_peer_https: set[bool] = set()
+        """Holds True if a peer URL is https, and False if one is http."""
+        self.warnings: list[str] = []
+
+    # For clients and monitors --------------------------------------------------------------------------
+
+    def client_listen(self) -> tuple[str, ...]:
+        urls = self._listen("listen-client-urls", self._parsed)
+        asks_clients = bool(self._values["trusted-ca-file"])
+        self._check_loopback(
+            "listen-client-urls",
+            [url for url in urls if not (is_https(url) and asks_clients)],
+            "clients need no certificate there; they do at https URLs with --trusted-ca-file",
+        )
+        if self._for_clients.needs_certificate and not (asks_clients and any(map(is_https, urls))):
+            self._refuse(CLIENT_OPTIONS, "https in --listen-client-urls, and --trusted-ca-file")
+        return urls
+
+    def client_advertised(self, listen: tuple[str, ...]) -> tuple[str, ...]:
+        return self._advertised("advertise-client-urls", "listen-client-urls", listen, self._parsed)
+
+    def metrics_listen(self) -> tuple[str, ...]:
+        """These may be beyond loopback: they give no access to data."""
+        return self._parsed("--listen-metrics-urls", self._values["listen-metrics-urls"])
+
+    def client_tls(self, urls: Sequence[str], *, asks_clients: bool) -> TlsFiles | None:
+        """Return the files for https URLs; None if there are no such URLs.
+
+        As in etcd, --trusted-ca-file alone makes clients show certificates. In etcd --client-cert-auth alone
+        admits clients that any authority of the system vouches for; here it is refused.
+        """
+        values, faults = self._values, self._faults
+        files = TlsFiles(
+            values["cert-file"], values["key-file"], values["trusted-ca-file"], self._for_clients
+        )
+        if asks_clients and not files.authorities:
+            faults.append("--client-cert-auth needs --trusted-ca-file: the authorities to trust")
+        secure = [url for url in urls if is_https(url)]
+        if secure and not (files.certificate and files.key):
+            faults.append(f"{secure[0]} needs --cert-file and --key-file")
+        if (files.certificate or files.key or files.authorities) and len(secure) < len(urls):
+            plain = ", ".join(url for url in urls if not is_https(url))
+            self.warnings.append(f"no TLS at {plain}: certificates apply only to https URLs")
+        return files if secure else None
+
+    def coordinator_listen(self, text: str) -> tuple[tuple[str, ...], TlsFiles | None]:
+        """Return the coordinator's URLs, and the files for those with https; None if there are no such URLs.
+
+        Beyond loopback, clients must authenticate: with a token or with a certificate.
+        """
+        values, urls = self._values, self._parsed("--listen-coordinator-urls", text)
+        authorities = values["coordinator-trusted-ca-file"] or values["trusted-ca-file"]
+        restrictions = self._for_clients
+        if authorities != values["trusted-ca-file"]:  # these are other clients than those of the store
+            restrictions = restrictions._replace(hosts=())
+        if authorities == "none":
+            authorities, restrictions = "", restrictions._replace(crl="")
+        files = TlsFiles(values["cert-file"], values["key-file"], authorities, restrictions)
+        secure = [url for url in urls if is_https(url)]
+        if secure and not (files.certificate and files.key):
+            self._faults.append(f"{secure[0]} needs --cert-file and --key-file")
+        if not secure and values["coordinator-trusted-ca-file"] not in ("", "none"):
+            self._faults.append("--coordinator-trusted-ca-file needs https in --listen-coordinator-urls")
+        for url in urls:
+            if self._is_insecure or is_loopback(url) or (url in secure and files.authorities):
+                continue
+            if not values["coordinator-token-file"]:
+                self._faults.append(
+                    f"--listen-coordinator-urls {url} is not on loopback: without --coordinator-token-file, "
+                    "or https with client certificates, whoever reaches this address could start and stop "
+                    "transactions (--insecure allows that)"
+                )
+            elif url not in secure:
+                self.warnings.append(f"no TLS at {url}: the coordinator's tokens travel unencrypted")
+        return urls, files if secure else None
+
+    # For members. Their URLs are kept as http: TLS must change neither ids nor comparisons --------------
+
+    def peer_listen(self) -> tuple[str, ...]:
+        return self._listen("listen-peer-urls", self._peer_urls)
+
+    def peer_advertised(self, listen: tuple[str, ...]) -> tuple[str, ...]:
+        return self._advertised("initial-advertise-peer-urls", "listen-peer-urls", listen, self._peer_urls)
+
+    def members(
+        self, name: str, advertised: tuple[str, ...], *, is_first_start: bool
+    ) -> dict[NodeId, InitialMember]:
+        """Return the members of --initial-cluster by id. After the first start the list may be out of date,
+        and need not name this member."""
+        token = self._values["initial-cluster-token"]
+        text = self._values["initial-cluster"]
+        urls_of: dict[str, list[str]] = {}
+        if not text:
+            urls_of[name] = list(advertised)
+        for part in split_list(text):
+            member, equals, url = split_pair(part)
+            if not member or not equals:
+                self._faults.append(f"--initial-cluster: {part!r} is not NAME=URL")
+                continue
+            urls_of.setdefault(member, []).extend(self._peer_urls("--initial-cluster", url))
+        members: dict[NodeId, InitialMember] = {}
+        seen: set[str] = set()
+        for member, urls in urls_of.items():
+            for url in urls:
+                if url in seen:
+                    self._faults.append(f"--initial-cluster: {url} is given twice")
+                seen.add(url)
+            if urls:
+                members[member_id(tuple(urls), token)] = InitialMember(member, tuple(sorted(urls)))
+        assert NO_NODE not in members
+        if not is_first_start:
+            return members
+        if name not in urls_of:
+            self._faults.append(f"--initial-cluster has no member called {name}, which is --name")
+        elif sorted(urls_of[name]) != sorted(advertised):
+            self._faults.append(
+                f"--initial-cluster gives {name} the URLs {','.join(urls_of[name])}, but "
+                f"--initial-advertise-peer-urls are {','.join(advertised)}"
+            )
+        return members
+
+    def peer_tls(self, listen: Sequence[str], *, asks_peers: bool) -> TlsFiles | None:
+        """Return the files for https between members; None if they use http. Call it after all peer URLs were
+        parsed."""
+        values, faults = self._values, self._faults
+        files = (values["peer-cert-file"], values["peer-key-file"], values["peer-trusted-ca-file"])
+        self.check_peers_agree()
+        if True not in self._is_peer_https:
+            self._check_loopback("listen-peer-urls", listen, "these members use no TLS")
+            if any(files):
+                self.warnings.append("no TLS between members: the peer certificates need https peer URLs")
+            if self._for_peers.needs_certificate:
+                self._refuse(PEER_OPTIONS, "https peer URLs")
+            return None
+        if not all(files):
+            faults.append("https peer URLs need --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
+        if not asks_peers:
+            self.warnings.append("--peer-client-cert-auth=false has no effect: members always use mutual TLS")
+        return TlsFiles(*files, self._for_peers)
+
+    def check_peers_agree(self) -> None:
+        """Record an error unless all members use TLS or none does. Call it after all peer URLs were
+        parsed."""
+        if self._is_peer_https == {True, False}:
+            self._faults.append("some peer URLs are https and some http: either all members use TLS, or none")
+
+    # Parts ---------------------------------------------------------------------------------------------
+
+    def _refuse(self, options: Iterable[Option], needed: str) -> None:
+        """Refuse restrictions that would restrict nobody."""
+        self._faults += (f"--{option.name} needs {needed}" for option in options if self._values[option.name])
+
+    def _parsed(self, what: str, text: str) -> tuple[str, ...]:
+        """Return URLs in the form SCHEME://host:port, which ids and comparisons use."""
+        urls = []
+        for part in split_list(text):
+            try:
+                address = address_of(part, may_be_https=True)
+            except ValueError as error:
+                self._faults.append(f"{what}: {error}")
+            else:
+                urls.append(f"{'https' if is_https(part) else 'http'}://{address}")
+        return tuple(urls)
+
+    def _peer_urls(self, what: str, text: str) -> tuple[str, ...]:
+        urls = self._parsed(what, text)
+        self._is_peer_https.update(map(is_https, urls))
+        return tuple(f"http://{address_of(url, may_be_https=True)}" for url in urls)
+
+    def _listen(self, name: str, parse: _Parse) -> tuple[str, ...]:
+        text = self._values[name]
+        if not text.strip(" ,"):
+            self._faults.append(f"--{name} is empty")
+        return parse(f"--{name}", text)
+
+    def _advertised(
+        self, name: str, listen_name: str, listen: tuple[str, ...], parse: _Parse
+    ) -> tuple[str, ...]:
+        if self._values[name].strip(" ,"):
+            return parse(f"--{name}", self._values[name])
+        for url in listen:
+            if _is_wildcard(url):
+                self._faults.append(f"--{name} must be given, since --{listen_name} {url} is every address")
+        return listen
+
+    def _check_loopback(self, name: str, urls: Iterable[str], why: str) -> None:
+        for url in urls:
+            if not self._is_insecure and not is_loopback(url):
+                self._faults.append(
+                    f"--{name} {url} is not on loopback: {why}, so whoever reaches this address could read "
+                    "and write everything (--insecure allows that)"
+                )
+
+
+def urls_of_members(members: Iterable[Iterable[str]]) -> str:
+    """Return the URLs of several members as one text, always in the same order."""
+    return ", ".join(sorted("+".join(sorted(urls)) for urls in members))
+
+
+def reachable_urls(listen_urls: Iterable[str], advertised_url: str) -> list[str]:
+    """Return URLs for others to use: a wildcard address is replaced by the host of `advertised_url`."""
+    host = address_of(advertised_url, may_be_https=True).rpartition(":")[0]
+    return [
+        f"{urlsplit(url).scheme}://{host}:{urlsplit(url).port}" if _is_wildcard(url) else url
+        for url in listen_urls
+    ]
+
+
+def is_https(url: str) -> bool:
+    return url[:6].lower() == "https:"
+
+
+def is_loopback(url: str) -> bool:
+    host = _host(url)
+    if host == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _is_wildcard(url: str) -> bool:
+    try:
+        return ipaddress.ip_address(_host(url)).is_unspecified
+    except ValueError:
+        return False
+
+
+def _host(url: str) -> str:
+    return address_of(url, may_be_https=True).rpartition(":")[0].strip("[]")

@@ -1,0 +1,1 @@
+"""The settings that an operator brings along from etcd."""

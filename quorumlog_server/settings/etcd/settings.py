@@ -1,0 +1,168 @@
+"""Collects the settings of a member from our sources and from etcd's.
+
+Ours come first (sources.py). Then come the flags that only etcd has, and then etcd's YAML file or, without
+one, the ETCD_* variables: as in etcd, the file disables them.
+quorumlog_server.files.etcd_marker says which members ignore them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvstore.text.words import unquoted
+from quorumlog_server.environment import BYTE_ORDER_MARK, given
+from quorumlog_server.files.etcd_data import check_left_behind
+from quorumlog_server.files.etcd_marker import MARKER_NAME, has_member, ignores_variables
+from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, variable_of
+from quorumlog_server.settings.etcd.yaml_file import is_yaml, read_yaml
+from quorumlog_server.settings.sources import (
+    SWITCH_VALUES,
+    ConfigFile,
+    Findings,
+    Given,
+    Option,
+    config_file,
+    own_settings,
+    read_file,
+    with_defaults,
+)
+
+_CONFIG_FILE: Final = "config-file"
+_MANUAL: Final = "`quorumlog manual etcd-settings`"
+
+
+class Settings(NamedTuple):
+    values: Mapping[str, str]
+    """The text of each of our settings."""
+    sources: Mapping[str, str]
+    """Where those come from that were given in etcd's way."""
+    without_effect: Sequence[str]
+    """A line for the log about each setting of etcd that has no meaning here."""
+
+    def explained(self, fault: str) -> str:
+        """Add to an error about flags which variables or keys stand for them."""
+        names = dict.fromkeys(re.findall(r"--([a-z][a-z-]*)", fault))
+        found = [f"--{name} is {self.sources[name]}" for name in names if name in self.sources]
+        return f"{fault} ({', '.join(found)})" if found else fault
+
+
+def add_etcd_flags(parser: argparse.ArgumentParser, options: Iterable[Option]) -> None:
+    """Add etcd's flags that are not among our `options`, and Go's form of each with one dash. --help hides
+    them."""
+    own = {option.name: option.is_switch for option in options} | {_CONFIG_FILE: False}
+    for name in (_CONFIG_FILE, *FLAGS):
+        is_switch = own.get(name, getattr(FLAGS.get(name), "is_switch", False))
+        parser.add_argument(
+            *([f"-{name}"] if name in own else [f"--{name}", f"-{name}"]),
+            dest=name.replace("-", "_"),
+            nargs="?" if is_switch else None,
+            const="true" if is_switch else None,
+            help=argparse.SUPPRESS,
+        )
+
+
+def collect_with_etcd(
+    options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], findings: Findings
+) -> Settings:
+    """Return the settings. Raises ConfigError if one is not text."""
+    names = {option.name for option in options}
+    file = config_file(arguments, environ, findings.faults)
+    yaml_file = file if file and is_yaml(file) else None
+    own = own_settings(options, arguments, environ, None if yaml_file else file, findings.faults)
+    variables = _variables(environ)
+    if yaml_file:
+        etcd = _from_file(yaml_file, variables, names, findings)
+    else:
+        etcd = _from_environment(variables, own, names, findings)
+    flags = {name: getattr(arguments, name.replace("-", "_"), None) for name in FLAGS if name not in names}
+    layers = [etcd, {name: Given(text, f"--{name}") for name, text in flags.items() if text is not None}]
+    implemented, without_effect = _treat(layers, findings.faults)
+    for name in [name for name in own if name in implemented]:
+        overridden = implemented.pop(name)
+        if overridden.text != own[name]:
+            without_effect.append(f"{overridden.source} has no effect: --{name} is set, and overrides it")
+            if name == "data-dir" and not has_member(data_dir_of(own)):
+                without_effect += check_left_behind(overridden.text)
+    verbatim = {option.name for option in options if option.is_verbatim}
+    texts = {name: text if name in verbatim else unquoted(text) for name, (text, _) in implemented.items()}
+    sources = {name: source for name, (_, source) in implemented.items()}
+    return Settings(with_defaults(options, texts | own, findings.faults), sources, without_effect)
+
+
+def data_dir_of(values: Mapping[str, str]) -> str:
+    """Return the data directory that these settings name."""
+    return values.get("data-dir") or f"{values.get('name', 'default')}.quorumlog"
+
+
+def _variables(environ: Mapping[str, str]) -> dict[str, Given]:
+    """Return the variables that name a flag. Others are not etcd's: Kubernetes sets ETCD_PORT, for one."""
+    environ = {name.removeprefix(BYTE_ORDER_MARK): text for name, text in environ.items()}
+    texts = {name: given(environ, variable_of(name)) for name in (_CONFIG_FILE, *FLAGS)}
+    return {name: Given(text, variable_of(name)) for name, text in texts.items() if text and unquoted(text)}
+
+
+def _from_file(
+    file: ConfigFile, variables: Mapping[str, Given], names: Collection[str], findings: Findings
+) -> dict[str, Given]:
+    if variables:
+        findings.warnings.append(f"{_listed(variables)}: ignored, as in etcd, because {file.path} is given")
+    return read_yaml(file, names, findings)
+
+
+def _from_environment(
+    variables: Mapping[str, Given], own: Mapping[str, str], names: Collection[str], findings: Findings
+) -> dict[str, Given]:
+    """Return the settings that the variables give, unless this member ignores them."""
+    settings, found = dict(variables), Findings([], [])
+    if path := settings.pop(_CONFIG_FILE, None):
+        file = read_file(unquoted(path.text), path.source, found.faults)
+        settings = _from_file(file, settings, names, found) if file else {}
+    without = data_dir_of(own)
+    followed = data_dir_of({name: text for name, (text, _) in settings.items()} | dict(own))
+    is_moved = has_member(without) and not (has_member(followed) and os.path.samefile(without, followed))
+    if variables and ignores_variables(without):
+        findings.warnings.append(
+            f"{_listed(variables)}: ignored, because {without} was made by a release that did not read "
+            f"them. To use them, create the file {os.path.join(without, MARKER_NAME)}: see {_MANUAL}"
+        )
+        if is_moved and has_member(followed) and not ignores_variables(followed):
+            findings.faults.append(
+                f"{without} has a member of an earlier release, but etcd's variables name another, in "
+                f"{followed}. What to do: choose one with --data-dir"
+            )
+        return {}
+    if is_moved:
+        found.warnings.append(f"etcd's variables name {followed}, so the member in {without} is not started")
+    findings.faults.extend(found.faults)
+    findings.warnings.extend(found.warnings)
+    return settings
+
+
+def _treat(layers: Iterable[Mapping[str, Given]], faults: list[str]) -> tuple[dict[str, Given], list[str]]:
+    """Return the implemented settings under our names, and a line about each that has no effect. A later
+    layer overrides an earlier one."""
+    settings: dict[str, Given] = {}
+    for layer in layers:
+        aliases = {getattr(FLAGS.get(name), "alias_of", "") or name: one for name, one in layer.items()}
+        settings |= aliases | {name: one for name, one in layer.items() if name in aliases}
+    implemented, without_effect = {}, []
+    for name, setting in settings.items():
+        treatment = FLAGS.get(name, Implemented())
+        word = unquoted(setting.text).lower()
+        if isinstance(treatment, Implemented):
+            implemented[name] = setting
+        elif isinstance(treatment, NoEffect):
+            without_effect.append(f"{setting.source} has no effect: {treatment.reason}")
+        elif not word or (SWITCH_VALUES.get(word) if treatment.is_switch else word) in treatment.harmless:
+            without_effect.append(f"{setting.source} has no effect with this value")
+        else:
+            faults.append(f"{setting.source} is not supported: {treatment.alternative}")
+    return implemented, without_effect
+
+
+def _listed(variables: Mapping[str, Given]) -> str:
+    return ", ".join(sorted(source for _, source in variables.values()))

@@ -1,0 +1,788 @@
+"""The settings of `quorumlog serve`: etcd's flags under etcd's names, and some of our own.
+
+sources.py says where a setting comes from, and etcd/ adds etcd's other flags, its variables and its file. All
+settings are checked at once, and all errors are reported.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final, Literal, NamedTuple
+
+from kvstore import AutoCompaction, checked_labels
+from kvstore.server.access_rules import ANONYMOUS
+from kvstore.text.durations import duration_s
+from kvstore.text.words import split_list, split_pair
+from quorumlog_server.environment import stray_part, unknown_variables
+from quorumlog_server.files.etcd_data import check_first_start, check_left_behind
+from quorumlog_server.ids import cluster_id
+from quorumlog_server.settings.addresses import Addresses, TlsFiles
+from quorumlog_server.settings.etcd.settings import Settings, add_etcd_flags, collect_with_etcd, data_dir_of
+from quorumlog_server.settings.sources import SWITCH_VALUES, Findings, Option, add_flags
+from quorumlog_server.settings.tls_restrictions import RESTRICTION_OPTIONS, parse_restrictions
+from raft import NO_NODE, ConfigError, DataDirectory, InitialMember, NodeId
+
+CLIENT_PORT: Final = 2379
+COORDINATOR_PORT: Final = 36789
+"""The port that DTM uses."""
+COORDINATOR_URL: Final = f"http://localhost:{COORDINATOR_PORT}"
+LOG_LEVELS: Final = ("debug", "info", "warn", "error")
+ELECTION_TIMEOUT_MS_MAX: Final = 50_000
+"""etcd has the same limit. With more, a cluster without a leader looks like a dead one."""
+HEARTBEAT_INTERVAL_MS_MIN: Final = 10
+"""An event loop that also serves clients cannot keep a shorter interval."""
+REQUEST_BYTES_MAX: Final = 60 * 1024 * 1024
+"""An entry of the log can have 64 MiB."""
+LOG_BYTES_MIN: Final = 64 * 1024
+"""The least that any size of log or state can be. With less, every second write would cause a sync."""
+AUTH_TOKEN_TTL_S_MAX: Final = 365 * 86_400
+LOG_STALL_EXIT_S_MAX: Final = 3600
+SEGMENT_BYTES_MAX: Final = 1024 * 1024 * 1024
+BYTES_MAX: Final = 1 << 50
+COUNT_MAX: Final = 1 << 31
+UNREPLICATED_MS_MAX: Final = 3_600_000
+FLUSH_BYTES_MAX: Final = 128 * 1024 * 1024
+"""LevelDB may hold twice as much in memory: see kvstore.storage.leveldb.MEMTABLE_BYTES_MAX."""
+STREAMS_MAX: Final = 100_000
+"""Stands for etcd's "no limit"."""
+PROGRESS_INTERVAL: Final = "10m"
+PROGRESS_INTERVAL_S_MIN: Final = 0.1
+"""etcd raises a shorter interval to this, too."""
+NAME_CHARS_MAX: Final = 255
+LEARNERS_MAX: Final = 64
+"""A learner costs the leader as much as a voter."""
+
+
+OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
+    "this member": (
+        Option(
+            "name",
+            "default",
+            "human-readable name of this member, as in --initial-cluster",
+            is_verbatim=True,
+        ),
+        Option(
+            "data-dir",
+            "",
+            "directory for the log, the state and the member's identity (default: NAME.quorumlog)",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("log-level", "info", "one of " + ", ".join(LOG_LEVELS), "LEVEL"),
+    ),
+    "clients": (
+        Option(
+            "listen-client-urls", "http://localhost:2379", "where this member listens for clients", "URLS"
+        ),
+        Option(
+            "advertise-client-urls",
+            "",
+            "client addresses of this member to advertise (default: --listen-client-urls)",
+            "URLS",
+        ),
+        Option(
+            "cert-file",
+            "",
+            "certificate for https URLs, in PEM. This file and the next two may change while the member runs",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("key-file", "", "private key of --cert-file", "PATH", is_verbatim=True),
+        Option(
+            "trusted-ca-file",
+            "",
+            "CA certificates: at https URLs, accept only clients with a certificate signed by one of them",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "client-cert-auth",
+            "false",
+            "require client certificates; --trusted-ca-file alone does so already",
+            is_switch=True,
+        ),
+        Option(
+            "listen-metrics-urls",
+            "",
+            "additional addresses that serve /metrics and /health. They give no access to data",
+            "URLS",
+        ),
+        Option(
+            "insecure",
+            "false",
+            "allow addresses beyond loopback without certificates. Whoever reaches them can read and write "
+            "everything",
+            is_switch=True,
+        ),
+    ),
+    "cluster": (
+        Option(
+            "listen-peer-urls", "http://localhost:2380", "where this member listens for other members", "URLS"
+        ),
+        Option(
+            "initial-advertise-peer-urls",
+            "",
+            "addresses at which other members reach this one (default: --listen-peer-urls)",
+            "URLS",
+        ),
+        Option(
+            "initial-cluster",
+            "",
+            "all members at the first start, as NAME=URL,NAME=URL,... (default: this member alone)",
+            "MEMBERS",
+        ),
+        Option(
+            "initial-cluster-state",
+            "new",
+            "at the first start: `new` for a member of a new cluster, `existing` for a member that was added "
+            "to a running one",
+            "new|existing",
+        ),
+        Option(
+            "initial-cluster-token",
+            "quorumlog-cluster",
+            "text that makes the ids of this cluster and its members unique",
+            is_verbatim=True,
+        ),
+        Option(
+            "initial-cluster-allow-missing",
+            "false",
+            "let a new cluster start with only a majority of its members. Safe only if no member ever ran "
+            "before",
+            is_switch=True,
+        ),
+        Option(
+            "peer-cert-file",
+            "",
+            "certificate that this member presents to its peers, for https peer URLs. Either all members "
+            "have such URLs, or none",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("peer-key-file", "", "private key of --peer-cert-file", "PATH", is_verbatim=True),
+        Option(
+            "peer-trusted-ca-file",
+            "",
+            "CA certificates for verifying the peers",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "peer-client-cert-auth",
+            "true",
+            "accepted for compatibility with etcd: with https peer URLs, members always use mutual TLS",
+            is_switch=True,
+        ),
+        Option("heartbeat-interval", "100", "milliseconds between a leader's heartbeats", "MS"),
+        Option("election-timeout", "1000", "milliseconds without a leader before an election", "MS"),
+        Option(
+            "strict-reconfig-check",
+            "true",
+            "refuse membership changes after which the reachable members would not form a majority",
+            is_switch=True,
+        ),
+        Option("max-learners", "1", "maximum number of learners (non-voting members)", "COUNT"),
+        Option(
+            "upgrade-finished",
+            "false",
+            "declare that this member will not be downgraded to the previous release; see `quorumlog manual "
+            "operations`",
+            is_switch=True,
+        ),
+    ),
+    "TLS restrictions (see `quorumlog manual tls`)": RESTRICTION_OPTIONS,
+    "requests and history": (
+        Option("max-request-bytes", "1572864", "size limit of a client's request", "BYTES"),
+        Option("max-txn-ops", "128", "maximum number of operations in a `txn` request", "COUNT"),
+        Option(
+            "max-concurrent-streams",
+            str(STREAMS_MAX),
+            "maximum number of gRPC calls and streams that a client may have open on one connection",
+            "COUNT",
+        ),
+        Option(
+            "auto-compaction-mode",
+            "periodic",
+            "unit of --auto-compaction-retention: time (periodic) or revisions (revision)",
+            "MODE",
+        ),
+        Option(
+            "auto-compaction-retention",
+            "",
+            "how much history to keep: hours, a duration like 90m, or a number of revisions. 0 keeps "
+            "everything (default: 0, or 1h once there are distributed transactions)",
+            "AMOUNT",
+        ),
+        Option(
+            "auth-token-ttl",
+            "5m",
+            "how long the token that a user of the store gets for a password stays valid without being used;"
+            " a number without a unit means seconds, as in etcd",
+            "DURATION",
+        ),
+        Option(
+            "auth-allow-anonymous",
+            "",
+            "requests that need no login although authentication is enabled, for clients that rely on etcd"
+            " before 3.5.28: " + ", ".join(ANONYMOUS),
+            "REQUESTS",
+        ),
+        Option(
+            "watch-progress-notify-interval",
+            PROGRESS_INTERVAL,
+            "interval between progress notifications on an idle watch, if its client asks for them",
+            "DURATION",
+        ),
+        Option(
+            "corrupt-check-time",
+            "10m",
+            "how often members compare hashes of their state to detect corruption, if anything was written; "
+            "0 for never",
+            "DURATION",
+        ),
+    ),
+    "disk and network": (
+        Option(
+            "log-bytes-max",
+            "536870912",
+            "how much of the Raft log is kept for members that lag. A member further behind gets a snapshot",
+            "BYTES",
+        ),
+        Option("log-segment-bytes", "67108864", "size of each file of the Raft log", "BYTES"),
+        Option(
+            "log-stall-exit",
+            "20",
+            "exit when the disk has hung for this long, but not before three election timeouts",
+            "SECONDS",
+        ),
+        Option(
+            "state-flush-bytes",
+            "33554432",
+            "flush the state to disk after at most this many bytes of writes. After a crash, the member "
+            "replays the unflushed writes from the Raft log",
+            "BYTES",
+        ),
+        Option(
+            "quota-backend-bytes",
+            "0",
+            "refuse new writes when the state takes this much disk space; 0 for no limit but the disk itself",
+            "BYTES",
+        ),
+        Option(
+            "disk-reserve-bytes",
+            "",
+            "refuse new writes when the data directory's disk has less free space than this (default: twice "
+            "--log-segment-bytes plus eight times --state-flush-bytes, so 402653184)",
+            "BYTES",
+        ),
+        Option(
+            "snapshot-bytes-per-second",
+            "67108864",
+            "rate limit for a snapshot that is sent to another member",
+            "BYTES",
+        ),
+    ),
+    "semi-sync acknowledgements (see `quorumlog manual ack-policy`)": (
+        Option(
+            "labels",
+            "",
+            "labels of this member for the ack policy, as NAME=VALUE,..., e.g. zone=dr,rack=7. They replace "
+            "all earlier ones; without this flag the member keeps those",
+            "LABELS",
+        ),
+        Option(
+            "unsafe-allow-leader-ack",
+            "false",
+            "let clients ask, by the metadata `x-ack: leader`, for an acknowledgement from the leader alone. "
+            "Such a write may be lost: see the end of this help",
+            is_switch=True,
+        ),
+        Option(
+            "max-unreplicated-entries",
+            "1000",
+            "refuse leader-only writes while this many of them have not reached a majority",
+            "COUNT",
+        ),
+        Option(
+            "max-unreplicated-bytes",
+            "1048576",
+            "refuse leader-only writes while this many bytes of them have not reached a majority",
+            "BYTES",
+        ),
+        Option(
+            "max-unreplicated-ms",
+            "1000",
+            "refuse leader-only writes while one of them has not reached a majority for this long",
+            "MS",
+        ),
+    ),
+    "distributed transactions (see `quorumlog manual transactions`)": (
+        Option(
+            "listen-coordinator-urls",
+            "",
+            "where this member serves the coordinator's HTTP API, which is compatible with the transaction "
+            "manager DTM. https URLs use --cert-file and --key-file; `none` disables the coordinator "
+            "(default: http://localhost:36789 if clients are served at port 2379, otherwise none)",
+            "URLS",
+        ),
+        Option(
+            "coordinator-trusted-ca-file",
+            "",
+            "CA certificates: at the coordinator's https URLs, accept only clients with a certificate signed "
+            "by one of them; `none` asks for no certificate (default: --trusted-ca-file)",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "participant-allow",
+            "",
+            "allow list of the services (participants) that transactions may call, as HOST or CIDR, with "
+            ":PORTS to restrict the ports, e.g. 127.0.0.1:8000-8999,10.1.0.0/16 (default: none)",
+            "RULES",
+        ),
+        Option(
+            "coordinator-token-file",
+            "",
+            "file with a line `TOKEN ROLES[,service=SERVICE] [NAME]` for each user of the coordinator",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "coordinator-signing-secret-file",
+            "",
+            "file with the secret (whsec_...) that signs calls to participants, or with two during a "
+            "rotation. Changes take effect without a restart",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option(
+            "coordinator-notify-file",
+            "",
+            "file with a line `DURATION TARGET` for each webhook, command or mail address to notify once "
+            "transactions have needed attention for DURATION",
+            "PATH",
+            is_verbatim=True,
+        ),
+        Option("coordinator-retention", "24h", "how long finished transactions are kept", "DURATION"),
+    ),
+    "tests and demonstrations": (
+        Option(
+            "enable-fault-injection",
+            "false",
+            "let `quorumlog fault` drop or delay messages between this member and its peers. The member "
+            "accepts these commands only through a socket in its data directory",
+            is_switch=True,
+        ),
+    ),
+}
+"""All settings by topic, in the order of --help."""
+
+OPTIONS: Final = tuple(option for group in OPTION_GROUPS.values() for option in group)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CoordinatorConfig:
+    """Settings of distributed transactions."""
+
+    listen_urls: tuple[str, ...]
+    tls: TlsFiles | None
+    """None if no URL is https."""
+    participant_rules: tuple[str, ...]
+    token_file: str
+    signing_secret_file: str
+    notify_file: str
+    retention_s: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServeConfig:
+    """All settings of a member, checked."""
+
+    name: str
+    data_dir: str
+    listen_client_urls: tuple[str, ...]
+    advertise_client_urls: tuple[str, ...]
+    listen_metrics_urls: tuple[str, ...]
+    client_tls: TlsFiles | None
+    """None if no URL for clients or monitors is https."""
+    listen_peer_urls: tuple[str, ...]
+    cluster_id: int
+    node_id: NodeId
+    members: Mapping[NodeId, InitialMember]
+    """As --initial-cluster lists them."""
+    cluster_token: str
+    is_cluster_given: bool
+    """Whether --initial-cluster was given. If not, an existing data directory says who the members are."""
+    is_joining: bool
+    """Whether this member was added to a running cluster. That cluster knows the members and their ids; only
+    the URLs in `members` count."""
+    allows_missing: bool
+    """Whether a new cluster may begin before all of `members` have met."""
+    advertise_peer_urls: tuple[str, ...]
+    peer_tls: TlsFiles | None
+    """None if members talk without TLS."""
+    strict_reconfig_check: bool
+    learners_max: int
+    is_upgrade_finished: bool
+    heartbeat_interval_ms: int
+    election_timeout_ms: int
+    max_request_bytes: int
+    max_txn_ops: int
+    max_concurrent_streams: int
+    auto_compaction: AutoCompaction | None
+    """None if history is compacted only on request."""
+    is_history_kept: bool
+    """Whether the operator explicitly asked to keep all history, rather than leaving the setting out."""
+    watch_progress_s: float
+    auth_token_ttl_s: int
+    auth_allow_anonymous: tuple[str, ...]
+    corrupt_check_s: int
+    """Time between two comparisons of the members' states; 0 for no comparisons."""
+    log_bytes_max: int
+    log_segment_bytes: int
+    log_stall_exit_s: int
+    state_flush_bytes: int
+    quota_backend_bytes: int
+    """0 for no quota."""
+    disk_reserve_bytes: int
+    snapshot_bytes_per_s_max: int
+    labels: tuple[tuple[str, str], ...] | None
+    """None to keep the labels that the member has."""
+    allows_leader_ack: bool
+    unreplicated_entries_max: int
+    unreplicated_bytes_max: int
+    unreplicated_ms_max: int
+    is_fault_injection_enabled: bool
+    coordinator: CoordinatorConfig | None
+    """None if this member takes no part in distributed transactions."""
+    log_level: str
+    warnings: tuple[str, ...] = ()
+    """Settings that are probably mistakes, but do not prevent a start."""
+
+
+class NewMember(NamedTuple):
+    """What a new data directory says about its member."""
+
+    name: str
+    data_dir: str
+    node_id: NodeId
+    members: Mapping[NodeId, InitialMember]
+    warnings: tuple[str, ...] = ()
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add our flags, and etcd's."""
+    add_flags(parser, OPTION_GROUPS)
+    add_etcd_flags(parser, OPTIONS)
+
+
+def load(arguments: argparse.Namespace, environ: Mapping[str, str]) -> ServeConfig:
+    """Collect and check the settings. Raises ConfigError with all errors."""
+    faults, warnings = findings = Findings([], [])
+    settings = collect_with_etcd(OPTIONS, arguments, environ, findings)
+    config = Check(settings.values, faults).config()
+    if config is None:
+        raise ConfigError(list(map(settings.explained, faults)))
+    warnings += _other_warnings(settings, environ, config.data_dir)
+    return replace(config, warnings=(*config.warnings, *warnings, *settings.without_effect))
+
+
+def load_new_member(arguments: argparse.Namespace, environ: Mapping[str, str]) -> NewMember:
+    """Like `load`, but only for the settings that a data directory contains. So a machine can make one
+    without the certificates and ports of its member. Missing --initial-advertise-peer-urls are taken from
+    --initial-cluster."""
+    faults, warnings = findings = Findings([], [])
+    settings = collect_with_etcd(OPTIONS, arguments, environ, findings)
+    member = Check(settings.values, faults).new_member()
+    if member is None:
+        raise ConfigError(list(map(settings.explained, faults)))
+    return member._replace(warnings=(*warnings, *_other_warnings(settings, environ, member.data_dir)))
+
+
+def _other_warnings(settings: Settings, environ: Mapping[str, str], data_dir: str) -> tuple[str, ...]:
+    """Return what is probably a mistake. Raises ConfigError if it would hide data."""
+    strays = list(map(settings.explained, _strays(settings.values)))
+    if strays and not DataDirectory.is_used(data_dir):
+        raise ConfigError(strays)
+    return (*strays, *unknown_variables(environ, {option.env for option in OPTIONS}))
+
+
+def _strays(values: Mapping[str, str]) -> list[str]:
+    """Return an error for each name, path or token that an environment file has probably mangled.
+
+    A new member would start with an empty store under such a name, with its real data next to it. A member
+    that already uses such a name keeps working.
+    """
+    found = [
+        (option.name, values[option.name], stray_part(values[option.name]))
+        for option in OPTIONS
+        if option.is_verbatim
+    ]
+    return [f"--{name} {text!r} has {part}" for name, text, part in found if part]
+
+
+class Check:
+    """Parses the settings, and collects every error."""
+
+    def __init__(self, values: Mapping[str, str], faults: list[str]) -> None:
+        self._values = values
+        self._faults = faults
+
+    def config(self) -> ServeConfig | None:
+        """Return the settings, or None if there is an error."""
+        values, faults = self._values, self._faults
+        name = self._name()
+        addresses = Addresses(
+            values, faults, *parse_restrictions(values, faults), is_insecure=self._switch("insecure")
+        )
+        listen_client, listen_metrics = addresses.client_listen(), addresses.metrics_listen()
+        listen_peer = addresses.peer_listen()
+        advertise_peer = addresses.peer_advertised(listen_peer)
+        data_dir = data_dir_of(values)
+        is_first_start = self._is_first_start(name, data_dir, addresses.warnings)
+        members = addresses.members(name, advertise_peer, is_first_start=is_first_start)
+        heartbeat_ms, election_ms = self._election_times()
+        auto_compaction = self._auto_compaction()
+        unreplicated_entries, unreplicated_bytes, unreplicated_ms = self._unreplicated()
+        config = ServeConfig(
+            name=name,
+            data_dir=data_dir,
+            listen_client_urls=listen_client,
+            advertise_client_urls=addresses.client_advertised(listen_client),
+            listen_metrics_urls=listen_metrics,
+            client_tls=addresses.client_tls(
+                (*listen_client, *listen_metrics), asks_clients=self._switch("client-cert-auth")
+            ),
+            listen_peer_urls=listen_peer,
+            cluster_id=cluster_id(list(members)),
+            node_id=next((i for i, member in members.items() if member.name == name), NO_NODE),
+            members=members,
+            cluster_token=values["initial-cluster-token"],
+            is_cluster_given=bool(values["initial-cluster"]),
+            is_joining=self._choice("initial-cluster-state", ("new", "existing")) == "existing",
+            allows_missing=self._switch("initial-cluster-allow-missing"),
+            advertise_peer_urls=advertise_peer,
+            peer_tls=addresses.peer_tls(listen_peer, asks_peers=self._switch("peer-client-cert-auth")),
+            strict_reconfig_check=self._switch("strict-reconfig-check"),
+            learners_max=self._number("max-learners", 1, LEARNERS_MAX),
+            is_upgrade_finished=self._switch("upgrade-finished"),
+            heartbeat_interval_ms=heartbeat_ms,
+            election_timeout_ms=election_ms,
+            max_request_bytes=self._number("max-request-bytes", 1, REQUEST_BYTES_MAX),
+            max_txn_ops=self._number("max-txn-ops", 1, 1 << 20),
+            max_concurrent_streams=self._streams(),
+            auto_compaction=auto_compaction,
+            is_history_kept=bool(values["auto-compaction-retention"]) and auto_compaction is None,
+            auth_token_ttl_s=self._time("auth-token-ttl", 1, AUTH_TOKEN_TTL_S_MAX, unit_s=1.0),
+            auth_allow_anonymous=self._anonymous_requests(),
+            watch_progress_s=self._progress_interval(),
+            corrupt_check_s=self._duration("corrupt-check-time", or_none=True),
+            log_bytes_max=self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX),
+            log_segment_bytes=self._number("log-segment-bytes", LOG_BYTES_MIN, SEGMENT_BYTES_MAX),
+            log_stall_exit_s=self._time("log-stall-exit", 1, LOG_STALL_EXIT_S_MAX, unit_s=1.0),
+            state_flush_bytes=self._number("state-flush-bytes", LOG_BYTES_MIN, FLUSH_BYTES_MAX),
+            quota_backend_bytes=self._quota(),
+            disk_reserve_bytes=self._disk_reserve(),
+            snapshot_bytes_per_s_max=self._number("snapshot-bytes-per-second", LOG_BYTES_MIN, BYTES_MAX),
+            labels=self._labels(),
+            allows_leader_ack=self._switch("unsafe-allow-leader-ack"),
+            unreplicated_entries_max=unreplicated_entries,
+            unreplicated_bytes_max=unreplicated_bytes,
+            unreplicated_ms_max=unreplicated_ms,
+            is_fault_injection_enabled=self._switch("enable-fault-injection"),
+            coordinator=self._coordinator(addresses, listen_client),
+            log_level=self._log_level(),
+            warnings=tuple(addresses.warnings),
+        )
+        return None if faults else config
+
+    def new_member(self) -> NewMember | None:
+        """Return what a new data directory needs, or None if there is an error."""
+        name = self._name()
+        listed = [split_pair(part) for part in split_list(self._values["initial-cluster"])]
+        own = ",".join(url for member, _, url in listed if member == name)
+        values = {**self._values}
+        values["initial-advertise-peer-urls"] = values["initial-advertise-peer-urls"] or own
+        addresses = Addresses(values, self._faults, is_insecure=True)
+        advertise_peer = addresses.peer_advertised(() if listed else addresses.peer_listen())
+        members = addresses.members(name, advertise_peer, is_first_start=True)
+        addresses.check_peers_agree()
+        if self._faults:
+            return None
+        node_id = next(i for i, member in members.items() if member.name == name)
+        return NewMember(name, data_dir_of(values), node_id, members)
+
+    def _name(self) -> str:
+        name = self._values["name"]
+        if not name or len(name) > NAME_CHARS_MAX or any(c in name for c in "=,/\0"):
+            self._faults.append(f"--name {name!r}: 1 to {NAME_CHARS_MAX} characters, none of them = , or /")
+        return name
+
+    def _is_first_start(self, name: str, data_dir: str, warnings: list[str]) -> bool:
+        """Also look for etcd's data in the place of this member's."""
+        if DataDirectory.is_used(data_dir):
+            warnings += check_left_behind(data_dir)
+            return False
+        self._faults += check_first_start(data_dir, self._values["data-dir"] or f"{name}.etcd")
+        return True
+
+    def _log_level(self) -> str:
+        is_above_error = self._values["log-level"].lower() in ("panic", "fatal")  # as etcd has them
+        return "error" if is_above_error else self._choice("log-level", LOG_LEVELS)
+
+    def _quota(self) -> int:
+        is_negative = re.fullmatch("-[0-9]+", self._values["quota-backend-bytes"])  # etcd's "no quota"
+        return 0 if is_negative else self._number("quota-backend-bytes", 0, BYTES_MAX)
+
+    def _streams(self) -> int:
+        return min(self._number("max-concurrent-streams", 0, 1 << 32) or STREAMS_MAX, STREAMS_MAX)
+
+    def _progress_interval(self) -> float:
+        """As in etcd, 0 means the default."""
+        seconds = self._seconds("watch-progress-notify-interval") or duration_s(PROGRESS_INTERVAL)
+        return max(seconds, PROGRESS_INTERVAL_S_MIN)
+
+    def _choice(self, name: str, choices: Sequence[str]) -> str:
+        """Return the choice, which may be written in capitals."""
+        choice = self._values[name].lower()
+        if choice not in choices:
+            wanted = " or ".join((", ".join(choices[:-1]), choices[-1]))
+            self._faults.append(f"--{name} {self._values[name]!r}: {wanted}")
+        return choice
+
+    def _coordinator(self, addresses: Addresses, listen_client: tuple[str, ...]) -> CoordinatorConfig | None:
+        values = self._values
+        given = values["listen-coordinator-urls"]
+        if not given and not any(url.endswith(f":{CLIENT_PORT}") for url in listen_client):
+            given = "none"  # several members on one machine would compete for the port
+            if values["participant-allow"]:
+                addresses.warnings.append(
+                    "--participant-allow has no effect: this member takes no transactions without "
+                    "--listen-coordinator-urls"
+                )
+        if given.lower() == "none":
+            return None
+        return self._coordinator_at(addresses, given or COORDINATOR_URL)
+
+    def _coordinator_at(self, addresses: Addresses, listen: str) -> CoordinatorConfig:
+        values = self._values
+        urls, tls = addresses.coordinator_listen(listen)
+        return CoordinatorConfig(
+            listen_urls=urls,
+            tls=tls,
+            participant_rules=tuple(split_list(values["participant-allow"])),
+            token_file=values["coordinator-token-file"],
+            signing_secret_file=values["coordinator-signing-secret-file"],
+            notify_file=values["coordinator-notify-file"],
+            retention_s=self._duration("coordinator-retention"),
+        )
+
+    def _duration(self, name: str, *, or_none: bool = False) -> int:
+        """Return the whole seconds, at least one; on an error, record it and return 0. `or_none`: accept
+        0."""
+        seconds = self._seconds(name)
+        if seconds is None:
+            return 0
+        if seconds < 1 and (seconds or not or_none):
+            self._faults.append(f"--{name} {self._values[name]!r}: at least a second")
+        return int(seconds)
+
+    def _seconds(self, name: str) -> float | None:
+        """Return a duration; on an error, record it and return None."""
+        try:
+            return duration_s(self._values[name])
+        except ValueError as error:
+            self._faults.append(f"--{name}: {error}")
+            return None
+
+    def _election_times(self) -> tuple[int, int]:
+        heartbeat_ms = self._time(
+            "heartbeat-interval", HEARTBEAT_INTERVAL_MS_MIN, ELECTION_TIMEOUT_MS_MAX, unit_s=0.001
+        )
+        election_ms = self._time("election-timeout", 1, ELECTION_TIMEOUT_MS_MAX, unit_s=0.001)
+        if heartbeat_ms and election_ms and election_ms < 5 * heartbeat_ms:
+            self._faults.append(
+                f"--election-timeout {election_ms} must be at least 5 times --heartbeat-interval "
+                f"{heartbeat_ms}"
+            )
+        return heartbeat_ms, election_ms
+
+    def _unreplicated(self) -> tuple[int, int, int]:
+        return (
+            self._number("max-unreplicated-entries", 1, COUNT_MAX),
+            self._number("max-unreplicated-bytes", 1, BYTES_MAX),
+            self._time("max-unreplicated-ms", 1, UNREPLICATED_MS_MAX, unit_s=0.001),
+        )
+
+    def _disk_reserve(self) -> int:
+        """The default has room for the next file of the log, created beside the current one, and for a
+        LevelDB compaction: that writes new files before it removes old ones, and may include everything
+        flushed since the last compaction."""
+        if self._values["disk-reserve-bytes"]:
+            return self._number("disk-reserve-bytes", 0, BYTES_MAX)
+        log_file = self._number("log-segment-bytes", LOG_BYTES_MIN, SEGMENT_BYTES_MAX)
+        return 2 * log_file + 8 * self._number("state-flush-bytes", LOG_BYTES_MIN, FLUSH_BYTES_MAX)
+
+    def _labels(self) -> tuple[tuple[str, str], ...] | None:
+        text = self._values["labels"]
+        try:
+            labels = checked_labels((name, value) for name, _, value in map(split_pair, split_list(text)))
+        except ValueError as error:
+            self._faults.append(f"--labels {text!r}: {error}")
+            return None
+        return labels or None
+
+    def _anonymous_requests(self) -> tuple[str, ...]:
+        requests = split_list(self._values["auth-allow-anonymous"])
+        self._faults += (
+            f"--auth-allow-anonymous {each!r}: one of {', '.join(ANONYMOUS)}"
+            for each in requests
+            if each not in ANONYMOUS
+        )
+        return tuple(requests)
+
+    def _switch(self, name: str) -> bool:
+        value = self._values[name].lower()
+        if value not in SWITCH_VALUES:
+            self._faults.append(f"--{name} {value!r}: true or false")
+        return SWITCH_VALUES.get(value) == "true"
+
+    def _number(self, name: str, low: int, high: int) -> int:
+        """Return the number; on an error, record it and return 0."""
+        text = self._values[name]
+        if not text.isascii() or not text.isdigit() or len(text) > 19 or not low <= int(text) <= high:
+            self._faults.append(f"--{name} {text!r}: a whole number from {low} to {high}")
+            return 0
+        return int(text)
+
+    def _time(self, name: str, low: int, high: int, *, unit_s: float) -> int:
+        """Return the number of units of `unit_s`, in which a number counts unless it has a unit of its own;
+        on an error, record it and return 0."""
+        text = self._values[name]
+        with suppress(ValueError):
+            amount = round(duration_s(text, plain_s=unit_s) / unit_s, 6)
+            if amount.is_integer() and low <= amount <= high:
+                return int(amount)
+        self._faults.append(f"--{name} {text!r}: a whole number from {low} to {high}")
+        return 0
+
+    def _auto_compaction(self) -> AutoCompaction | None:
+        chosen = self._choice("auto-compaction-mode", ("periodic", "revision"))
+        mode: Literal["periodic", "revision"] = "revision" if chosen == "revision" else "periodic"
+        text = self._values["auto-compaction-retention"] or "0"
+        if text.isascii() and text.isdigit() and len(text) < 19:
+            amount = int(text) if mode == "revision" else int(text) * 3600
+            return AutoCompaction(mode, amount) if amount else None
+        wanted = "a number of revisions"
+        if mode == "periodic":
+            wanted = "hours, or a duration like 90m or 1h30m"
+            with suppress(ValueError):
+                seconds = duration_s(text)
+                if seconds >= 1 or not seconds:
+                    return AutoCompaction(mode, int(seconds)) if seconds else None
+        self._faults.append(f"--auto-compaction-retention {text!r}: {wanted}; 0 keeps all")
+        return None

@@ -1,0 +1,207 @@
+"""Where the settings of a server come from.
+
+A setting comes from the first of these that provides it: its flag, its environment variable
+(QUORUMLOG_DATA_DIR for --data-dir), the TOML file of --config-file (its keys are the flags without dashes),
+the default. Unlike in etcd, a file does not disable flags and variables. quorumlog_server.environment
+catches what usually goes wrong with variables.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import tomllib
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from kvstore.text import files
+from kvstore.text.autocorrect import quoted_meant
+from kvstore.text.typos import did_you_mean
+from kvstore.text.words import plain
+from quorumlog_server.environment import ENV_PREFIX, given, plain_setting
+from raft import ConfigError
+
+SWITCH_VALUES: Final = {
+    "true": "true",
+    "t": "true",
+    "1": "true",
+    "false": "false",
+    "f": "false",
+    "0": "false",
+}
+"""What Go accepts for a switch, in lower case."""
+
+_TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
+
+
+class Option(NamedTuple):
+    """One setting."""
+
+    name: str
+    """The flag without its dashes, and the key in a file."""
+    default: str
+    help: str
+    metavar: str = "TEXT"
+    is_switch: bool = False
+    is_verbatim: bool = False
+    """Whether every character counts: a stray space in a name, path or token makes the member a new one."""
+
+    @property
+    def env(self) -> str:
+        return ENV_PREFIX + self.name.upper().replace("-", "_")
+
+
+class Given(NamedTuple):
+    """The value of a setting."""
+
+    text: str
+    source: str
+    """The flag, variable or key that gave it."""
+
+
+class Findings(NamedTuple):
+    """What is wrong with the settings, and what is probably a mistake."""
+
+    faults: list[str]
+    warnings: list[str]
+
+
+class ConfigFile(NamedTuple):
+    path: str
+    source: str
+    """What messages call the file."""
+    text: str
+
+    def is_toml(self) -> bool:
+        try:
+            files.parse(tomllib.loads, self.text)
+        except ValueError:
+            return False
+        return True
+
+
+def add_flags(parser: argparse.ArgumentParser, groups: Mapping[str, Sequence[Option]]) -> None:
+    """Add every setting as a flag. A flag that is not given is None, so that `collect` looks elsewhere."""
+    parser.add_argument("--config-file", metavar="PATH", help=f"file with settings ({ENV_PREFIX}CONFIG_FILE)")
+    for title, options in groups.items():
+        group = parser.add_argument_group(title)
+        for option in options:
+            _add_option(group, option)
+
+
+def _add_option(group: argparse._ArgumentGroup, option: Option) -> None:
+    text = option.help
+    if not option.is_switch:
+        if option.default:
+            text += f" (default: {option.default})"
+        group.add_argument(f"--{option.name}", metavar=option.metavar, help=text)
+        return
+    if option.default == "true":
+        text += " (default: true)"
+    group.add_argument(f"--{option.name}", nargs="?", const="true", metavar="true|false", help=text)
+
+
+def collect(
+    options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
+) -> Mapping[str, str]:
+    """Return the text of each setting. Raises ConfigError if one is not text."""
+    file = config_file(arguments, environ, faults)
+    return with_defaults(options, own_settings(options, arguments, environ, file, faults), faults)
+
+
+def config_file(
+    arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
+) -> ConfigFile | None:
+    """Return the file of --config-file, if there is one."""
+    path = arguments.config_file or plain_setting(environ, ENV_PREFIX + "CONFIG_FILE")
+    return read_file(path, "--config-file", faults) if path else None
+
+
+def read_file(path: str, setting: str, faults: list[str]) -> ConfigFile | None:
+    """Return the file that `setting` names; on an error, record it and return None."""
+    source = f"{setting} {path}"
+    try:
+        with open(path, "rb") as file:
+            return ConfigFile(path, source, files.decoded(file.read()))
+    except OSError as error:
+        faults.append(f"{source}: {error.strerror or error}")
+    except ValueError as error:
+        faults.append(f"{source}: {error}")
+    return None
+
+
+def own_settings(
+    options: Sequence[Option],
+    arguments: argparse.Namespace,
+    environ: Mapping[str, str],
+    file: ConfigFile | None,
+    faults: list[str],
+) -> dict[str, str]:
+    """Return the text of each setting that a flag, one of our variables or the TOML file provides."""
+    from_file = _read_toml(file, options, faults) if file else {}
+    values = {}
+    for option in options:
+        flag = getattr(arguments, option.name.replace("-", "_"), None)
+        variable = (given if option.is_verbatim else plain_setting)(environ, option.env)
+        for found in (flag, variable, from_file.get(option.name)):
+            if found is not None:
+                values[option.name] = found if option.is_verbatim else plain(found)
+                break
+    return values
+
+
+def with_defaults(
+    options: Sequence[Option], provided: Mapping[str, str], faults: list[str]
+) -> dict[str, str]:
+    """Return the text of each setting. Raises ConfigError if one is not text."""
+    values = {option.name: provided.get(option.name, option.default) for option in options}
+    unfit = [option for option, text in values.items() if not _is_text(text)]
+    if unfit:
+        faults += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in unfit]
+        raise ConfigError(faults)
+    return values
+
+
+def _read_toml(file: ConfigFile, options: Sequence[Option], faults: list[str]) -> dict[str, str]:
+    try:
+        content = files.parse(tomllib.loads, file.text)
+    except ValueError as error:
+        faults.append(f"{file.source}: not TOML: {error}{_quotes_hint(file.text, str(error))}")
+        return {}
+    known = {option.name for option in options}
+    values = {}
+    for key, value in content.items():
+        if key not in known:
+            faults.append(f"{file.source}: no setting is called {key}{did_you_mean(key, known)}")
+        elif (setting := as_text(value)) is None:
+            faults.append(f"{file.source}: {key} must be a text, a number or a list of texts")
+        else:
+            values[key] = setting
+    return values
+
+
+def _quotes_hint(text: str, error: str) -> str:
+    """Return what was probably meant if the place that the error names has typographic quotes."""
+    place = _TOML_PLACE.search(error)
+    if place is None:
+        return ""
+    meant = quoted_meant(text.splitlines()[int(place[1]) - 1][int(place[2]) - 1 :])
+    return f": typographic quotes; did you mean {meant}?" if meant else ""
+
+
+def as_text(value: Any) -> str | None:
+    """Return a value of the file as one would write it on the command line."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, str | int):
+        return str(value)
+    if isinstance(value, list) and all(isinstance(item, str) for item in value):
+        return ",".join(value)
+    return None
+
+
+def _is_text(text: str) -> bool:
+    try:
+        return b"\0" not in text.encode()
+    except UnicodeEncodeError:
+        return False

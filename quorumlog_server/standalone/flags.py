@@ -1,0 +1,200 @@
+"""The settings of `quorumlog coordinator`. They come from the same places as those of `quorumlog serve`."""
+
+from __future__ import annotations
+
+import argparse
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from kvstore.client.endpoints import TLS_PREFIX, check_endpoints
+from kvstore.text.files import decoded
+from kvstore.text.words import split_list
+from quorumlog_server.environment import ENV_PREFIX, given, unknown_variables
+from quorumlog_server.settings import flags
+from quorumlog_server.settings.addresses import Addresses, TlsFiles, is_https, is_loopback
+from quorumlog_server.settings.flags import COORDINATOR_URL, LOG_LEVELS, Check, CoordinatorConfig
+from quorumlog_server.settings.sources import Option, collect
+from raft import ConfigError
+
+PASSWORD_VARIABLE: Final = ENV_PREFIX + "STORE_PASSWORD"
+"""No flag takes the password, since every user of a machine can read its command lines."""
+
+_SCHEMES: Final = {"etcd": False, "etcds": True}
+"""Whether each means TLS."""
+_OF_SERVE: Final = {option.name: option for option in flags.OPTIONS}
+
+
+def _path(name: str, text: str) -> Option:
+    return Option(name, "", text, "PATH", is_verbatim=True)
+
+
+OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
+    "etcd": (
+        Option(
+            "store",
+            "",
+            "the members of etcd, as etcd://HOST:PORT,... or, with TLS, etcds://HOST:PORT,...",
+            "URL",
+        ),
+        _path("store-cacert", "CA certificates for verifying etcd (default: those of the system)"),
+        _path("store-cert", "client certificate to present to etcd"),
+        _path("store-key", "private key of --store-cert"),
+        Option("store-user", "", "user to log in to etcd as", "NAME", is_verbatim=True),
+        _path(
+            "store-password-file", f"file with the password of --store-user (default: ${PASSWORD_VARIABLE})"
+        ),
+    ),
+    "distributed transactions (see `quorumlog manual transactions`)": (
+        Option(
+            "listen-coordinator-urls",
+            COORDINATOR_URL,
+            "where this process serves the coordinator's HTTP API and web page",
+            "URLS",
+        ),
+        _OF_SERVE["participant-allow"],
+        _OF_SERVE["coordinator-token-file"],
+        _OF_SERVE["coordinator-signing-secret-file"],
+        _OF_SERVE["coordinator-notify-file"],
+        _OF_SERVE["coordinator-retention"],
+    ),
+    "this process": (
+        Option(
+            "name",
+            "",
+            "name of this process in timelines and logs (default: HOST:PORT of this machine and the API)",
+            is_verbatim=True,
+        ),
+        _OF_SERVE["log-level"],
+        Option("listen-metrics-urls", "", "where this process serves /metrics and /health", "URLS"),
+        _path("cert-file", "certificate for https URLs, in PEM"),
+        _OF_SERVE["key-file"],
+        _path("trusted-ca-file", _OF_SERVE["trusted-ca-file"].help),
+        _OF_SERVE["coordinator-trusted-ca-file"],
+        Option(
+            "insecure",
+            "false",
+            "allow the API beyond loopback without tokens or client certificates",
+            is_switch=True,
+        ),
+    ),
+}
+"""All settings by topic, in the order of --help."""
+
+OPTIONS: Final = tuple(option for group in OPTION_GROUPS.values() for option in group)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EtcdConfig:
+    """How to reach etcd: the arguments of `kvstore.client.Client`."""
+
+    endpoints: tuple[str, ...]
+    cacert: str
+    cert: str
+    key: str
+    user: str
+    password: str = field(repr=False)
+
+    @property
+    def urls(self) -> list[str]:
+        return [endpoint if is_https(endpoint) else f"http://{endpoint}" for endpoint in self.endpoints]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StandaloneConfig:
+    """All settings of a process, checked."""
+
+    name: str
+    etcd: EtcdConfig
+    coordinator: CoordinatorConfig
+    listen_metrics_urls: tuple[str, ...]
+    metrics_tls: TlsFiles | None
+    """None if no URL for monitors is https."""
+    log_level: str
+    warnings: tuple[str, ...]
+    """Settings that are probably mistakes, but do not prevent a start."""
+
+
+def load(arguments: argparse.Namespace, environ: Mapping[str, str]) -> StandaloneConfig:
+    """Collect and check the settings. Raises ConfigError with all errors."""
+    faults: list[str] = []
+    config = _StandaloneCheck(collect(OPTIONS, arguments, environ, faults), faults).standalone(environ)
+    if faults:
+        raise ConfigError(faults)
+    return config
+
+
+def parse_store(text: str) -> tuple[str, ...]:
+    """Return the endpoints of --store. Its scheme may be repeated before each. Raises ValueError."""
+    if "@" in text:  # so it is not shown
+        raise ValueError("give the user with --store-user, and the password with --store-password-file")
+    scheme, separator, rest = text.partition("://")
+    if not separator or scheme.lower() not in _SCHEMES:
+        raise ValueError("it must be etcd://HOST:PORT,... or, with TLS, etcds://HOST:PORT,...")
+    parts = [part.removeprefix(scheme + separator) for part in split_list(rest)]
+    if any(separator in part for part in parts):
+        raise ValueError(f"all members must have the scheme {scheme}, or none but the first")
+    return check_endpoints(parts, prefers_tls=_SCHEMES[scheme.lower()])
+
+
+class _StandaloneCheck(Check):
+    def standalone(self, environ: Mapping[str, str]) -> StandaloneConfig:
+        """Return the settings, which count only if no error was recorded."""
+        values = self._values
+        addresses = Addresses(values, self._faults, is_insecure=self._switch("insecure"))
+        coordinator = self._coordinator_at(addresses, values["listen-coordinator-urls"])
+        if not split_list(values["listen-coordinator-urls"]):
+            self._faults.append("--listen-coordinator-urls is empty")
+        port = urlsplit(coordinator.listen_urls[0]).port if coordinator.listen_urls else 0
+        metrics_urls, etcd = addresses.metrics_listen(), self._etcd(environ)
+        metrics_tls = addresses.client_tls(metrics_urls, asks_clients=False)
+        addresses.warnings += (
+            f"no TLS at {url}: the password for etcd travels unencrypted"
+            for url in etcd.urls
+            if etcd.user and not (is_https(url) or is_loopback(url))
+        )
+        variables = {option.env for option in (*OPTIONS, *flags.OPTIONS)}
+        return StandaloneConfig(
+            name=self._name() if values["name"] else f"{socket.gethostname()}:{port}",
+            etcd=etcd,
+            coordinator=coordinator,
+            listen_metrics_urls=metrics_urls,
+            metrics_tls=metrics_tls,
+            log_level=self._choice("log-level", LOG_LEVELS),
+            warnings=(*addresses.warnings, *unknown_variables(environ, variables)),
+        )
+
+    def _etcd(self, environ: Mapping[str, str]) -> EtcdConfig:
+        values, faults = self._values, self._faults
+        endpoints: tuple[str, ...] = ()
+        try:
+            endpoints = parse_store(values["store"])
+        except ValueError as error:
+            faults.append(f"--store: {error}")
+        cacert, cert, key = values["store-cacert"], values["store-cert"], values["store-key"]
+        if (cacert or cert or key) and endpoints and not endpoints[0].startswith(TLS_PREFIX):
+            faults.append("--store-cacert, --store-cert and --store-key need etcds:// in --store")
+        if bool(cert) != bool(key):
+            faults.append("--store-cert and --store-key need each other")
+        user, password = values["store-user"], self._password(environ)
+        if user and password == "":
+            faults.append(f"--store-user needs a password, in --store-password-file or {PASSWORD_VARIABLE}")
+        if password and not user:
+            faults.append("a password for etcd needs --store-user")
+        return EtcdConfig(
+            endpoints=endpoints, cacert=cacert, cert=cert, key=key, user=user, password=password or ""
+        )
+
+    def _password(self, environ: Mapping[str, str]) -> str | None:
+        """Return the password, without the end of its line; on an error, record it and return None."""
+        path = self._values["store-password-file"]
+        try:
+            text = decoded(Path(path).read_bytes()) if path else given(environ, PASSWORD_VARIABLE) or ""
+        except (OSError, ValueError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "it is not text"
+            self._faults.append(f"--store-password-file {path}: {reason}")
+            return None
+        return text.rstrip("\r\n")

@@ -1,0 +1,196 @@
+"""The life of a coordinator's process: it connects to etcd, loads the records, and serves.
+
+It waits for an etcd that does not answer, and gives up on one that refuses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import signal
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from typing import Final
+
+from coordinator.storage import keys
+from coordinator.storage.etcd import HEARTBEAT_TIMEOUT_S, EtcdKV
+from coordinator.storage.etcd.registry import addresses_of
+from kvstore.client import TIMEOUT_S, AuthenticationFailed, Client, ClientError, RequestRefused
+from kvstore.server.http import StoreHttpServer
+from ngrpc.tls import server_credentials
+from quorumlog_server.coordinator.service import Backend, coordinating
+from quorumlog_server.coordinator.signing_secrets import signing_keys
+from quorumlog_server.monitoring.monitor import listening
+from quorumlog_server.service_manager import notify
+from quorumlog_server.standalone.etcd_view import LOGIN_HELP, EtcdView
+from quorumlog_server.standalone.flags import StandaloneConfig
+from quorumlog_server.standalone.monitor import Monitor
+from raft import ConfigError
+
+logger = logging.getLogger("quorumlog.coordinator")
+
+CONNECT_BACKOFF_S: Final = 0.5
+
+_OWN_NODES: Final = (
+    "--store: {endpoint} is a member of quorumlog, not of etcd. Its members have the coordinator built in, "
+    "and reserve its keys: give them --listen-coordinator-urls instead"
+)
+_CORRUPTING_VERSIONS: Final = ("3.5.0", "3.5.1", "3.5.2")
+_CORRUPTING: Final = (
+    "%s runs etcd %s, which can lose committed writes when it is killed under load. Upgrade it before you "
+    "rely on it: see `quorumlog manual etcd`"
+)
+_NEVER_COMPACTED: Final = (
+    "etcd has not compacted its history yet. Unless it runs with --auto-compaction-retention, or another "
+    "program compacts it, transactions will fill it: see `quorumlog manual etcd`"
+)
+
+
+class _AnyProcess:
+    """Implements `coordinator.execution.membership.Leadership`. That chooses who replaces the executor of an
+    early release, which never ran on etcd."""
+
+    def is_held(self) -> bool:
+        return True
+
+
+async def run(config: StandaloneConfig) -> None:
+    """Serve until SIGTERM or SIGINT. Raises ConfigError, ListenError, MirrorLost, OSError."""
+    loop, serving = asyncio.get_running_loop(), asyncio.create_task(_serve(config))
+
+    def stop(number: signal.Signals) -> None:
+        logger.info("%s: stopping", number.name)
+        notify("STOPPING=1\nSTATUS=stopping")
+        serving.cancel()  # a second signal cuts the shutdown short
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop, number)
+    with suppress(asyncio.CancelledError):
+        await serving
+
+
+async def _serve(config: StandaloneConfig) -> None:
+    etcd = config.etcd
+    with _reading_certificates():
+        client = Client(
+            etcd.endpoints,
+            cacert=etcd.cacert,
+            cert=etcd.cert,
+            key=etcd.key,
+            user=etcd.user,
+            password=etcd.password,
+        )
+        metrics_tls = config.metrics_tls and server_credentials(*config.metrics_tls)
+        if config.coordinator.tls is not None:
+            server_credentials(*config.coordinator.tls)
+    view = EtcdView(config.name, client)
+    monitor = Monitor(view)
+    async with client, signing_keys(config.coordinator.signing_secret_file) as secrets:
+        with (
+            listening(StoreHttpServer(monitor.answer), config.listen_metrics_urls, metrics_tls),
+            closing(EtcdKV(client)) as kv,
+        ):
+            await _connect(client, view, kv)
+            # Not in a task group: they must outlive the coordinator, which writes while it shuts down.
+            background = [asyncio.create_task(kv.run()), asyncio.create_task(view.run())]
+            try:
+                backend = _backend(config, client, view, kv)
+                async with coordinating(
+                    config.coordinator, config.name, backend, secrets
+                ) as monitor.coordinator:
+                    _announce(config, kv)
+                    try:
+                        ended, _ = await asyncio.wait(background, return_when=asyncio.FIRST_COMPLETED)
+                    finally:
+                        monitor.coordinator = None
+                ended.pop().result()
+            finally:
+                for task in background:
+                    task.cancel()
+                await asyncio.gather(*background, return_exceptions=True)
+
+
+@contextmanager
+def _reading_certificates() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError([f"{error.filename}: {error.strerror}"]) from error
+    except ValueError as error:
+        raise ConfigError([str(error)]) from error
+
+
+async def _connect(client: Client, view: EtcdView, kv: EtcdKV) -> None:
+    """Wait until etcd answers, check that it is suitable, and load the records. Raises ConfigError."""
+    notify("STATUS=waiting for etcd")
+    logged = ""
+    while True:
+        try:
+            await _check_access(client, view)
+            await _warn_of_risks(client, view)
+            await kv.load()
+        except AuthenticationFailed as error:
+            raise ConfigError([f"--store: etcd has {error}. {LOGIN_HELP}"]) from error
+        except ClientError as error:
+            if isinstance(error, RequestRefused) and error.code != "OUT_OF_RANGE":  # compacted while loading
+                needs = f"The coordinator needs to read and write the keys that begin with {keys.PREFIX}"
+                raise ConfigError(
+                    [f"--store: etcd has {error}. {needs}: see `quorumlog manual etcd`"]
+                ) from error
+            if error.message != logged:
+                logger.warning("waiting for etcd: %s", error)
+            logged = error.message
+            await asyncio.sleep(CONNECT_BACKOFF_S)
+        else:
+            return
+
+
+async def _check_access(client: Client, view: EtcdView) -> None:
+    """Raises ConfigError, ClientError."""
+    await view.refresh(TIMEOUT_S)
+    for endpoint, status in view.statuses.items():
+        if status.release:
+            raise ConfigError([_OWN_NODES.format(endpoint=endpoint)])
+    if len({status.header.cluster_id for status in view.statuses.values()}) > 1:
+        raise ConfigError(["--store: these addresses belong to several clusters"])
+    # This needs the permission to write, but changes nothing, and so works in a full etcd too.
+    await client.delete(keys.PREFIX)
+
+
+async def _warn_of_risks(client: Client, view: EtcdView) -> None:
+    """Raises ClientError."""
+    for endpoint, status in view.statuses.items():
+        if status.version in _CORRUPTING_VERSIONS:
+            logger.warning(_CORRUPTING, endpoint, status.version)
+    try:
+        await client.get(keys.MARKER, revision=1)
+    except RequestRefused as error:
+        if error.code != "OUT_OF_RANGE":
+            raise
+    else:
+        logger.warning("%s", _NEVER_COMPACTED)
+
+
+def _backend(config: StandaloneConfig, client: Client, view: EtcdView, kv: EtcdKV) -> Backend:
+    return Backend(
+        kv=kv,
+        cluster_id=kv.cluster_id,
+        leadership=_AnyProcess(),
+        has_space=lambda: not view.is_full,
+        find_service=partial(addresses_of, client),
+        own_urls=lambda: (*config.listen_metrics_urls, *config.etcd.urls, *view.member_urls()),
+        observe_cluster=view.observe,
+        heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S,
+        delete_range=kv.delete_range,
+    )
+
+
+def _announce(config: StandaloneConfig, kv: EtcdKV) -> None:
+    # As in a member: the garbage collector need not look at what exists now, nor often at what is new.
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(10_000)
+    logger.info("%s is ready, with its records in the etcd cluster %x", config.name, kv.cluster_id)
+    notify(f"READY=1\nSTATUS=serving on {','.join(config.coordinator.listen_urls)}")
