@@ -124,15 +124,15 @@ def add_arguments(subparsers: Any) -> None:
         _LABELS_HELP,
         _LABELS_EXAMPLES,
     )
-    labels.add_argument("member", metavar="MEMBER")
-    labels.add_argument("labels", metavar="NAME=VALUE", nargs="*", type=_label)
+    labels.add_argument("member", metavar="MEMBER", help="name of the member, or its id in hexadecimal")
+    labels.add_argument("labels", metavar="NAME=VALUE", nargs="*", type=_label, help="its new labels")
     labels.add_argument("--none", action="store_true", help="remove all its labels")
 
     confirm = add_command(
         commands, "ack confirm", run_confirm, "print the outcome of a `put --ack leader`", _CONFIRM_HELP
     )
-    confirm.add_argument("term", metavar="TERM", type=count)
-    confirm.add_argument("index", metavar="INDEX", type=count)
+    confirm.add_argument("term", metavar="TERM", type=count, help="Raft term of the write")
+    confirm.add_argument("index", metavar="INDEX", type=count, help="index of the write in the log")
 
 
 def _add_settings(parser: argparse.ArgumentParser) -> None:

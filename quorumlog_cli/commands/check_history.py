@@ -71,7 +71,7 @@ def add_arguments(subparsers: Any) -> None:
         _HELP,
         _EXAMPLES,
     )
-    parser.add_argument("file", metavar="FILE")
+    parser.add_argument("file", metavar="FILE", help="the history, or - for standard input")
     parser.add_argument(
         "--log", metavar="DIR", action="append", default=[], help="data directory of a stopped member"
     )

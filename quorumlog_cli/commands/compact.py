@@ -43,7 +43,13 @@ def add_arguments(subparsers: Any) -> None:
     parser = add_command(
         subparsers, "compact", run_compact, "drop old history to free space", _HELP, _EXAMPLES
     )
-    parser.add_argument("revision", metavar="REVISION", nargs="?", type=count)
+    parser.add_argument(
+        "revision",
+        metavar="REVISION",
+        nargs="?",
+        type=count,
+        help="oldest revision to keep (default: the current one)",
+    )
     parser.add_argument(
         "--physical", action="store_true", help="wait until the contacted member has freed the space"
     )

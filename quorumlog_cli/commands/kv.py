@@ -117,10 +117,14 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def define_put(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("key", metavar="KEY")
-    parser.add_argument("value", metavar="VALUE", nargs="?")
+    parser.add_argument("key", metavar="KEY", help="the key to set")
+    parser.add_argument("value", metavar="VALUE", nargs="?", help="its new value (default: standard input)")
     parser.add_argument(
-        "--lease", type=lease_id, default=0, help="attach KEY to this lease (an id in hexadecimal)"
+        "--lease",
+        metavar="LEASE",
+        type=lease_id,
+        default=0,
+        help="attach KEY to this lease (an id in hexadecimal)",
     )
     parser.add_argument("--prev-kv", action="store_true", help="also print the previous key and value")
     parser.add_argument(
@@ -160,8 +164,10 @@ def define_delete(parser: argparse.ArgumentParser) -> None:
 
 def define_range(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that `bounds` reads."""
-    parser.add_argument("key", metavar="KEY")
-    parser.add_argument("range_end", metavar="RANGE_END", nargs="?")
+    parser.add_argument("key", metavar="KEY", help="the key, or the beginning of a range")
+    parser.add_argument(
+        "range_end", metavar="RANGE_END", nargs="?", help="the end of the range, which is not included"
+    )
     parser.add_argument("--prefix", action="store_true", help="select all keys that begin with KEY")
     parser.add_argument("--from-key", action="store_true", help="select all keys from KEY on")
 

@@ -46,7 +46,7 @@ def add_arguments(subparsers: Any) -> None:
     status = add_command(commands, "lease status", run_status, "show a lease's remaining time, and its keys")
     revoke = add_command(commands, "lease revoke", run_revoke, "revoke a lease, and delete its keys")
     for parser in (keep_alive, status, revoke):
-        parser.add_argument("lease", metavar="LEASE", type=lease_id)
+        parser.add_argument("lease", metavar="LEASE", type=lease_id, help="id of the lease, in hexadecimal")
     add_command(commands, "lease list", run_list, "list all leases")
 
 

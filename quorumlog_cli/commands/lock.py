@@ -70,7 +70,7 @@ def add_arguments(subparsers: Any) -> None:
     def command(name: str, run: Any, text: str, description: str, examples: str) -> CommandParser:
         parser = add_command(subparsers, name, run, text, description, examples)
         parser.takes_program = True
-        parser.add_argument("name", metavar="NAME")
+        parser.add_argument("name", metavar="NAME", help="the name that all contenders use")
         parser.add_argument(
             "--ttl",
             type=whole_seconds,
@@ -94,7 +94,7 @@ def add_arguments(subparsers: Any) -> None:
         _ELECT_HELP,
         _ELECT_EXAMPLES,
     )
-    elect.add_argument("value", metavar="VALUE", nargs="?")
+    elect.add_argument("value", metavar="VALUE", nargs="?", help="what others see while this candidate leads")
     elect.add_argument(
         "-l", "--listen", action="store_true", help="only show who leads, now and after each change"
     )

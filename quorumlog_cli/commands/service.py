@@ -53,9 +53,9 @@ def add_arguments(subparsers: Any) -> None:
     resolve = add_command(commands, "service resolve", run_resolve, "print the addresses of a service")
     watch = add_command(commands, "service watch", run_watch, "follow the addresses of a service")
     for parser in (register, resolve, watch):
-        parser.add_argument("name", metavar="NAME", type=_service_name)
+        parser.add_argument("name", metavar="NAME", type=_service_name, help="name of the service")
     register.takes_program = True
-    register.add_argument("address", metavar="ADDRESS")
+    register.add_argument("address", metavar="ADDRESS", help="HOST:PORT at which the instance serves")
     register.add_argument(
         "--label",
         action="append",

@@ -86,7 +86,7 @@ def add_arguments(subparsers: Any) -> None:
     )
 
     save = add_command(commands, "snapshot save", run_save, "save the store to a file", _SAVE_HELP)
-    save.add_argument("file", metavar="FILE")
+    save.add_argument("file", metavar="FILE", help="the backup to write")
     save.add_argument("--force", action="store_true", help="replace FILE if it exists")
     save.add_argument(
         "--data-dir", metavar="PATH", help="save the store of a stopped member from its data directory"
@@ -100,7 +100,7 @@ def add_arguments(subparsers: Any) -> None:
     status = add_command(
         commands, "snapshot status", run_status, "verify a backup and show what it holds", _STATUS_HELP
     )
-    status.add_argument("file", metavar="FILE")
+    status.add_argument("file", metavar="FILE", help="a backup, or a snapshot of etcd")
     status.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
 
     _add_restore(commands)
@@ -108,8 +108,8 @@ def add_arguments(subparsers: Any) -> None:
     export = add_command(
         commands, "snapshot export", run_export, "convert a backup into a snapshot for etcd", _EXPORT_HELP
     )
-    export.add_argument("backup", metavar="BACKUP")
-    export.add_argument("file", metavar="FILE")
+    export.add_argument("backup", metavar="BACKUP", help="the backup to read")
+    export.add_argument("file", metavar="FILE", help="the snapshot for etcd to write")
     export.add_argument("--force", action="store_true", help="replace FILE if it exists")
 
 
@@ -120,7 +120,7 @@ def _add_restore(commands: Any) -> None:
         description=_RESTORE_HELP,
         epilog=_RESTORE_EXAMPLES,
     )
-    restore.add_argument("file", metavar="FILE")
+    restore.add_argument("file", metavar="FILE", help="a backup, or a snapshot of etcd")
     for flag, metavar, text in (
         ("--name", "TEXT", "name of this member in --initial-cluster"),
         ("--data-dir", "PATH", "directory to create (default: NAME.quorumlog)"),

@@ -36,9 +36,10 @@ Or as text on standard input or in --file. As in etcdctl, it has three blocks, e
   get k
 
 A comparison is TARGET(KEY) OPERATOR OPERAND. TARGET: version (ver), create (c), mod (m), value (val),
-lease (hexadecimal). OPERATOR: = != < >. A missing key has version, create, mod and lease 0.
+lease (hexadecimal). OPERATOR: `=`, `!=`, `<` or `>`. A missing key has version, create, mod and lease 0.
+
 An operation is put, get or del with that command's key, value, range and revision options.
-Double quotes keep spaces and allow the escapes \\" \\\\ \\n \\r \\t \\xHH; single quotes keep everything.
+Double quotes keep spaces and allow the escapes `\\" \\\\ \\n \\r \\t \\xHH`; single quotes keep everything.
 """
 
 _EXAMPLES = """\
@@ -62,13 +63,15 @@ def add_arguments(subparsers: Any) -> None:
         _HELP,
         _EXAMPLES,
     )
-    parser.add_argument("--compare", metavar="COMPARISON", action="append", default=[], help="a condition")
+    parser.add_argument(
+        "--compare", metavar="COMPARISON", action="append", default=[], help="a comparison that must hold"
+    )
     parser.add_argument(
         "--then",
         metavar="OPERATION",
         action="append",
         default=[],
-        help="execute it if all comparisons hold",
+        help="an operation to execute if all comparisons hold",
     )
     parser.add_argument(
         "--else",
@@ -76,7 +79,7 @@ def add_arguments(subparsers: Any) -> None:
         action="append",
         default=[],
         dest="otherwise",
-        help="execute it if a comparison does not hold",
+        help="an operation to execute if a comparison does not hold",
     )
     parser.add_argument("--file", metavar="FILE", help="read the text form from FILE (-: standard input)")
     parser.add_argument(

@@ -68,21 +68,25 @@ def add_arguments(subparsers: Any) -> None:
     inspect = add_command(
         commands, "wal inspect", run_inspect, "print what the data directory holds", _INSPECT_HELP, _EPILOG
     )
-    inspect.add_argument("dir", metavar="DIR")
-    inspect.add_argument("--from", metavar="INDEX", type=count, default=0, dest="first", help="first entry")
-    inspect.add_argument("--to", metavar="INDEX", type=count, default=None, dest="last", help="last entry")
+    inspect.add_argument("dir", metavar="DIR", help="data directory of a member")
+    inspect.add_argument(
+        "--from", metavar="INDEX", type=count, default=0, dest="first", help="first entry to print"
+    )
+    inspect.add_argument(
+        "--to", metavar="INDEX", type=count, default=None, dest="last", help="last entry to print"
+    )
     inspect.add_argument(
         "--limit",
         metavar="N",
         type=count,
         default=_ENTRIES_DEFAULT,
-        help=f"entries to print (default: {_ENTRIES_DEFAULT})",
+        help=f"print at most N entries (default: {_ENTRIES_DEFAULT})",
     )
 
     verify = add_command(
         commands, "wal verify", run_verify, "check whether the log is sound", _VERIFY_HELP, _EPILOG
     )
-    verify.add_argument("dir", metavar="DIR")
+    verify.add_argument("dir", metavar="DIR", help="data directory of a member")
 
 
 def run_inspect(args: argparse.Namespace) -> Exit:

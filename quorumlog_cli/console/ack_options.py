@@ -32,7 +32,7 @@ def replicas(text: str) -> int:
 
 def add_ack_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
-        "semi-sync: more acknowledgements than a majority (not supported by etcd)"
+        "semi-sync", "Wait for more acknowledgements than a majority. etcd does not support these options."
     )
     group.add_argument(
         "--ack-replicas",

@@ -87,7 +87,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "cert-file",
             "",
-            "certificate for https URLs, in PEM. This file and the next two may change while the member runs",
+            "certificate for https URLs, in PEM. This file, --key-file and --trusted-ca-file may change "
+            "while the member runs",
             "PATH",
             is_verbatim=True,
         ),
@@ -178,7 +179,13 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             is_switch=True,
         ),
         Option("heartbeat-interval", "100", "milliseconds between a leader's heartbeats", "MS"),
-        Option("election-timeout", "1000", "milliseconds without a leader before an election", "MS"),
+        Option(
+            "election-timeout",
+            "1000",
+            "a follower starts an election after this many milliseconds without a leader, or up to twice "
+            "as many, chosen at random",
+            "MS",
+        ),
         Option(
             "strict-reconfig-check",
             "true",
@@ -298,7 +305,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "unsafe-allow-leader-ack",
             "false",
             "let clients ask, by the metadata `x-ack: leader`, for an acknowledgement from the leader alone. "
-            "Such a write may be lost: see the end of this help",
+            "Such a write is lost if the leader fails before a majority has it",
             is_switch=True,
         ),
         Option(

@@ -32,8 +32,8 @@ PEER_OPTIONS: Final = (
     ),
 )
 RESTRICTION_OPTIONS: Final = (
-    Option("tls-min-version", "TLS1.2", "TLS1.2 or TLS1.3, at all https URLs", "VERSION"),
-    Option("tls-max-version", "TLS1.3", "TLS1.2 or TLS1.3, at all https URLs", "VERSION"),
+    Option("tls-min-version", "TLS1.2", "oldest version at all https URLs: TLS1.2 or TLS1.3", "VERSION"),
+    Option("tls-max-version", "TLS1.3", "newest version at all https URLs: TLS1.2 or TLS1.3", "VERSION"),
     Option(
         "cipher-suites",
         "",

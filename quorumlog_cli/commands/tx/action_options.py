@@ -54,9 +54,12 @@ def add_send_options(parser: argparse.ArgumentParser) -> None:
     kind = parser.add_mutually_exclusive_group(required=True)
     kind.add_argument("--event", metavar="NAME", type=filter_text, help="send the event with this name")
     kind.add_argument("--message", metavar="NAME", type=filter_text, help="send a message with this name")
-    add_value(parser, "--data", "its value")
+    add_value(parser, "--data", "the value of the event or message")
     parser.add_argument(
-        "--message-id", metavar="TEXT", type=filter_text, help="a workflow gets one message with this id"
+        "--message-id",
+        metavar="TEXT",
+        type=filter_text,
+        help="makes sending idempotent: a workflow receives only one message with this id",
     )
     _add_selection(parser)
 

@@ -38,8 +38,7 @@ examples:
 """
 
 _FILTER_HELP = """\
-Give ids to select these transactions, or options to select those that match all of them. TIME is a time
-(2026-01-31, 2026-01-31T03:00, 2026-01-31T03:00:00Z) or an age (30m, 2h, 7d).
+Select transactions by id, or with filters.
 """
 
 _LIST_HELP = f"""\
@@ -285,7 +284,7 @@ def add_arguments(subparsers: Any) -> None:
     listing.add_argument("--cursor", metavar="TEXT", default="", help="continue after the previous page")
 
     show = _command(commands, "show", run_show, "show one in detail", _SHOW_HELP, _SHOW_EXAMPLES)
-    show.add_argument("gid", metavar="ID", type=transaction_id)
+    show.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
     show.add_argument("--step", metavar="STEP", help="of a workflow: only this step, such as 02, in full")
     show.add_argument("--limit", metavar="N", type=count, help="of a workflow: show N steps (default: 100)")
     show.add_argument(
@@ -295,10 +294,10 @@ def add_arguments(subparsers: Any) -> None:
     timeline = _command(
         commands, "timeline", run_timeline, "list the attempts of one", _TIMELINE_HELP, _TIMELINE_EXAMPLES
     )
-    timeline.add_argument("gid", metavar="ID", type=transaction_id)
+    timeline.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
 
     lint = _command(commands, "lint", run_lint, "check requests for mistakes", _LINT_HELP, _LINT_EXAMPLES)
-    lint.add_argument("files", metavar="FILE", nargs="+")
+    lint.add_argument("files", metavar="FILE", nargs="+", help="a request as JSON, or - for standard input")
 
     for name, summary, description, examples in (
         ("retry", "retry failed calls now", _RETRY_HELP, _RETRY_EXAMPLES),
@@ -327,7 +326,7 @@ def add_arguments(subparsers: Any) -> None:
     orphans = _command(
         commands, "orphans", run_orphans, "find orphaned XA branches", _ORPHANS_HELP, _ORPHANS_EXAMPLES
     )
-    orphans.add_argument("source", metavar="SOURCE")
+    orphans.add_argument("source", metavar="SOURCE", help="MODULE:NAME, such as shop:connect")
 
     _add_schedules(commands)
     _add_census(commands)
@@ -387,9 +386,13 @@ def _add_schedules(commands: Any) -> None:
         commands, "schedules", run_schedules, "list or change schedules", _SCHEDULES_HELP, _SCHEDULES_EXAMPLES
     )
     schedules.add_argument(
-        "how", metavar="CHANGE", nargs="?", choices=("pause", "resume", "remove"), help="%(choices)s"
+        "how",
+        metavar="CHANGE",
+        nargs="?",
+        choices=("pause", "resume", "remove"),
+        help="pause, resume or remove (default: list all schedules)",
     )
-    schedules.add_argument("name", metavar="SCHEDULE", nargs="?")
+    schedules.add_argument("name", metavar="SCHEDULE", nargs="?", help="name of the schedule to change")
 
 
 def _add_census(commands: Any) -> None:

@@ -76,29 +76,34 @@ def token(args: argparse.Namespace) -> str:
 def add_filters(parser: argparse.ArgumentParser, *, with_ids: bool = True) -> None:
     if with_ids:
         parser.add_argument("gids", metavar="ID", nargs="*", type=transaction_id, help="ids of transactions")
-    parser.add_argument("--status", type=_status, choices=_STATUSES, help="only those with this status")
-    parser.add_argument(
+    group = parser.add_argument_group(
+        "filters",
+        "A transaction must match all filters. TIME is a time (2026-01-31, 2026-01-31T03:00,\n"
+        "2026-01-31T03:00:00Z) or an age (30m, 2h, 7d).",
+    )
+    group.add_argument("--status", type=_status, choices=_STATUSES, help="only those with this status")
+    group.add_argument(
         "--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"), help="only those of this type"
     )
-    parser.add_argument("--service", metavar="NAME", type=filter_text, help="only those of this service")
-    parser.add_argument(
+    group.add_argument("--service", metavar="NAME", type=filter_text, help="only those of this service")
+    group.add_argument(
         "--function", metavar="NAME", type=filter_text, help="only the workflows of this function"
     )
-    parser.add_argument(
+    group.add_argument(
         "--state", type=word, choices=STATES, help="only the unfinished workflows in this state"
     )
-    parser.add_argument("--tag", metavar="TEXT", type=filter_text, help="only those with exactly this tag")
-    parser.add_argument(
+    group.add_argument("--tag", metavar="TEXT", type=filter_text, help="only those with exactly this tag")
+    group.add_argument(
         "--since", metavar="TIME", type=_time, help="only those that began at this time or later"
     )
-    parser.add_argument("--until", metavar="TIME", type=_time, help="only those that began before this time")
-    parser.add_argument(
+    group.add_argument("--until", metavar="TIME", type=_time, help="only those that began before this time")
+    group.add_argument(
         "--stuck",
         metavar="DURATION",
         type=_span_s,
         help="only those still unfinished after this time, e.g. 5m",
     )
-    parser.add_argument(
+    group.add_argument(
         "--attention", action="store_true", help="only those that need an operator's intervention"
     )
 

@@ -46,7 +46,7 @@ class _BadSetting(Exception):
 
 def main(arguments: Sequence[str], program: str) -> int:
     """Run a command, and return the exit status. `program` is how users call it."""
-    args = _parser(program).parse_args(arguments)
+    args = build_parser(program).parse_args(arguments)
     command = f"{program} {args.command}"
     try:
         source = load_source(args.source)
@@ -63,7 +63,7 @@ def main(arguments: Sequence[str], program: str) -> int:
     return _complain(command, f"no pending message: {', '.join(not_pending)}", 1) if not_pending else 0
 
 
-def _parser(program: str) -> argparse.ArgumentParser:
+def build_parser(program: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog=program,
         description="Deliver the messages in a service's own database.",
@@ -85,7 +85,8 @@ def _parser(program: str) -> argparse.ArgumentParser:
         ("retry", retry, "retry messages now, without waiting for their backoff"),
         ("drop", drop, "abandon messages, which unblocks the next ones of their keys"),
     ):
-        command(name, partial(_decide, decide), text).add_argument("ids", metavar="ID", nargs="+")
+        deciding = command(name, partial(_decide, decide), text)
+        deciding.add_argument("ids", metavar="ID", nargs="+", help="ids of pending messages")
     return parser
 
 

@@ -26,16 +26,7 @@ examples:
 
 def main(arguments: Sequence[str], program: str) -> int:
     """Run the command, and return the exit status. `program` is how users call it."""
-    purposes = "".join(f"  {table.name:24}for {table.purpose}\n" for table in TABLES.values())
-    parser = argparse.ArgumentParser(
-        prog=program,
-        description=_DESCRIPTION,
-        epilog=f"tables:\n{purposes}\n{_EXAMPLES.replace('PROGRAM', program)}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("dialect", metavar="DATABASE", nargs="?", help=", ".join(DIALECTS))
-    parser.add_argument("names", metavar="TABLE", nargs="*", help="the tables to print (default: all)")
-    args = parser.parse_args(arguments)
+    args = build_parser(program).parse_args(arguments)
     try:
         if args.dialect is None:
             raise ValueError(f"name the database: {', '.join(DIALECTS)}")
@@ -45,3 +36,16 @@ def main(arguments: Sequence[str], program: str) -> int:
         return 2
     sys.stdout.write("\n".join(f"{statement};\n" for statement in statements))
     return 0
+
+
+def build_parser(program: str) -> argparse.ArgumentParser:
+    purposes = "".join(f"  {table.name:24}for {table.purpose}\n" for table in TABLES.values())
+    parser = argparse.ArgumentParser(
+        prog=program,
+        description=_DESCRIPTION,
+        epilog=f"tables:\n{purposes}\n{_EXAMPLES.replace('PROGRAM', program)}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("dialect", metavar="DATABASE", nargs="?", help=", ".join(DIALECTS))
+    parser.add_argument("names", metavar="TABLE", nargs="*", help="the tables to print (default: all)")
+    return parser
