@@ -35,7 +35,7 @@ from bench.reports import columns, write_json
 from kvstore.client import AckSettings, Client
 from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.figures import Options
-from tests.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster
 
 SCHEMA: Final = "quorumlog-bench-acks/1"
 SET_TIMEOUT_S: Final = 30.0

@@ -21,7 +21,7 @@ from kvstore.client import Client, Put, Txn
 from quorumlog_cli.bench.cpu import MemberDied, cpu_s
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.figures import Options
-from tests.cluster.cluster import ClusterError, Kind, LocalCluster, etcd_version
+from tests.support.cluster.cluster import ClusterError, Kind, LocalCluster, etcd_version
 
 START_TIMEOUT_S = 60.0
 

@@ -61,7 +61,7 @@ from bench.transaction_systems import (
 from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.transactions import MODELS
-from tests.cluster.cluster import ClusterError
+from tests.support.cluster.cluster import ClusterError
 
 SCHEMA = "quorumlog-bench-coordinator/2"
 IN_FLIGHT = (1, 32, 256)

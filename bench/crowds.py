@@ -34,7 +34,7 @@ from bench.reports import columns, write_json
 from kvstore.client import Client
 from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.histogram import Histogram
-from tests.cluster.cluster import Kind, LocalCluster
+from tests.support.cluster.cluster import Kind, LocalCluster
 
 SCHEMA: Final = "quorumlog-bench-crowds/1"
 KINDS: Final[tuple[Kind, ...]] = ("quorumlog", "etcd")

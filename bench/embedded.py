@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.cluster.child import start_child
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 SIZE = 3
 START_TIMEOUT_S = 30.0

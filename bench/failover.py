@@ -43,7 +43,7 @@ from bench.reports import columns, write_json
 from kvstore.pb.rpc_pb2 import MoveLeaderRequest, PutRequest
 from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.cluster.cluster import Kind, LocalCluster, wait_until
+from tests.support.cluster.cluster import Kind, LocalCluster, wait_until
 
 SCHEMA = "quorumlog-bench-failover/1"
 How = Literal["kill", "stop", "transfer"]

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from bench.application import Application, Load
 from bench.transaction_systems import READY_S_MAX, Participant, System, installed
 from quorumlog_cli.bench.cpu import cpu_s
-from tests.cluster.cluster import ClusterError
-from tests.ports import free_port
+from tests.support.cluster.cluster import ClusterError
+from tests.support.ports import free_port
 
 POLL_S = 0.2
 

@@ -21,9 +21,9 @@ from bench.application import Application, Load
 from quorumlog_cli.bench.conditions import commit
 from quorumlog_cli.bench.cpu import cpu_s
 from quorumlog_cli.bench.transactions import MODELS, Client, keep_in_flight
-from tests.cluster import coordinators
-from tests.cluster.cluster import ClusterError, LocalCluster, etcd_version
-from tests.coordinator.databases.servers import Postgres
+from tests.support.cluster import coordinators
+from tests.support.cluster.cluster import ClusterError, LocalCluster, etcd_version
+from tests.support.servers import Postgres
 
 STEPS = 2
 """Those of a transaction. A durable function may have another number."""

@@ -42,8 +42,8 @@ from quorumlog import WorkflowClient
 from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.cpu import cpu_s
 from quorumlog_cli.bench.transactions import MODELS, Client, keep_in_flight
-from tests.cluster.cluster import wait_until
-from tests.cluster.coordinators import Coordinators
+from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.coordinators import Coordinators
 
 SCHEMA: Final = "quorumlog-bench-waiting-workflows/1"
 STARTS_IN_FLIGHT: Final = 256

@@ -1,1 +1,1 @@
-"""Tests, one directory for each layer."""
+"""Tests, in folders like those of the source. CONTRIBUTING.md lists them."""

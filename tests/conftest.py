@@ -15,7 +15,7 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 if TYPE_CHECKING:
-    from tests.coordinator.databases.servers import Process
+    from tests.support.servers import Process
 
 # No deadline, because a busy machine is not a bug. CI always uses the same examples, so runs can be
 # repeated. Developers' machines search for new ones, where the finder can examine them.
@@ -104,7 +104,7 @@ def seeded_jitter(request: pytest.FixtureRequest) -> None:
 @pytest.fixture(scope="session")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The endpoint of a running etcd. Tests share it, and each uses its own keys: see `key`."""
-    from tests.etcd import running_etcd  # most tests need none of what this imports
+    from tests.support.etcd import running_etcd  # most tests need none of what this imports
 
     with running_etcd(tmp_path_factory.mktemp("etcd")) as member:
         yield member.endpoint

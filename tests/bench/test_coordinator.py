@@ -19,8 +19,7 @@ from bench.transaction_systems import WORKFLOW, System, costs
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.http1 import message_bytes
 from quorumlog_cli.bench.transactions import GID, MODELS, Client, Failed, Outcome, keep_in_flight
-
-from .virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually
 
 
 @pytest.mark.parametrize(

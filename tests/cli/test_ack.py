@@ -19,7 +19,7 @@ from quorumlog_cli.main import main
 from raft import AckedResult, AckState, AckView, MemberAcks, PolicyUnmet, WriteFate
 from raft.core.types import Membership
 from tests.cli.helpers import assert_one_line, ok, quorumlog
-from tests.kvstore.replicas import LocalMember, LocalServer, LocalStatus
+from tests.support.kvstore.replicas import LocalMember, LocalServer, LocalStatus
 
 OWN = LocalStatus().node_id
 

@@ -16,8 +16,8 @@ from kvstore.checking.history import History, Mark, Operation, Put, PutResult, R
 from kvstore.checking.history_file import save_history
 from quorumlog_cli.console import progress
 from quorumlog_cli.main import main
-from tests.checking.histories import A, B, Scribe, kv
 from tests.cli.helpers import assert_one_line, quorumlog
+from tests.support.histories import A, B, Scribe, kv
 
 HOSTILE = b"</script><script>alert(1)</script>\x1b[2J"
 

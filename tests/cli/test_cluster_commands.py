@@ -21,8 +21,8 @@ from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.commands.cluster.subcommands import main
 from quorumlog_cli.demo.run import SCENARIOS
 from raft import DataDirectory, InitialMember
-from tests.cluster.script import Script, started_at
-from tests.ports import port_block
+from tests.support.cluster.script import Script, started_at
+from tests.support.ports import port_block
 
 NODE_COMMANDS = ["kill", "pause", "resume", "restart", "logs"]
 

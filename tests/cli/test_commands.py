@@ -13,8 +13,8 @@ import pytest
 
 from kvstore.client import PAGE_KEYS, Client, Put, Txn
 from tests.cli.helpers import assert_one_line, ok, quorumlog
-from tests.endpoints import refusing_endpoint, silent_endpoint
-from tests.etcd import ETCDCTL
+from tests.support.endpoints import refusing_endpoint, silent_endpoint
+from tests.support.etcd import ETCDCTL
 
 BINARY = bytes(range(256))
 

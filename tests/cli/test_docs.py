@@ -12,9 +12,8 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.console.exits import Exit
+from tests.cli.helpers import quorumlog
 from tests.docs.pages import Page
-
-from .helpers import quorumlog
 
 PAGE = Page.read("docs/cli.md")
 

@@ -25,8 +25,8 @@ from raft import Inspection, Verdict, inspect_directory
 from raft.storage.inspection import Finding as Fault
 from raft.transport.handshake import OTHER_DISK
 from tests.cli.helpers import quorumlog
-from tests.endpoints import refusing_endpoint
-from tests.server.members import config_for, running, served
+from tests.support.endpoints import refusing_endpoint
+from tests.support.members import config_for, running, served
 
 MEMBERS = tuple(Member(i, f"n{i}", (f"http://h{i}:2380",), (f"http://h{i}:2379",), False) for i in (1, 2, 3))
 

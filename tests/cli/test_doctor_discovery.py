@@ -10,7 +10,7 @@ from quorumlog_cli import main as cli
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.doctor import discovery
 from quorumlog_cli.doctor.discovery import other_local_nodes
-from tests.endpoints import refusing_endpoint
+from tests.support.endpoints import refusing_endpoint
 
 
 @pytest.mark.parametrize(

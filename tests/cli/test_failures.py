@@ -18,7 +18,7 @@ import pytest
 from quorumlog_cli.console.arguments import read_input
 from quorumlog_cli.console.exits import UsageError
 from tests.cli.helpers import Outcome, assert_one_line, quorumlog
-from tests.endpoints import (
+from tests.support.endpoints import (
     ScriptedServer,
     empty,
     failing,

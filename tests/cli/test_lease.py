@@ -20,7 +20,7 @@ from quorumlog_cli.commands.program import run_program
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
-from tests.kvstore.helpers import until
+from tests.support.kvstore.helpers import until
 
 
 def test_the_life_of_a_lease(etcd: str, key: str) -> None:

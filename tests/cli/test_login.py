@@ -15,8 +15,8 @@ from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.login import Credentials, credentials
 from quorumlog_cli.main import build_parser, command_in
 from tests.cli.helpers import assert_one_line, ok, quorumlog
-from tests.etcd import running_etcd
-from tests.users import APP, APP_PASSWORD, ROOT, require_login
+from tests.support.etcd import running_etcd
+from tests.support.users import APP, APP_PASSWORD, ROOT, require_login
 
 
 @pytest.fixture(autouse=True)

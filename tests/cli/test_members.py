@@ -12,8 +12,8 @@ import pytest
 
 from kvstore import publish_member
 from tests.cli.helpers import assert_one_line, ok, quorumlog
-from tests.etcd import ETCDCTL
-from tests.kvstore.replicas import LocalMember, LocalServer, LocalStatus
+from tests.support.etcd import ETCDCTL
+from tests.support.kvstore.replicas import LocalMember, LocalServer, LocalStatus
 
 URL, OTHER_URL = "http://127.0.0.1:11", "http://127.0.0.1:12"
 OWN = LocalStatus().node_id

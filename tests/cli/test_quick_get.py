@@ -13,7 +13,7 @@ from quorumlog_cli.commands.quick_get import quick_get
 from quorumlog_cli.console.output import range_json
 from quorumlog_cli.main import build_parser
 from tests.cli.helpers import ok, quorumlog
-from tests.endpoints import refusing_endpoint
+from tests.support.endpoints import refusing_endpoint
 
 
 def ask(endpoint, *words):

@@ -15,8 +15,8 @@ from kvstore import CommandKind, Store, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
 from raft import Command
 from tests.cli.helpers import assert_one_line, quorumlog
-from tests.etcd import ETCDCTL
-from tests.kvstore.replicas import LocalServer
+from tests.support.etcd import ETCDCTL
+from tests.support.kvstore.replicas import LocalServer
 
 
 def test_etcd_refuses_and_the_reason_is_told(etcd: str, tmp_path: Path) -> None:

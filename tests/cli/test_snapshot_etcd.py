@@ -13,7 +13,7 @@ from quorumlog_cli.console import progress
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.cli.test_snapshot import snapshot_file
-from tests.kvstore.snapshots.etcd.files import sample
+from tests.support.kvstore.etcd_files import sample
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from kvstore.client import Header, Member, MemberStatus
 from quorumlog_cli.commands.top import compare, frame
 from quorumlog_cli.doctor.facts import Facts, Observation
 from tests.cli.helpers import assert_one_line, ok, quorumlog
-from tests.endpoints import refusing_endpoint
+from tests.support.endpoints import refusing_endpoint
 
 MEMBERS = tuple(Member(i, f"n{i}", (), (), False) for i in (1, 2, 3))
 AT = datetime(2026, 1, 31, 18, 30, tzinfo=UTC)

@@ -29,10 +29,8 @@ from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.tx.client import AskError, CoordinatorClient
 from quorumlog_cli.tx.story import stop_warning
 from tests.cli.helpers import Outcome, assert_one_line, ok
-from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
-from tests.coordinator.api.idle import idle_coordinator, pause, store, submitted
-from tests.coordinator.api.serving import ApiServer
-from tests.coordinator.page.fake import (
+from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
+from tests.support.coordinator.fake import (
     FakeCoordinator,
     at,
     call,
@@ -43,7 +41,9 @@ from tests.coordinator.page.fake import (
     transaction,
     waiting_saga,
 )
-from tests.endpoints import refusing_endpoint, silent_endpoint, speaking_endpoint
+from tests.support.coordinator.idle import idle_coordinator, pause, store, submitted
+from tests.support.coordinator.serving import ApiServer
+from tests.support.endpoints import refusing_endpoint, silent_endpoint, speaking_endpoint
 
 Run = Callable[..., Outcome]
 

@@ -11,9 +11,9 @@ import pytest
 from coordinator.api import Settings
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx.options import TOKEN_VARIABLE
-from tests.coordinator.api.serving import ApiServer
-from tests.coordinator.world import World
-from tests.monitoring.test_transactions import queue
+from tests.server.monitoring.test_transactions import queue
+from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.world import World
 
 Tx = Callable[..., Awaitable[tuple[str, str]]]
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvstore.client import Compare, Delete, Put, Range, Txn
 from quorumlog_cli.commands.txn_text import parse_compare, parse_operation, parse_text, split_words
 from quorumlog_cli.console.exits import UsageError
-from tests.saved_text import SAVED
+from tests.support.saved_text import SAVED
 
 
 def quoted(data: bytes) -> bytes:

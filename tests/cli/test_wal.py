@@ -15,7 +15,7 @@ from raft import DataDirectory, InitialMember
 from raft.core.types import HardState
 from raft.storage import LogStore, open_log
 from tests.cli.helpers import assert_one_line, quorumlog
-from tests.storage.logs import SMALL, make_append, make_entries, write
+from tests.support.raft.logs import SMALL, make_append, make_entries, write
 
 MEMBERS = {0xA1: InitialMember("n1", ("http://127.0.0.1:2380",))}
 SECRET = "x" * 60

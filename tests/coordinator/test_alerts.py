@@ -13,8 +13,8 @@ from coordinator import alerts as module
 from coordinator.alerts import RESOLVED_AFTER_MS, Alerts, Recipient, Undelivered
 from coordinator.storage import encoding, keys
 from coordinator.transaction import CallKey, Result
-from tests.coordinator.api.guarded import Api
-from tests.coordinator.world import World, saga_at, virtually
+from tests.support.coordinator.guarded import Api
+from tests.support.coordinator.world import World, saga_at, virtually
 
 OPERATORS = Recipient(0, "https://chat.example/")
 ENGINEERS = Recipient(3_600_000, "/bin/page")

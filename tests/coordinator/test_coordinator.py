@@ -25,8 +25,7 @@ from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.queries import Query
 from coordinator.transaction import Branch, CallKey, Result, Status, Transaction
-from tests.bench.virtual_loop import run_virtually
-from tests.coordinator.world import (
+from tests.support.coordinator.world import (
     RETENTION_S,
     Node,
     World,
@@ -37,6 +36,7 @@ from tests.coordinator.world import (
     tcc_branch,
     virtually,
 )
+from tests.support.virtual_loop import run_virtually
 
 # --- duplicate and contradicting requests -------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from datetime import datetime
 import pytest
 
 from coordinator import cron
-from tests.releases import BEFORE_JOURNALS, unpack
+from tests.support.releases import BEFORE_JOURNALS, unpack
 
 CLOCK_CHANGES = {
     "UTC": ["2028-02-29T00:00Z", "2027-01-01T00:00Z"],

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from coordinator.transaction import Result
-from tests.bench.virtual_loop import run_virtually
-from tests.coordinator.world import World, saga
+from tests.support.coordinator.world import World, saga
+from tests.support.virtual_loop import run_virtually
 
 
 def events_and_duration(read_takes_s: float) -> tuple[list[str], float]:

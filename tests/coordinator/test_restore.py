@@ -13,7 +13,7 @@ from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Result, Status
 from quorumlog._protocol.answers import CONFLICT
-from tests.coordinator.world import Node, World, saga, tcc, tcc_branch, virtually
+from tests.support.coordinator.world import Node, World, saga, tcc, tcc_branch, virtually
 
 
 async def restore(world: World) -> None:

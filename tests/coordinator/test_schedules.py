@@ -14,7 +14,7 @@ from coordinator.scope import Scope
 from coordinator.storage.workflows import Schedule
 from coordinator.transaction import Status
 from tests.coordinator.test_workflows import append, begin, claim, renew
-from tests.coordinator.world import World, saga, virtually
+from tests.support.coordinator.world import World, saga, virtually
 
 PATIENCE_MS = 5_000
 TENTH = Schedule("shop", "report", "[[], {}]", "@every 10m", "UTC", "last")

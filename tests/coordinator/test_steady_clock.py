@@ -13,8 +13,8 @@ from coordinator.workflows.requests import Start, Worker
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Append
 from quorumlog._protocol.state import Run
-from tests.coordinator import world as world_module
-from tests.coordinator.world import Node, World, message, saga, virtually
+from tests.support.coordinator import world as world_module
+from tests.support.coordinator.world import Node, World, message, saga, virtually
 
 YEAR_MS = 365 * 86_400_000
 with_each_jump = pytest.mark.parametrize("jump_ms", [YEAR_MS, -YEAR_MS], ids=["ahead", "back"])

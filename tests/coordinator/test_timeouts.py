@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from coordinator.timeouts import LATE_S_MAX, Timeouts
-from tests.bench.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually
 
 
 def test_each_block_ends_at_its_own_limit():

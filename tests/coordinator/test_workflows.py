@@ -14,7 +14,7 @@ from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Start,
 from coordinator.workflows.responses import News
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.state import Run
-from tests.coordinator.world import RETENTION_S, World, saga, virtually
+from tests.support.coordinator.world import RETENTION_S, World, saga, virtually
 
 PATIENCE_MS = 5_000
 DONE = Entry("done", id="01", type="step", name="take", data="3")

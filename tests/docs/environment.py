@@ -17,8 +17,8 @@ from pathlib import Path, PurePath
 
 from packaging.requirements import Requirement
 
-from tests.distributions import needed_distributions
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.distributions import needed_distributions
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 RUNTIME: list[str] = PROJECT["dependencies"]

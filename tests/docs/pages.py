@@ -11,7 +11,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import NamedTuple, TypeAlias
 
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 EXAMPLES = {
     path.relative_to(ROOT).as_posix(): path.read_text("utf-8")

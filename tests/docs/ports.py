@@ -8,7 +8,7 @@ import socket
 from quorumlog_cli.cluster.ports import BLOCK_PORTS
 from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT
 from quorumlog_cli.cluster.settings import PORTS_PER_NODE, SIZE_MAX
-from tests.ports import free_port, port_block
+from tests.support.ports import free_port, port_block
 
 _PORT = re.compile(r"(127\.0\.0\.1:|localhost:|\bport[= ]|_PORT=)(\d{4,5})\b(?!-\d)")
 """Ranges of ports stay as they are: nobody listens on one."""

@@ -18,7 +18,7 @@ from tests.docs.output import is_as_shown
 from tests.docs.pages import EXAMPLES, Command, File, Program, Step
 from tests.docs.ports import Ports, is_listening, server_ports
 from tests.docs.shell import Result, Shell
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 DEADLINE_S = 60.0
 """For a server to listen, and for an asynchronous effect to become visible."""

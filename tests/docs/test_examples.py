@@ -11,7 +11,7 @@ import pytest
 
 from tests.docs.environment import importable_modules
 from tests.docs.pages import EXAMPLES, File, Page, Program, quoted_examples, runnable_pages
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 PAGES = runnable_pages()
 

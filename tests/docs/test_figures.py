@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 BENCH = (ROOT / "docs" / "bench.md").read_text()
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.coordinator.databases.servers import Postgres, Server
 from tests.docs.pages import Command, Page, runnable_pages
 from tests.docs.reader import reading
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.servers import Postgres, Server
 
 ACTIVATE = Command("source .venv/bin/activate")
 

@@ -16,7 +16,7 @@ with atheris.instrument_imports(include=["kvstore"]):
     from kvstore.auth.state import Auth
     from kvstore.mvcc.keys import META_AUTH
     from kvstore.snapshots.backup import SnapshotUnusable
-    from tests.kvstore.snapshots.etcd.files import read, sample, snapshot
+    from tests.support.kvstore.etcd_files import read, sample, snapshot
 
 
 def check(data: bytes) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import slices
 from kvstore.store import Store
-from tests.kvstore.replicas import LocalServer
+from tests.support.kvstore.replicas import LocalServer
 
 
 @pytest.fixture

@@ -47,13 +47,13 @@ from kvstore.snapshots.restore import Base, restore_state
 from kvstore.storage import repair
 from kvstore.store import Store, open_or_rebuild
 from raft import Command
-from tests.kvstore.files import copy_state
-from tests.kvstore.helpers import outcome
-from tests.kvstore.limits import OF_A_HISTORY, OF_A_MOMENT, draw, limits_restored
 from tests.kvstore.model import Model, assert_same
 from tests.kvstore.random_requests import ALL, Requests
-from tests.kvstore.replicas import command_of
 from tests.kvstore.transfer import data_records, install
+from tests.support.kvstore.files import copy_state
+from tests.support.kvstore.helpers import outcome
+from tests.support.kvstore.limits import OF_A_HISTORY, OF_A_MOMENT, draw, limits_restored
+from tests.support.kvstore.replicas import command_of
 
 T = TypeVar("T")
 

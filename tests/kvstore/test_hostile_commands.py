@@ -27,8 +27,8 @@ from kvstore.store import Store
 from kvstore.validation import OPS_IN_ALL_FACTOR, check_txn
 from raft import Command
 from raft.runtime.state_machine import UnawaitedCommand
-from tests.kvstore.helpers import fill
-from tests.kvstore.replicas import command_of
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import command_of
 
 KEYS = [b"k%d" % i for i in range(10)]
 

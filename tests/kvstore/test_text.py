@@ -16,7 +16,7 @@ from kvstore.text.durations import duration_s
 from kvstore.text.files import decoded, parse, utf8, utf8_lines
 from kvstore.text.times import time
 from kvstore.text.words import plain, split_list, split_pair, unquoted
-from tests.saved_text import SAVED
+from tests.support.saved_text import SAVED
 
 
 @pytest.mark.parametrize(

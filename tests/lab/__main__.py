@@ -21,15 +21,14 @@ from typing import Any, TypeAlias
 
 import grpc.aio
 
-from tests.cluster.cluster import ClusterError
-from tests.cluster.cut_trial import CutTrial, cut_cluster
-from tests.cluster.netns import enter
-from tests.cluster.wires import missing
+from tests.lab.network_rows import NETWORK_ROWS, NetworkRow
+from tests.lab.process_rows import PROCESS_ROWS, ProcessRow
 from tests.soak import common
 from tests.soak.common import say
-
-from .network_rows import NETWORK_ROWS, NetworkRow
-from .process_rows import PROCESS_ROWS, ProcessRow
+from tests.support.cluster.cluster import ClusterError
+from tests.support.cluster.cut_trial import CutTrial, cut_cluster
+from tests.support.cluster.netns import enter
+from tests.support.cluster.wires import missing
 
 Row: TypeAlias = NetworkRow | ProcessRow
 

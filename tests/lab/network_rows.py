@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple
 
 from raft.testing.faults import partitions as shapes
-from tests.cluster.cut_trial import CutTrial, Seen
-from tests.cluster.cuts import Link, apart, one_way
+from tests.support.cluster.cut_trial import CutTrial, Seen
+from tests.support.cluster.cuts import Link, apart, one_way
 
 LOADED_WRITES = 50
 FLAP_S = 0.05

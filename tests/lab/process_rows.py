@@ -1,7 +1,7 @@
 """The rows P5 to P7 of the fault matrix: a leader that is stopped, and clocks that are wrong.
 
 Here members run on loopback. libfaketime changes their clocks, and failpoints stop their event loops
-(tests/cluster/failpoints.py).
+(tests/support/cluster/failpoints.py).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.cluster.cluster import LocalCluster, Place, wait_until
-from tests.cluster.failpoint_deaths import FailingCluster
-from tests.cluster.judge import verify
-from tests.cluster.peer_proxy import ProxiedCluster
-from tests.cluster.workload import Workload
+from tests.support.cluster.cluster import LocalCluster, Place, wait_until
+from tests.support.cluster.failpoint_deaths import FailingCluster
+from tests.support.cluster.judge import verify
+from tests.support.cluster.peer_proxy import ProxiedCluster
+from tests.support.cluster.workload import Workload
 
 LOADED_WRITES = 50
 STALL_S = 4.0

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.checking.history import Operation, Put, PutResult, Range, RangeResult, Request
-from tests.cluster.cuts import Cuts, Link, able, apart, judge, one_way
+from tests.support.cluster.cuts import Cuts, Link, able, apart, judge, one_way
 
 FIVE = range(5)
 NAMES = ("n1", "n2", "n3", "n4", "n5")

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import wires
 from tests.soak.common import run_briefly
+from tests.support.cluster import wires
 
 pytestmark = pytest.mark.slow
 

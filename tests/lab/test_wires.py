@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import wires
+from tests.support.cluster import wires
 
 pytestmark = pytest.mark.slow
 
@@ -23,9 +23,9 @@ TREE = Path(__file__).parents[2]
 BEGINNING = """
 import socket, subprocess, sys, time
 from pathlib import Path
-from tests.cluster.cuts import apart, one_way
-from tests.cluster.wires import Wires
-from tests.cluster.netns import Namespaces, enter
+from tests.support.cluster.cuts import apart, one_way
+from tests.support.cluster.wires import Wires
+from tests.support.cluster.netns import Namespaces, enter
 
 enter()
 SERVE = '''if 1:
@@ -110,9 +110,9 @@ networks.__exit__(None, None, None)
 HOLDER = """
 import asyncio, os, sys
 from pathlib import Path
-from tests.cluster.cuts import apart
-from tests.cluster.cut_trial import CutTrial, cut_cluster
-from tests.cluster.netns import enter
+from tests.support.cluster.cuts import apart
+from tests.support.cluster.cut_trial import CutTrial, cut_cluster
+from tests.support.cluster.netns import enter
 
 enter()
 lab = cut_cluster(Path(sys.argv[1]) / "data", size=2, make=CutTrial)

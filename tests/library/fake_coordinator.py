@@ -11,7 +11,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 ID_TAKEN = "there is another transaction with this id"
 

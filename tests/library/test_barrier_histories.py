@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.library.bank import START, Bank
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 
 class Lost(Exception):

@@ -31,10 +31,10 @@ from quorumlog.databases import check_source
 from quorumlog.databases.drivers import completed
 from quorumlog.reservations import Column
 from quorumlog.responses import answer_reservation
-from tests.library.outbox.producer import until
 from tests.library.web import set_up_django
-from tests.ports import free_port
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.outbox_producer import until
+from tests.support.ports import free_port
 
 INSERT = "INSERT INTO sales (what) VALUES ('apple')"
 

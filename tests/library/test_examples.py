@@ -17,7 +17,7 @@ from django.conf import LazySettings
 
 from tests.library import web
 from tests.library.web import Reply, Request
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 Ask: TypeAlias = Callable[..., Reply]
 

@@ -16,8 +16,8 @@ import pytest
 from quorumlog import http
 from quorumlog.http import HttpClient, Reply
 from quorumlog.io import BlockingIo, LoopIo, run, run_outside_loop
-from tests.certificates import make_authority, make_certificate
-from tests.ports import free_port
+from tests.support.certificates import make_authority, make_certificate
+from tests.support.ports import free_port
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 

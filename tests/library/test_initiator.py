@@ -33,7 +33,7 @@ from quorumlog import (
 from quorumlog.initiator import parse_urls
 from tests.library.bank import START, Bank
 from tests.library.fake_coordinator import FakeCoordinator
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 @pytest.fixture

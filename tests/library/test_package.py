@@ -19,7 +19,7 @@ import pytest
 
 import quorumlog
 from quorumlog import errors, outbox, reservations, testing
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 PROJECT = ROOT / "packages/client"
 

@@ -29,7 +29,7 @@ from quorumlog import (
 )
 from tests.library.bank import Bank
 from tests.library.web import FRAMEWORKS, Request
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 QUERY = "gid=g&trans_type=saga&branch_id=01&op=action"
 COMMITTED = "gid=g&trans_type=msg&branch_id=00&op=msg"

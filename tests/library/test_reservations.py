@@ -22,7 +22,7 @@ from quorumlog import reservations
 from quorumlog.reservations import Column
 from tests.library import web
 from tests.library.shelf import Shelf
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 DONE = "200 None"
 RESERVED = "200 {'expires_in_s': 600}"
@@ -112,7 +112,7 @@ def test_a_name_stands_for_one_reservation_of_each_item(shelf: Shelf) -> None:
 
 
 def test_many_at_the_same_moment(shelf: Shelf) -> None:
-    """tests/coordinator/databases does the same where they need not wait for one lock."""
+    """tests/library/databases does the same where they need not wait for one lock."""
     assert sorted(shelf.rush()) == [DONE] * 5 + [SHORT] * 3
     assert (shelf.free(), shelf.reserved()) == (0, 10)
 

@@ -25,7 +25,7 @@ from quorumlog._protocol.answers import verdict
 from quorumlog._protocol.signing import MODE_VARIABLE, PREFIX_VARIABLE, SECRET_VARIABLE
 from tests.library.bank import START, Bank
 from tests.library.web import FRAMEWORKS, Request, ask_aiohttp, ask_asgi, ask_django, ask_flask, set_up_django
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 SECRET, OTHER = (f"whsec_{b64encode(bytes(range(first, first + 32))).decode()}" for first in (0, 32))
 QUERY = "gid=g&trans_type=saga&branch_id=01&op=action"

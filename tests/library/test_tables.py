@@ -1,5 +1,5 @@
 """The DDL of the library's tables, and the command that prints it. `create_table` is tested on each database,
-in tests/coordinator/databases/test_tables.py."""
+in tests/library/databases/test_tables.py."""
 
 from __future__ import annotations
 

@@ -29,9 +29,9 @@ from quorumlog import (
     aiohttp_participant,
 )
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on
 from tests.library.bank import START, Bank
+from tests.support.coordinator.serving import ApiServer
 
 
 class Town:

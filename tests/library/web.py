@@ -18,7 +18,7 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 
 import quorumlog as quorumlog
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 class Request(NamedTuple):

@@ -9,8 +9,8 @@ import pytest
 
 import ngrpc
 from kvstore.pb import rpc_pb2 as pb
-from tests.etcd import ETCDCTL
 from tests.ngrpc.conftest import Serve
+from tests.support.etcd import ETCDCTL
 
 PUT, RANGE, WATCH = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.Watch/Watch"
 

@@ -15,7 +15,7 @@ import ngrpc
 from ngrpc import grpcio
 from ngrpc.listener import descriptors_max
 from tests.ngrpc.conftest import Serve
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 async def echoed(request: bytes, context: Any) -> bytes:

@@ -11,8 +11,8 @@ import pytest
 from ngrpc import http_connection as http
 from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
-from tests.coordinator.world import virtually
-from tests.ngrpc.http_client import GET, HOST, LAST, POST, connected
+from tests.support.coordinator.world import virtually
+from tests.support.http_client import GET, HOST, LAST, POST, connected
 
 REQUEST_BYTES_MAX = 1 << 20
 REFUSED = POST.replace(b"/b", b"/refused")

@@ -16,8 +16,8 @@ from ngrpc import grpcio
 from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
 from ngrpc.relay import RelayServer
-from tests.certificates import make_authority, make_certificate
 from tests.ngrpc.conftest import Paths, until
+from tests.support.certificates import make_authority, make_certificate
 
 
 @pytest.fixture(scope="module")

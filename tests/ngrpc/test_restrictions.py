@@ -17,8 +17,8 @@ import ngrpc
 from ngrpc import grpcio, tls
 from ngrpc.restrictions import UNRESTRICTED, Restrictions
 from ngrpc.revocation import revoked_serials
-from tests.certificates import make_authority, make_certificate, make_crl
 from tests.ngrpc.test_tls import Who
+from tests.support.certificates import make_authority, make_certificate, make_crl
 
 AES_128, AES_256 = "ECDHE-ECDSA-AES128-GCM-SHA256", "ECDHE-ECDSA-AES256-GCM-SHA384"
 TLS_1_2 = Restrictions(max_version=TLSVersion.TLSv1_2)

@@ -17,8 +17,8 @@ import pytest
 
 import ngrpc
 from ngrpc import grpcio, listener, tls
-from tests.certificates import make_authority, make_certificate
 from tests.ngrpc.conftest import until
+from tests.support.certificates import make_authority, make_certificate
 
 
 async def name_of_client(request: bytes, context: ngrpc.ServerContext) -> bytes:

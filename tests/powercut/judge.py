@@ -23,10 +23,10 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateCorrupt, StateError
 from kvstore.store import Store, open_or_rebuild
-from tests.kvstore.helpers import sweep_all
 from tests.kvstore.model import Kv
 from tests.powercut.storing import abandon, digest, run
 from tests.powercut.workload import Replayed, look
+from tests.support.kvstore.helpers import sweep_all
 
 REVISIONS_READ = 6
 """The number of kept revisions that are read when a state occurs for the first time."""

@@ -18,10 +18,10 @@ from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.store import Store
 from raft import Command
-from tests.kvstore.helpers import sweep_all
 from tests.kvstore.model import Model, State
-from tests.kvstore.replicas import command_of
 from tests.powercut.storing import digest, run
+from tests.support.kvstore.helpers import sweep_all
+from tests.support.kvstore.replicas import command_of
 
 TERM = 3
 COMMANDS = 220

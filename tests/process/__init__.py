@@ -1,1 +1,1 @@
-"""Tests that run real processes and inject faults. tests/cluster has the helpers."""
+"""Tests that run real processes and inject faults. tests/support/cluster has the helpers."""

@@ -24,9 +24,9 @@ import grpc.aio
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
-from tests.cluster import links
-from tests.cluster.cluster import ClusterError, LocalCluster, wait_until
-from tests.cluster.cuts import Link, apart, one_way
+from tests.support.cluster import links
+from tests.support.cluster.cluster import ClusterError, LocalCluster, wait_until
+from tests.support.cluster.cuts import Link, apart, one_way
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "internals" / "availability.md"
 OPERATIONS = ("put", "linearizable read", "serializable read", "member change", "status")

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import pytest
 
-from tests.cluster.cluster import Kind, LocalCluster
+from tests.support.cluster.cluster import Kind, LocalCluster
 
 KIND = cast(Kind, os.environ.get("QUORUMLOG_TEST_KIND", "quorumlog"))
 

@@ -13,12 +13,11 @@ import pytest
 
 from kvstore.pb import ack_pb2
 from raft import describe_cluster
-from tests.cluster.ack_client import AckClient, Told
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.cluster.cuts import apart
-from tests.cluster.links import FAULT_INJECTION, cut, heal
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.ack_client import AckClient, Told
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.cuts import apart
+from tests.support.cluster.links import FAULT_INJECTION, cut, heal
 
 pytestmark = pytest.mark.ours
 

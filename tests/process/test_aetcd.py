@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.cluster.cluster import HANG_S
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import HANG_S
 
 pytestmark = pytest.mark.slow
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cluster import run, wait_until
-from tests.etcd import ETCDCTL
 from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import run, wait_until
+from tests.support.etcd import ETCDCTL
 
 pytestmark = [pytest.mark.slow, pytest.mark.ours]
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.links import FAULT_INJECTION
 from tests.process.availability import DOCUMENT, SHAPES, SIZE, Row, as_markdown, documented, find_rows
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.links import FAULT_INJECTION
 
 
 @pytest.mark.slow

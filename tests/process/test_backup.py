@@ -17,9 +17,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.cluster.cluster import LocalCluster, run, wait_until
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, run, wait_until
 
 pytestmark = pytest.mark.ours
 

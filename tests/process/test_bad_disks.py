@@ -17,7 +17,9 @@ import pytest
 
 from kvstore.client import Client, ClientError
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.bad_disk import (
+from tests.process.conftest import MakeCluster
+from tests.process.test_data_directory import refusal
+from tests.support.cluster.bad_disk import (
     NO_ROOM,
     STATE_FULL,
     SYNC_FAILS,
@@ -29,12 +31,9 @@ from tests.cluster.bad_disk import (
     refusing,
     strike,
 )
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.cluster.judge import verify
-from tests.cluster.workload import Workload
-
-from .conftest import MakeCluster
-from .test_data_directory import refusal
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.judge import verify
+from tests.support.cluster.workload import Workload
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

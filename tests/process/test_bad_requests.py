@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster
 
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
 KEY = b"bad-requests"

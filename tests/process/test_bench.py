@@ -19,8 +19,8 @@ from bench import embedded, failover, h2load_driver
 from bench.embedded import Embedding, fresh_cluster
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster, run
-from tests.ports import free_port
+from tests.support.cluster.cluster import LocalCluster, run
+from tests.support.ports import free_port
 
 BENCH = Path(__file__).parents[2] / "bench"
 

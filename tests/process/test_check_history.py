@@ -13,12 +13,11 @@ import pytest
 from kvstore.checking.history import Delete, History, Put, PutResult, Range, RangeResult, Txn
 from kvstore.checking.history_file import read_history, save_history
 from kvstore.checking.verdict import check_history
-from tests.checking.histories import A, Scribe, kv
-from tests.cluster.cluster import LocalCluster, run
-from tests.cluster.judge import keep
-from tests.cluster.workload import Workload
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, run
+from tests.support.cluster.judge import keep
+from tests.support.cluster.workload import Workload
+from tests.support.histories import A, Scribe, kv
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "record_history.py"
 LOAD = 100

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.commands.cluster.subcommands import COMMANDS
-from tests.cluster.script import Script, table_of
-from tests.ports import port_block
+from tests.support.cluster.script import Script, table_of
+from tests.support.ports import port_block
 
 
 @pytest.fixture

@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster, run
-from tests.cluster.script import Script
-
-from .test_cluster_sh import script as script
+from tests.process.test_cluster_sh import script as script
+from tests.support.cluster.cluster import LocalCluster, run
+from tests.support.cluster.script import Script
 
 WAIT_S = 120.0
 POLL_S = 0.1

@@ -14,10 +14,9 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster, Place
-from tests.ports import free_port
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, Place
+from tests.support.ports import free_port
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\0\0\0\4\0\0\0\0\0"

@@ -17,13 +17,21 @@ from aiohttp.test_utils import TestServer
 from coordinator.storage import keys
 from kvstore.client import Client, OutcomeUnknown
 from quorumlog import Run, Schedule, Workflows
-from tests.certificates import make_authority, make_certificate
-from tests.cluster.cluster import ETCD_VARIABLE, HANG_S, LocalCluster, command_of, program, run, wait_until
-from tests.cluster.coordinators import CoordinatorsOnEtcd
 from tests.coordinator.api.test_dtmcli import Shop
-from tests.etcd import ETCDCTL
-from tests.ports import free_port
 from tests.soak import in_flight
+from tests.support.certificates import make_authority, make_certificate
+from tests.support.cluster.cluster import (
+    ETCD_VARIABLE,
+    HANG_S,
+    LocalCluster,
+    command_of,
+    program,
+    run,
+    wait_until,
+)
+from tests.support.cluster.coordinators import CoordinatorsOnEtcd
+from tests.support.etcd import ETCDCTL
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

@@ -19,10 +19,9 @@ from kvstore.mvcc.keys import LATEST
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
 from raft.storage.record import FRAME_BYTES, MAGIC
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.cluster.judge import verify_equal_members
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.judge import verify_equal_members
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

@@ -16,7 +16,7 @@ import pytest
 from kvstore.checking.history_file import read_history
 from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import wait_until
+from tests.support.cluster.cluster import wait_until
 
 COMMAND = (sys.executable, "-m", "quorumlog", "demo")
 RUN_TIMEOUT_S = 120.0

@@ -10,12 +10,11 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.changing_members import ChangingCluster
-from tests.cluster.cluster import LocalCluster, Member
-from tests.cluster.judge import verify_equal_members
-from tests.cluster.lagging_member import Output
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.changing_members import ChangingCluster
+from tests.support.cluster.cluster import LocalCluster, Member
+from tests.support.cluster.judge import verify_equal_members
+from tests.support.cluster.lagging_member import Output
 
 pytestmark = pytest.mark.ours
 

@@ -7,8 +7,8 @@ import json
 
 import pytest
 
-from tests.cluster.cluster import LocalCluster, run
-from tests.etcd import ETCDCTL
+from tests.support.cluster.cluster import LocalCluster, run
+from tests.support.etcd import ETCDCTL
 
 
 async def ctl(cluster: LocalCluster, member: int | None, *words: str, stdin: str = "") -> str:

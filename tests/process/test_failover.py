@@ -16,8 +16,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import wait_until
-from tests.cluster.peer_proxy import PeerProxy, ProxiedCluster, bad_weather
+from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.peer_proxy import PeerProxy, ProxiedCluster, bad_weather
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.failpoint_deaths import ALL, FailingCluster, Role, Strike, left_by
-from tests.cluster.failpoints import POINTS, STEPS, Failpoints, Step, act, install
-from tests.cluster.judge import verify
-from tests.cluster.workload import BulkyLoad
-
-from .conftest import KIND
+from tests.process.conftest import KIND
+from tests.support.cluster.failpoint_deaths import ALL, FailingCluster, Role, Strike, left_by
+from tests.support.cluster.failpoints import POINTS, STEPS, Failpoints, Step, act, install
+from tests.support.cluster.judge import verify
+from tests.support.cluster.workload import BulkyLoad
 
 pytestmark = pytest.mark.ours
 
@@ -103,6 +102,8 @@ def test_an_error_is_raised_instead_of_the_call() -> None:
 
 
 def test_a_missing_failpoint_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.cluster.failpoints.STEPS", (Step("flush", "kvstore.store", "Store.flushes"),))
+    monkeypatch.setattr(
+        "tests.support.cluster.failpoints.STEPS", (Step("flush", "kvstore.store", "Store.flushes"),)
+    )
     with pytest.raises(AttributeError, match="flushes"):
         install(Failpoints(act))

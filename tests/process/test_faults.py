@@ -12,14 +12,13 @@ from collections.abc import Awaitable, Callable, Sequence
 import pytest
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster
-from tests.cluster.cuts import apart
-from tests.cluster.judge import verify
-from tests.cluster.lagging_member import INSTALLED, SMALL_LOG, Output, wait_cut
-from tests.cluster.links import FAULT_INJECTION, cut, heal
-from tests.cluster.workload import BulkyLoad, Workload
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.cuts import apart
+from tests.support.cluster.judge import verify
+from tests.support.cluster.lagging_member import INSTALLED, SMALL_LOG, Output, wait_cut
+from tests.support.cluster.links import FAULT_INJECTION, cut, heal
+from tests.support.cluster.workload import BulkyLoad, Workload
 
 pytestmark = pytest.mark.ours
 

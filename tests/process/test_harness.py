@@ -10,16 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.cluster.judge import verify
-from tests.cluster.workload import Workload
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.judge import verify
+from tests.support.cluster.workload import Workload
 
 STARTER = """
 import sys, time
 from pathlib import Path
-from tests.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster
 cluster = LocalCluster(Path(sys.argv[1]), kind="etcd", size=2)
 cluster.start()
 cluster.pause(1)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.ports import port_block
+from tests.support.ports import port_block
 
 ROOT = Path(__file__).parents[2]
 NOT_SOURCES = shutil.ignore_patterns(".*", "build", "*.egg-info", "*.so", "__pycache__")

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
 
 pytestmark = pytest.mark.ours
 

@@ -7,10 +7,9 @@ import asyncio
 import pytest
 
 from kvstore.client import Client, Put, Txn
-from tests.cluster.cluster import LocalCluster, command_of, wait_until
-from tests.etcd import ETCDCTL
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, command_of, wait_until
+from tests.support.etcd import ETCDCTL
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

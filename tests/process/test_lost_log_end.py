@@ -15,12 +15,11 @@ from raft.storage import DataDirectory, OsDisk
 from raft.storage.high_water import HighWater
 from raft.storage.recovery import LogScan, close_files, scan_log
 from raft.storage.segment import segment_path
-from tests.cluster.cluster import LocalCluster, Member
-from tests.cluster.judge import verify, verify_equal_members
-from tests.cluster.lagging_member import INSTALLED, Output
-from tests.cluster.workload import Workload
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, Member
+from tests.support.cluster.judge import verify, verify_equal_members
+from tests.support.cluster.lagging_member import INSTALLED, Output
+from tests.support.cluster.workload import Workload
 
 pytestmark = pytest.mark.ours
 

@@ -15,9 +15,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Coordinator, PolicyUnmet, Run, Saga, Tcc, TransactionError, Workflows
-from tests.cluster.cluster import HANG_S, wait_until
-from tests.cluster.coordinators import Coordinators
 from tests.process.test_backup import QUORUMLOG, run
+from tests.support.cluster.cluster import HANG_S, wait_until
+from tests.support.cluster.coordinators import Coordinators
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

@@ -11,12 +11,11 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster, run, wait_until
-from tests.cluster.judge import verify, verify_equal_members
-from tests.cluster.workload import Workload
-from tests.etcd import ETCDCTL
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, run, wait_until
+from tests.support.cluster.judge import verify, verify_equal_members
+from tests.support.cluster.workload import Workload
+from tests.support.etcd import ETCDCTL
 
 QUORUMLOG = str(Path(sys.executable).with_name("quorumlog"))
 LEARNER = "etcdserver: rpc not supported for learner"

@@ -12,11 +12,11 @@ import pytest
 
 from kvstore.client import Client, HistoryCompacted, PermissionDenied, Put, RequestRefused, Txn
 from quorumlog import Run, Workflows
-from tests.cluster.cluster import HANG_S, LocalCluster, etcd_version
-from tests.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
-from tests.cluster.migration import QUORUMLOG, etcd_tool, move, must, restore, save
 from tests.process.conftest import MakeCluster
 from tests.soak import in_flight
+from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_version
+from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
+from tests.support.cluster.migration import QUORUMLOG, etcd_tool, move, must, restore, save
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

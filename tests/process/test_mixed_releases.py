@@ -11,14 +11,17 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied, raw
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.cluster.judge import verify_equal_members
-from tests.cluster.later_release import METHOD
-from tests.releases import FIRST, ROOT, python_arguments, unpack
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.judge import verify_equal_members
+from tests.support.cluster.later_release import METHOD
+from tests.support.releases import FIRST, ROOT, python_arguments, unpack
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
-SERVE = {"today": ["-m", "quorumlog"], "later": [str(ROOT / "tests" / "cluster" / "later_release.py")]}
+SERVE = {
+    "today": ["-m", "quorumlog"],
+    "later": [str(ROOT / "tests" / "support" / "cluster" / "later_release.py")],
+}
 
 
 @pytest.fixture(scope="module")

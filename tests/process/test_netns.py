@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import netns
+from tests.support.cluster import netns
 
 TREE = Path(__file__).parents[2]
 
 TRIAL = """
 import subprocess, sys
 from pathlib import Path
-from tests.cluster.netns import Namespaces, enter
+from tests.support.cluster.netns import Namespaces, enter
 
 enter()
 ECHO = "import socket, sys; s = socket.create_server((sys.argv[1], 9)); print(flush=True); " \\

@@ -9,10 +9,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.cluster.cluster import run
-from tests.etcd import ETCDCTL
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import run
+from tests.support.etcd import ETCDCTL
 
 pytestmark = pytest.mark.slow
 

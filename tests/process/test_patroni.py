@@ -14,11 +14,11 @@ import psycopg
 import pytest
 
 from quorumlog_cli.cluster.child import start_child
-from tests.cluster.cluster import LocalCluster, run, wait_until
-from tests.coordinator.databases.servers import Postgres
-from tests.etcd import ETCDCTL
-from tests.ports import free_port
 from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, run, wait_until
+from tests.support.etcd import ETCDCTL
+from tests.support.ports import free_port
+from tests.support.servers import Postgres
 
 PATRONI = Path(sys.executable).with_name("patroni")
 ISOLATED = (shutil.which("unshare"), "--map-user=nobody", "--ipc", "--pid", "--mount-proc", "--kill-child")

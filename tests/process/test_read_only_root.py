@@ -11,9 +11,9 @@ from urllib.request import urlopen
 import pytest
 
 from kvstore.client import Client
-from tests.cluster.bad_disk import tool
-from tests.ports import free_port
-from tests.server.members import served
+from tests.support.cluster.bad_disk import tool
+from tests.support.members import served
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
 

@@ -12,11 +12,10 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.cluster.judge import verify_equal_members
-from tests.cluster.workload import Workload
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.judge import verify_equal_members
+from tests.support.cluster.workload import Workload
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

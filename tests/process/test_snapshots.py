@@ -12,8 +12,10 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import ALL, Rpc
-from tests.cluster.cluster import LocalCluster, Member, wait_until
-from tests.cluster.lagging_member import (
+from tests.process.conftest import MakeCluster
+from tests.process.test_backup import restore, snapshot
+from tests.support.cluster.cluster import LocalCluster, Member, wait_until
+from tests.support.cluster.lagging_member import (
     INSTALLED,
     LOST,
     SENDS,
@@ -29,9 +31,6 @@ from tests.cluster.lagging_member import (
     writing,
 )
 
-from .conftest import MakeCluster
-from .test_backup import restore, snapshot
-
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
 FILL_TXNS = 120
@@ -43,7 +42,7 @@ TAIL = 400
 """The number of entries that only one member has."""
 STAGES = (0.01, 0.5, 0.9)
 """The parts of a transfer after which it is interrupted. The rest after the last one takes a fifth of a
-second, and a test process that has to wait longer for a processor would miss it. (tests/runtime
+second, and a test process that has to wait longer for a processor would miss it. (tests/raft/runtime
 interrupts at exact pieces.)"""
 
 

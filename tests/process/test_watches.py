@@ -11,10 +11,9 @@ from contextlib import aclosing, suppress
 import pytest
 
 from kvstore.client import Client, ClientError, WatchEvent
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.etcd import ETCDCTL
-
-from .conftest import MakeCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.etcd import ETCDCTL
 
 pytestmark = pytest.mark.slow
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.certificates import make_authority, make_certificate
-from tests.cluster.cluster import run
-from tests.etcd import ETCDCTL
-from tests.ports import free_ports
+from tests.support.certificates import make_authority, make_certificate
+from tests.support.cluster.cluster import run
+from tests.support.etcd import ETCDCTL
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.slow
 

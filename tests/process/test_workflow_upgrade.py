@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from quorumlog import Unavailable, Workflows
-from tests.cluster.cluster import run, wait_until
-from tests.cluster.shop import Shop
-from tests.releases import BEFORE_JOURNALS
+from tests.support.cluster.cluster import run, wait_until
+from tests.support.cluster.shop import Shop
+from tests.support.releases import BEFORE_JOURNALS
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

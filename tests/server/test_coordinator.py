@@ -7,8 +7,8 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.ports import free_ports
-from tests.server.members import config_for, running
+from tests.support.members import config_for, running
+from tests.support.ports import free_ports
 
 
 async def test_transactions_never_call_a_port_of_their_own_member(tmp_path: Path) -> None:

@@ -28,11 +28,11 @@ from quorumlog import (
 )
 from quorumlog_server.coordinator import service as serving
 from raft import ConfigError
-from tests.certificates import make_authority, make_certificate
-from tests.cluster.cluster import run
-from tests.library.outbox.producer import until
-from tests.ports import free_port
-from tests.server.members import config_for, running
+from tests.support.certificates import make_authority, make_certificate
+from tests.support.cluster.cluster import run
+from tests.support.members import config_for, running
+from tests.support.outbox_producer import until
+from tests.support.ports import free_port
 
 SERVER = ("--cert-file", "server.crt", "--key-file", "server.key")
 OWN = {"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"}

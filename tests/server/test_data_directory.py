@@ -13,9 +13,9 @@ import pytest
 from quorumlog_server.member.data_directory import open_directory
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
 from raft import ConfigError, NodeId, StorageError, WrongIdentity
-from tests.endpoints import refusing_endpoint
-from tests.runtime.cluster import until
-from tests.server.members import config_for, running
+from tests.support.endpoints import refusing_endpoint
+from tests.support.members import config_for, running
+from tests.support.raft.cluster import until
 
 URL = {name: f"http://127.0.0.1:{port}" for name, port in (("n1", 1), ("n2", 2), ("n3", 3), ("moved", 4))}
 THREE = ",".join(f"{name}={URL[name]}" for name in ("n1", "n2", "n3"))

@@ -8,9 +8,9 @@ from coordinator.storage.keys import MARKER
 from kvstore.client import Client, OutcomeUnknown, PermissionDenied
 from kvstore.client.errors import PERMISSION_DENIED_TEXT
 from quorumlog_server.standalone.etcd_view import EtcdView
-from tests.cluster.cluster import HANG_S, run
-from tests.coordinator.storage.on_etcd import private_etcd
-from tests.etcd import ETCDCTL
+from tests.support.cluster.cluster import HANG_S, run
+from tests.support.coordinator.on_etcd import private_etcd
+from tests.support.etcd import ETCDCTL
 
 pytestmark = pytest.mark.slow
 

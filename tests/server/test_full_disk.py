@@ -20,7 +20,7 @@ from kvstore.client import Client, ClientError
 from quorumlog_server.files import disk_reserve
 from quorumlog_server.member import full_disk
 from quorumlog_server.member import process as member_module
-from tests.server.members import config_for, running, served
+from tests.support.members import config_for, running, served
 
 
 class Disk:

@@ -11,8 +11,8 @@ import pytest
 from coordinator.storage import keys, schema
 from kvstore.client import Client, RequestRefused
 from quorumlog_cli.doctor import records
-from tests.ports import free_port
-from tests.server.members import config_for, running, served
+from tests.support.members import config_for, running, served
+from tests.support.ports import free_port
 
 STATE = {"v": 1, "model": "saga", "status": "submitted", "calls": {}} | dict.fromkeys(
     ("began", "created", "updated", "due", "attempts"), 1

@@ -24,8 +24,8 @@ from coordinator.participants import AllowList, Participants
 from coordinator.participants.protocol import Request
 from quorumlog import Coordinator, Message, Saga, Tcc, TransactionError, Workflows, outbox
 from quorumlog_server.coordinator import notices
-from tests.ports import free_port
-from tests.server.members import config_for, running
+from tests.support.members import config_for, running
+from tests.support.ports import free_port
 
 MARKER = "s3cr3t"
 TOKEN = f"{MARKER}-of-the-operator"

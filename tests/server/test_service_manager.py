@@ -13,7 +13,7 @@ import pytest
 
 from quorumlog_server.member import process as member_module
 from quorumlog_server.service_manager import notify
-from tests.server.members import config_for, running
+from tests.support.members import config_for, running
 
 
 @pytest.fixture(params=["file", "abstract"])

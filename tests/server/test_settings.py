@@ -28,8 +28,8 @@ from quorumlog_server.settings.flags import (
     load_new_member,
 )
 from raft import ConfigError, DataDirectory, InitialMember
-from tests.ports import free_port
-from tests.saved_text import SAVED
+from tests.support.ports import free_port
+from tests.support.saved_text import SAVED
 
 N1, N2, N3 = (f"http://127.0.0.1:{port}" for port in (2380, 2390, 2400))
 CERTIFICATE = ["--cert-file", "c", "--key-file", "k"]

@@ -33,8 +33,8 @@ from quorumlog_server.coordinator import reloading
 from quorumlog_server.coordinator.signing_secrets import signing_keys
 from raft import ConfigError
 from tests.library.test_signing import OTHER, SECRET
-from tests.ports import free_port
-from tests.server.members import config_for, running
+from tests.support.members import config_for, running
+from tests.support.ports import free_port
 
 
 class Service:

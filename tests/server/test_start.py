@@ -27,10 +27,10 @@ from quorumlog_server.member import process as member_module
 from quorumlog_server.release import release
 from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved
 from raft.storage.errors import CorruptLog
-from tests.cluster.cluster import wait_until
-from tests.kvstore.files import active_slot
-from tests.ports import free_port
-from tests.server.members import config_for, running, served
+from tests.support.cluster.cluster import wait_until
+from tests.support.kvstore.files import active_slot
+from tests.support.members import config_for, running, served
+from tests.support.ports import free_port
 
 
 async def test_a_member_with_a_rebuilt_state_answers_only_after_the_replay(

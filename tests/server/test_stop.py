@@ -13,7 +13,7 @@ from kvstore.client import Client
 from quorumlog_server.member import process as member_module
 from raft import StorageError
 from raft.storage.log_store import LogStore
-from tests.server.members import config_for, served
+from tests.support.members import config_for, served
 
 
 async def test_a_log_that_cannot_be_closed_is_no_clean_stop(

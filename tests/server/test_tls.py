@@ -17,11 +17,11 @@ from kvstore.client import Client, Unavailable
 from quorumlog_server.member.process import Member
 from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError
-from tests.certificates import make_authority, make_certificate
-from tests.cluster.cluster import run
-from tests.etcd import ETCDCTL
-from tests.ports import free_ports
-from tests.server.members import config_for, running, served
+from tests.support.certificates import make_authority, make_certificate
+from tests.support.cluster.cluster import run
+from tests.support.etcd import ETCDCTL
+from tests.support.members import config_for, running, served
+from tests.support.ports import free_ports
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,8 @@ from quorumlog.tls import ClientTls, TlsFiles
 from raft import PeerTls, TransportOptions, describe_cluster
 from raft.transport.interface import ClusterUnreachable
 from tests.ngrpc.test_restrictions import TLS_1_2, files, made  # noqa: F401 (fixtures)
-from tests.ports import free_ports
-from tests.server.members import config_for, running, served
+from tests.support.members import config_for, running, served
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import ngrpc
 from kvstore import ApiError, Code
 from kvstore.client.errors import APPLIED_TRAILER
 from kvstore.server import Method, answer, answer_bidi
-from tests.kvstore.replicas import LocalCall
+from tests.support.kvstore.replicas import LocalCall
 
 
 class Channel:

@@ -37,10 +37,10 @@ from quorumlog_server.member.backend import member_backend
 from raft import DataDirectory, InitialMember, Node, NodeConfig
 from raft.runtime.factories import NodeFactories
 from raft.transport.memory_network import DROP, MemoryNetwork
-from tests.bench.virtual_loop import run_virtually
-from tests.kvstore.auth.users import PASSWORD, user
-from tests.kvstore.replicas import LocalCall
 from tests.sites.channel import Channel
+from tests.support.kvstore.auth import PASSWORD, user
+from tests.support.kvstore.replicas import LocalCall
+from tests.support.virtual_loop import run_virtually
 
 ZONES = {"n1": "main", "n2": "main", "n3": "dr"}
 ONE_WAY_S = 0.05

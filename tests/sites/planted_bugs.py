@@ -10,7 +10,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.tasks.lease_expiry import Stopwatch
 from raft import AckSettings, AckState, Node, PolicyUnmet
 from raft.runtime.acks.verdict import Ruling, Verdict
-from tests.kvstore.replicas import command_of
+from tests.support.kvstore.replicas import command_of
 
 
 class PlantedBug(NamedTuple):

@@ -19,7 +19,7 @@ from raft import AckPolicy
 from tests.sites.cluster import peer_urls, run_sites
 from tests.sites.features import LOCK, ROLE_ADD
 from tests.sites.test_combinations import DEGRADE, FAIL, POLICIES
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 ALARM = Method("/etcdserverpb.Maintenance/Alarm", rpc_pb2.AlarmResponse, True)
 

@@ -13,7 +13,7 @@ from tests.sites.cluster import run_sites
 from tests.sites.conditions import CONDITIONS
 from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 FAIL = AckPolicy(AckRequirement(rules=(LabelRule("zone", "", 2),)))
 DEGRADE = replace(FAIL, on_timeout=OnTimeout.DEGRADE)

@@ -1,10 +1,10 @@
 """Makes the disks of leaders and followers fail under load, in every way, one after the other.
 
-A round injects each fault of tests/cluster/bad_disk.py, a write that is cut short, and a disk that hangs
-for a while or forever, each on the leader and on a follower. The member must end as it should or recover,
-and the others must continue. Then the member starts again. Finally, a member gets the signal to stop
-while the disk of its state hangs. At the end, the answers to all clients are checked, and all members
-must have the same hash.
+A round injects each fault of tests/support/cluster/bad_disk.py, a write that is cut short, and a disk that
+hangs for a while or forever, each on the leader and on a follower. The member must end as it should or
+recover, and the others must continue. Then the member starts again. Finally, a member gets the signal to stop
+while the disk of its state hangs. At the end, the answers to all clients are checked, and all members must
+have the same hash.
 
     python -m tests.soak.bad_disks               one round, a minute or two
 """
@@ -20,7 +20,9 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from tests.cluster.bad_disk import (
+from tests.soak import common
+from tests.soak.common import say
+from tests.support.cluster.bad_disk import (
     FATAL,
     FAULTS,
     Fault,
@@ -31,11 +33,9 @@ from tests.cluster.bad_disk import (
     state_logs,
     strike,
 )
-from tests.cluster.cluster import LocalCluster, wait_until
-from tests.cluster.judge import verify
-from tests.cluster.workload import Workload
-from tests.soak import common
-from tests.soak.common import say
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.judge import verify
+from tests.support.cluster.workload import Workload
 
 LOAD: Final = 40
 CUT_SHORT: Final = "a write is cut short"

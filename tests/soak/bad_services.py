@@ -28,11 +28,10 @@ import aiohttp
 from aiohttp import web
 
 from quorumlog_cli.bench.histogram import Histogram
-from tests.cluster import netns
-from tests.cluster.coordinators import Coordinators
-from tests.ports import free_port
-
-from .common import parser_of, run, say
+from tests.soak.common import parser_of, run, say
+from tests.support.cluster import netns
+from tests.support.cluster.coordinators import Coordinators
+from tests.support.ports import free_port
 
 SERVICES = 10
 BAD = 3

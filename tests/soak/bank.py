@@ -58,20 +58,19 @@ from quorumlog import (
     outbox,
     reservations,
 )
-from tests.cluster.cluster import ETCD_VARIABLE, ClusterError, LocalCluster, wait_until
-from tests.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
-from tests.cluster.faults import cut_off, kill, pause
-from tests.cluster.links import FAULT_INJECTION
 from tests.coordinator.bank import audit, ledger, transfers
 from tests.coordinator.bank.audit import Entry, Order, Report
 from tests.coordinator.bank.ledger import Effect
 from tests.coordinator.bank.transfers import Step
-from tests.coordinator.databases.servers import KINDS
-from tests.coordinator.databases.servers.process import INSTALLED
-from tests.ports import free_port
-
-from .bank_service import ACCOUNTS, RESERVE, SQLITE, TRANSFER, create_tables, opener, sent
-from .common import MB, Memory, parser_of, run, say
+from tests.soak.bank_service import ACCOUNTS, RESERVE, SQLITE, TRANSFER, create_tables, opener, sent
+from tests.soak.common import MB, Memory, parser_of, run, say
+from tests.support.cluster.cluster import ETCD_VARIABLE, ClusterError, LocalCluster, wait_until
+from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
+from tests.support.cluster.faults import cut_off, kill, pause
+from tests.support.cluster.links import FAULT_INJECTION
+from tests.support.ports import free_port
+from tests.support.servers import KINDS
+from tests.support.servers.process import INSTALLED
 
 INITIATORS = 12
 REPORT_S = 10.0

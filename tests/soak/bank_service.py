@@ -33,7 +33,7 @@ from quorumlog import (
 from tests.coordinator.bank import ledger
 from tests.coordinator.bank.audit import Sent
 from tests.coordinator.bank.ledger import Connection, Effect, Move
-from tests.coordinator.databases.servers import KINDS
+from tests.support.servers import KINDS
 
 Serve: TypeAlias = Callable[[], Awaitable[web.StreamResponse]]
 """Executes the request."""

@@ -36,14 +36,14 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
-from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
-from tests.cluster.judge import verify_equal_members
-from tests.cluster.lagging_member import SMALL_LOG
 from tests.kvstore.answers import settle_ties
 from tests.kvstore.model import Model
 from tests.kvstore.random_requests import ALL, Requests
+from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
+from tests.support.cluster.judge import verify_equal_members
+from tests.support.cluster.lagging_member import SMALL_LOG
 
-LOW_LIMITS = Path(__file__).parents[1] / "cluster" / "low_limits.py"
+LOW_LIMITS = Path(__file__).parents[1] / "support" / "cluster" / "low_limits.py"
 FILL_BYTES = 30_000
 REVISIONS_READ = 40
 

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Any
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster
-from tests.cluster.judge import verify_equal_members
-from tests.cluster.lagging_member import SENDS, Output
 from tests.soak import common
 from tests.soak.common import MB, Memory, Sampler, megabytes, say
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.judge import verify_equal_members
+from tests.support.cluster.lagging_member import SENDS, Output
 
 POOL_BYTES = 16 * MB
 """All values are parts of this amount of random data, which LevelDB cannot compress."""

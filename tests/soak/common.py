@@ -21,10 +21,10 @@ import grpc.aio
 from kvstore.client import ClientError
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.cluster.cluster import LocalCluster, Member
-from tests.cluster.cluster import run as run_command
-from tests.cluster.judge import Judge
-from tests.cluster.lagging_member import Output
+from tests.support.cluster.cluster import LocalCluster, Member
+from tests.support.cluster.cluster import run as run_command
+from tests.support.cluster.judge import Judge
+from tests.support.cluster.lagging_member import Output
 
 MB = 1_000_000
 TRIES_MAX = 10

@@ -20,10 +20,9 @@ from random import Random
 from typing import Any
 
 from kvstore.client import Client, Put, Txn
-from tests.cluster.cluster import LocalCluster, etcd_version
-from tests.cluster.migration import QUORUMLOG, restore, save
-
-from .common import MB, parser_of, run, say
+from tests.soak.common import MB, parser_of, run, say
+from tests.support.cluster.cluster import LocalCluster, etcd_version
+from tests.support.cluster.migration import QUORUMLOG, restore, save
 
 MEMORY_MB_MAX = 300
 SLOW_S = 600.0

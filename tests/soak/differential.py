@@ -16,9 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.kvstore.differential import run_history
+from tests.soak import common
 from tests.soak.beside_etcd import beside_etcd
-
-from . import common
 
 WRITES = 1000
 

@@ -23,11 +23,10 @@ from coordinator.storage import keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import Client
 from quorumlog import Coordinator, Run, Saga, Workflows
-from tests.cluster.cluster import HANG_S, LocalCluster, etcd_version, wait_until
-from tests.cluster.coordinators import CoordinatorsOnEtcd
-
-from .common import MB, parser_of, run
-from .in_flight import FINISH_S_MAX, Participant
+from tests.soak.common import MB, parser_of, run
+from tests.soak.in_flight import FINISH_S_MAX, Participant
+from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_version, wait_until
+from tests.support.cluster.coordinators import CoordinatorsOnEtcd
 
 SUBMITTERS = 16
 

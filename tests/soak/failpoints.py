@@ -1,10 +1,10 @@
 """Kills a member (SIGKILL) at each step of its persistence, as leader and as follower, under load.
 
-This run uses each failpoint of tests/cluster/failpoints.py in each role that reaches it, always with a
-new cluster of three members. Clients write, the member dies, the others serve, and the member starts
-again and catches up. Before its new start, its files are checked as with `quorumlog wal verify`: they
-must be sound or torn at the end. Afterwards, all answers are checked twice, with and without the order of
-the revisions, and all members must have the same hash.
+This run uses each failpoint of tests/support/cluster/failpoints.py in each role that reaches it, always with
+a new cluster of three members. Clients write, the member dies, the others serve, and the member starts again
+and catches up. Before its new start, its files are checked as with `quorumlog wal verify`: they must be sound
+or torn at the end. Afterwards, all answers are checked twice, with and without the order of the revisions,
+and all members must have the same hash.
 
     python -m tests.soak.failpoints
     python -m tests.soak.failpoints --only after-log-write --seed 7
@@ -22,11 +22,11 @@ from pathlib import Path
 from typing import Any
 
 from raft import Verdict
-from tests.cluster.failpoint_deaths import ALL, FailingCluster, Strike, left_by
-from tests.cluster.judge import verify
-from tests.cluster.workload import BulkyLoad
 from tests.soak import common
 from tests.soak.common import say
+from tests.support.cluster.failpoint_deaths import ALL, FailingCluster, Strike, left_by
+from tests.support.cluster.judge import verify
+from tests.support.cluster.workload import BulkyLoad
 
 LOAD = 60
 """The number of acknowledged writes before and after the kill."""

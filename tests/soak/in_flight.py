@@ -24,10 +24,9 @@ from aiohttp import web
 
 from coordinator.participants.admission import CONCURRENT_CALLS_MAX
 from quorumlog import Coordinator, Saga
-from tests.cluster.coordinators import Coordinators
-from tests.ports import free_port
-
-from .common import parser_of, run, say
+from tests.soak.common import parser_of, run, say
+from tests.support.cluster.coordinators import Coordinators
+from tests.support.ports import free_port
 
 SUBMITTERS = 64
 WORK_S = 0.01

@@ -33,11 +33,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster, Member, wait_until
-from tests.cluster.judge import Judge
-from tests.cluster.lagging_member import SMALL_LOG, active_slot, incoming_bytes, leftovers, segments, wait_cut
-from tests.cluster.workload import BulkyLoad
 from tests.soak import common
+from tests.support.cluster.cluster import LocalCluster, Member, wait_until
+from tests.support.cluster.judge import Judge
+from tests.support.cluster.lagging_member import (
+    SMALL_LOG,
+    active_slot,
+    incoming_bytes,
+    leftovers,
+    segments,
+    wait_cut,
+)
+from tests.support.cluster.workload import BulkyLoad
 
 COMPACT_EVERY: Final = 4
 LOOK_S: Final = 0.0005

@@ -27,12 +27,11 @@ from typing import Any
 import aiohttp
 
 from kvstore.client import Client
-from tests.cluster import netns
-from tests.cluster.cluster import HANG_S, LocalCluster, etcd_version, wait_until
-from tests.cluster.migration import move, must
-from tests.ports import free_port
-
-from .common import parser_of, run, say
+from tests.soak.common import parser_of, run, say
+from tests.support.cluster import netns
+from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_version, wait_until
+from tests.support.cluster.migration import move, must
+from tests.support.ports import free_port
 
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 OWN_LEASES = "/apis/coordination.k8s.io/v1/leases"

@@ -1,6 +1,6 @@
 """Adds, removes and replaces the members of a cluster under load, including the leader.
 
-Each node has its own network (tests/cluster/netns.py). During each change, a random member is killed
+Each node has its own network (tests/support/cluster/netns.py). During each change, a random member is killed
 (SIGKILL) and started again, paused (SIGSTOP), or loses its cables: all of them, or only those to the
 other members. The logs are so small that new members always need a snapshot. This is a round:
 
@@ -34,11 +34,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.changing_members import ChangingCluster
-from tests.cluster.cluster import wait_until
-from tests.cluster.lagging_member import segments
-from tests.cluster.netns import Namespaces, enter, missing
-from tests.cluster.trial import (
+from tests.soak import common
+from tests.soak.common import say
+from tests.support.cluster.changing_members import ChangingCluster
+from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.lagging_member import segments
+from tests.support.cluster.netns import Namespaces, enter, missing
+from tests.support.cluster.trial import (
     FAULTS,
     LOADED_WRITES,
     Fault,
@@ -48,9 +50,7 @@ from tests.cluster.trial import (
     longest_s,
     write_ends_ns,
 )
-from tests.cluster.workload import BulkyLoad
-from tests.soak import common
-from tests.soak.common import say
+from tests.support.cluster.workload import BulkyLoad
 
 FAULT_BEFORE_S: Final = 0.6
 """The fault happens at most this long before or after the request for the change."""

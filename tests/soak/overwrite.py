@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster.cluster import LocalCluster
-from tests.cluster.judge import verify_equal_members
 from tests.soak import common
 from tests.soak.common import Sampler, megabytes, say
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.judge import verify_equal_members
 
 COMPACT_PARTS = 4
 """The number of compactions in each round."""

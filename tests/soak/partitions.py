@@ -1,16 +1,17 @@
 """Cuts the network of five members under load in many random ways, for an hour.
 
-Each node has its own network (tests/cluster/netns.py), in which nftables drops packets
-(tests/cluster/wires.py). The shapes of the cuts are: two halves, one node alone, no majority, one direction
-only, a bridge, a ring, a chain, a partial mesh, links that fail and recover every 50 ms, and members that
-are cut off one by one and return in another order. Some packets are lost, and some cuts isolate the
-leader. In some cuts, a member is also killed (SIGKILL) and started again, or paused (SIGSTOP). Each
+Each node has its own network (tests/support/cluster/netns.py), in which nftables drops packets
+(tests/support/cluster/wires.py). The shapes of the cuts are: two halves, one node alone, no majority, one
+direction only, a bridge, a ring, a chain, a partial mesh, links that fail and recover every 50 ms, and
+members that are cut off one by one and return in another order. Some packets are lost, and some cuts isolate
+the leader. In some cuts, a member is also killed (SIGKILL) and started again, or paused (SIGSTOP). Each
 client stays with one member, even if that refuses.
 
 The run has parts of one minute. In simple cuts, the members with a majority must continue: they must
 acknowledge a given number of new writes before the cut ends. After each part, no member without a
-majority may have answered a request sent during the cut (tests/cluster/cuts.py). All members must serve, no
-acknowledged write may be lost, the history must be linearizable, and all members must have the same hash.
+majority may have answered a request sent during the cut (tests/support/cluster/cuts.py). All members must
+serve, no acknowledged write may be lost, the history must be linearizable, and all members must have the same
+hash.
 
     python -m tests.soak.partitions                       an hour
     python -m tests.soak.partitions --minutes 3 --seed 2
@@ -35,13 +36,13 @@ from typing import Any, Final
 
 from quorumlog_cli.history.rpc import Rpc
 from raft.testing.faults import partitions as shapes
-from tests.cluster.changing_members import ChangingCluster
-from tests.cluster.cut_trial import CutTrial, KeptLoad, cut_cluster
-from tests.cluster.cuts import Link, apart, one_way
-from tests.cluster.netns import Namespaces, enter
-from tests.cluster.trial import LOADED_WRITES, Fault, longest_s, write_ends_ns
-from tests.cluster.wires import missing
 from tests.soak import common
+from tests.support.cluster.changing_members import ChangingCluster
+from tests.support.cluster.cut_trial import CutTrial, KeptLoad, cut_cluster
+from tests.support.cluster.cuts import Link, apart, one_way
+from tests.support.cluster.netns import Namespaces, enter
+from tests.support.cluster.trial import LOADED_WRITES, Fault, longest_s, write_ends_ns
+from tests.support.cluster.wires import missing
 
 SIZE: Final = 5
 CUT_S: Final = (0.5, 8.0)

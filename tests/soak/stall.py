@@ -32,10 +32,10 @@ import grpc.aio
 
 from kvstore.pb import backup_pb2, rpc_pb2
 from quorumlog_cli.history.rpc import ALL, CHANNEL_OPTIONS, Rpc, raw
-from tests.cluster.cluster import LocalCluster
-from tests.cluster.judge import verify_equal_members
 from tests.soak import common
 from tests.soak.common import say
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.judge import verify_equal_members
 
 LIMIT_MS = 50.0
 LONG_S = 3600.0

@@ -2,8 +2,8 @@
 
 One or two members at a time are killed (SIGKILL) and started again, paused (SIGSTOP) or cut off. Members
 are also restarted, the leader transfers its role, and the membership changes, even during a fault. Each
-node has its own network (tests/cluster/netns.py). The members without a fault are always a majority. But
-one of them may have just restarted and be behind, and then writes wait until a fault ends.
+node has its own network (tests/support/cluster/netns.py). The members without a fault are always a majority.
+But one of them may have just restarted and be behind, and then writes wait until a fault ends.
 
 The run has parts of one minute. After each part, all members must serve, no acknowledged write may be
 lost, the history must be linearizable, and all members must have the same hash. The first member is never
@@ -33,11 +33,13 @@ import grpc.aio
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
-from tests.cluster import faults
-from tests.cluster.changing_members import ChangingCluster
-from tests.cluster.cluster import patiently
-from tests.cluster.netns import Namespaces, enter, missing
-from tests.cluster.trial import (
+from tests.soak import common
+from tests.soak.common import MB, Memory, say
+from tests.support.cluster import faults
+from tests.support.cluster.changing_members import ChangingCluster
+from tests.support.cluster.cluster import patiently
+from tests.support.cluster.netns import Namespaces, enter, missing
+from tests.support.cluster.trial import (
     FAULTS,
     LOADED_WRITES,
     Fault,
@@ -46,9 +48,7 @@ from tests.cluster.trial import (
     longest_s,
     write_ends_ns,
 )
-from tests.cluster.workload import BulkyLoad
-from tests.soak import common
-from tests.soak.common import MB, Memory, say
+from tests.support.cluster.workload import BulkyLoad
 
 SIZE: Final = 5
 SIZE_MAX: Final = 7

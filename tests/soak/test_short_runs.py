@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import netns, wires
-from tests.cluster.cluster import LocalCluster
-from tests.cluster.lagging_member import SMALL_LOG
-from tests.coordinator.databases.servers import KINDS
 from tests.soak import bank, etcd_space, in_flight, kill_rounds, watch_and_lock
 from tests.soak.beside_etcd import beside_etcd
 from tests.soak.common import run_briefly
+from tests.support.cluster import netns, wires
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.lagging_member import SMALL_LOG
+from tests.support.servers import KINDS
 
 pytestmark = pytest.mark.slow
 

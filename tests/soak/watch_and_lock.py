@@ -36,15 +36,15 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.client import Client, ClientError, Put, Txn, prefix_range
-from tests.cluster import faults
-from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
-from tests.cluster.judge import verify_equal_members
-from tests.cluster.lagging_member import SMALL_LOG
-from tests.cluster.links import FAULT_INJECTION
 from tests.soak import common
 from tests.soak.common import say
 from tests.soak.watch_and_lock_clients import Candidate, Holder, Locker, Watch, Writer
 from tests.soak.watch_and_lock_judge import DATA, LEASED, LOCKS, Judge, Told, compare
+from tests.support.cluster import faults
+from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
+from tests.support.cluster.judge import verify_equal_members
+from tests.support.cluster.lagging_member import SMALL_LOG
+from tests.support.cluster.links import FAULT_INJECTION
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support import ROOT
 
 FUNCTION_LINES_MAX = 70
 """From `def` to the last line, docstring included (TigerBeetle's limit)."""

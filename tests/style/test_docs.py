@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.style.rules import ROOT, Source, read_tree
+from tests.style.rules import Source, read_tree
+from tests.support import ROOT
 
 TREE = read_tree()
 PAGES = [source for source in TREE if source.path.endswith(".md")]

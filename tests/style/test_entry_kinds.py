@@ -6,7 +6,7 @@ import ast
 from typing import get_args
 
 from quorumlog._protocol.entries import Kind
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 
 def test_tuples_of_kinds_name_only_kinds() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.lab.network_rows import NETWORK_ROWS
 from tests.lab.process_rows import PROCESS_ROWS
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 ROWS = [
     *(f"N{number}" for number in range(1, 12)),

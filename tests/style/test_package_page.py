@@ -6,7 +6,7 @@ import runpy
 
 import pytest
 
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 README = "[DTM](https://dtm.example) [tour](docs/tour.md#one) [below](#store)"
 

@@ -38,7 +38,7 @@ BAD: list[tuple[Rule, str, str]] = [
     (RAFT_RULE, "kvstore/a.py", "import raft.core.raft\n"),
     (RAFT_RULE, "quorumlog_cli/a.py", "from raft import Raft\n"),
     (RAFT_RULE, "kvstore/a.py", "import raft\nraft.Raft()\n"),
-    (rules.no_import_of_tests, "raft/a.py", "from tests.core import helper\n"),
+    (rules.no_import_of_tests, "raft/a.py", "from tests.raft.core import helper\n"),
     (rules.no_import_of_tests, "kvstore/a.py", "import pytest\n"),
     (rules.no_code_from_data, "raft/a.py", "import pickle\n"),
     (rules.no_code_from_data, "tests/a.py", "from pickle import loads\n"),

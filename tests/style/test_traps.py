@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 TRAPS_COUNT = 47
 PAGE = (ROOT / "docs" / "internals" / "traps.md").read_text(encoding="utf-8")
@@ -59,7 +59,7 @@ def faults(page: str, root: Path) -> Iterator[str]:
 
 
 def test_the_page_agrees_with_the_tree() -> None:
-    assert not list(faults(PAGE, ROOT / "tests"))
+    assert not list(faults(PAGE, ROOT))
 
 
 def test_no_test_names_a_trap_that_is_none() -> None:
@@ -74,23 +74,31 @@ def test_no_test_names_a_trap_that_is_none() -> None:
     [
         ("### 7. ", "### 8. ", "the headings"),
         (
-            "* `core/scenarios/duplicate_votes.txt`\n",
+            "* `tests/raft/core/scenarios/duplicate_votes.txt`\n",
             "",
             "trap 28, A duplicated vote counts once: neither",
         ),
         (
             "::test_commit_index_never_falls",
             "::test_it",
-            "trap 2: there is no core/paper/test_figure_2_state",
+            "trap 2: there is no tests/raft/core/paper/test_figure_2_state",
         ),
-        ("core/scenarios/figure_8.txt", "core/scenarios/none.txt", "trap 1: there is no core/scenarios/none"),
-        ("core/scenarios/figure_8.txt", "core/scenarios/prevote.txt", "prevote.txt does not say so"),
+        (
+            "raft/core/scenarios/figure_8.txt",
+            "raft/core/scenarios/none.txt",
+            "trap 1: there is no tests/raft/core/scenarios/none",
+        ),
+        (
+            "raft/core/scenarios/figure_8.txt",
+            "raft/core/scenarios/prevote.txt",
+            "prevote.txt does not say so",
+        ),
         ("Cannot occur: there are no lease reads, and", "There are no lease reads, and", "trap 39"),
     ],
 )
 def test_a_page_that_is_wrong_is_seen(wrong: str, by: str, said: str) -> None:
     assert wrong in PAGE
-    found = list(faults(PAGE.replace(wrong, by, 1), ROOT / "tests"))
+    found = list(faults(PAGE.replace(wrong, by, 1), ROOT))
     assert found and said in found[0], found
 
 

@@ -7,9 +7,10 @@ import subprocess
 
 import pytest
 
-from tests.distributions import needed_distributions
 from tests.style import rules
-from tests.style.rules import ROOT, Source
+from tests.style.rules import Source
+from tests.support import ROOT
+from tests.support.distributions import needed_distributions
 
 TREE = rules.read_tree()
 RAFT_NAMES = rules.public_names((ROOT / "raft" / "__init__.py").read_text(encoding="utf-8"))

@@ -8,8 +8,8 @@ from aiohttp.test_utils import TestClient
 from coordinator.api import Settings
 from coordinator.coordinator import Coordinator
 from coordinator.storage.queries import Page, Query
-from tests.coordinator.api.idle import idle_coordinator
-from tests.coordinator.api.serving import ApiServer
+from tests.support.coordinator.idle import idle_coordinator
+from tests.support.coordinator.serving import ApiServer
 
 
 def check_url(url: str) -> None:

@@ -18,10 +18,10 @@ from coordinator.transaction import Result
 from quorumlog import Ack, Coordinator, Message, OutcomeUnknown, PolicyUnmet, RolledBack, Saga, Unavailable
 from quorumlog.io import LoopIo
 from quorumlog.nodes import Nodes
-from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
-from tests.coordinator.world import World
+from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
+from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.world import World
 
 SUBMIT = "/api/dtmsvr/submit"
 SAGA = {"gid": "g", "trans_type": "saga", "steps": [{"action": "http://a.example/do"}], "payloads": ["{}"]}

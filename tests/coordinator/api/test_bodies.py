@@ -10,7 +10,7 @@ from coordinator.api import bodies
 from coordinator.api.fields import Fields, parse
 from coordinator.errors import BadRequest
 from coordinator.transaction import Branch, Options
-from tests.saved_text import SAVED
+from tests.support.saved_text import SAVED
 
 OUT, BACK = "http://a.example/out", "http://a.example/back"
 IN = "http://b.example/in"

@@ -13,8 +13,8 @@ from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import Write
 from coordinator.storage.removal import removal_write
 from coordinator.transaction import Result
-from tests.coordinator.api.guarded import Api
-from tests.coordinator.world import World, virtually
+from tests.support.coordinator.guarded import Api
+from tests.support.coordinator.world import World, virtually
 
 DTM = "/api/dtmsvr"
 XA = {"gid": "g", "trans_type": "xa"}

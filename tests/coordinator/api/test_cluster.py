@@ -10,7 +10,7 @@ from coordinator.api import Settings, build_server
 from coordinator.api.messages import Request
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
 from coordinator.errors import BadRequest, Unavailable
-from tests.coordinator.world import World, saga, virtually
+from tests.support.coordinator.world import World, saga, virtually
 
 DEGRADED = Cluster(
     node="n1",

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, TransactionOutcome
-from tests.coordinator.api.idle import store, submitted
+from tests.support.coordinator.idle import store, submitted
 
 URL = "http://a.example/do"
 SAGA = {"gid": "s", "trans_type": "saga", "steps": [{"action": URL, "compensate": URL}], "payloads": ["{}"]}

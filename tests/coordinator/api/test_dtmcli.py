@@ -31,9 +31,9 @@ from coordinator.tools import Tools
 from kvstore import Store
 from kvstore.client import Client
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
-from tests.coordinator.storage.on_etcd import etcd_kv, private_etcd
-from tests.kvstore.replicas import LocalReplica
+from tests.support.coordinator.on_etcd import etcd_kv, private_etcd
+from tests.support.coordinator.serving import ApiServer
+from tests.support.kvstore.replicas import LocalReplica
 
 TOKEN = "initiator-0123456789"
 

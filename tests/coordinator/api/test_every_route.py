@@ -24,8 +24,8 @@ from coordinator.storage import keys, records, workflows
 from coordinator.storage.removal import removal_write
 from coordinator.transaction import Result
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.guarded import TOKENS, Api
-from tests.coordinator.world import World, virtually
+from tests.support.coordinator.guarded import TOKENS, Api
+from tests.support.coordinator.world import World, virtually
 
 ROUTES = api_routes(Mock(), SETTINGS)
 DTM = "/api/dtmsvr"

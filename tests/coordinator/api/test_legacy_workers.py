@@ -16,7 +16,7 @@ from coordinator.workflows.actions import Actions
 from coordinator.workflows.inspection import inspect
 from coordinator.workflows.timeline import with_steps
 from tests.coordinator.conversion.stage import Stage, staged
-from tests.coordinator.world import virtually
+from tests.support.coordinator.world import virtually
 
 START = {"function": "order", "arguments": "[[], {}]"}
 STEP = {"branch": "01", "op": "action", "kind": "step", "name": "pay", "status": "succeed", "data": "3"}

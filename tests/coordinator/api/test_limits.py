@@ -9,8 +9,8 @@ from coordinator import schedules
 from coordinator.api import dtm
 from coordinator.storage import topics, workflows
 from coordinator.workflows import heartbeats, quotas
-from tests.coordinator.api.guarded import Api
-from tests.coordinator.world import World, virtually
+from tests.support.coordinator.guarded import Api
+from tests.support.coordinator.world import World, virtually
 
 TOKEN = "unbound operate"
 CALL = {"function": "pay", "arguments": "[[], {}]"}

@@ -10,8 +10,8 @@ import pytest
 from coordinator.api import Settings, build_server
 from coordinator.api.messages import Request, Response
 from coordinator.api.server import Server
-from tests.coordinator.world import World
-from tests.ngrpc.http_client import GET, HOST, LAST, POST, connected
+from tests.support.coordinator.world import World
+from tests.support.http_client import GET, HOST, LAST, POST, connected
 
 
 async def fail(request: Request) -> Response:

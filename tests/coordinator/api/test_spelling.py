@@ -11,9 +11,9 @@ from coordinator.api import spelling
 from coordinator.api.fields import Fields
 from coordinator.api.lint import lint
 from coordinator.participants import AllowList
-from tests.coordinator.api import guarded
-from tests.coordinator.api.guarded import Api
-from tests.coordinator.world import World, virtually
+from tests.support.coordinator import guarded
+from tests.support.coordinator.guarded import Api
+from tests.support.coordinator.world import World, virtually
 
 TOKEN = "unbound operate"
 SUBMIT = "POST /api/dtmsvr/submit"

@@ -19,8 +19,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 from kvstore import Store
 from quorumlog import Refused, Rejected, RolledBack, Run, Schedule, Stopped, Workflows
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on
+from tests.support.coordinator.serving import ApiServer
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import argparse
 import sys
 import time
 
-from .simulation import simulate
+from tests.coordinator.bank.simulation import simulate
 
 
 def main() -> int:

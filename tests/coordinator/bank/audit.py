@@ -13,8 +13,7 @@ from coordinator.storage.encoding import decode
 from coordinator.storage.keys import REGISTRY, attempt_key, gid_of
 from coordinator.storage.kv import Item, Write
 from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST
-
-from .ledger import Effect
+from tests.coordinator.bank.ledger import Effect
 
 EFFECTS = {
     ("saga", "succeed"): [{"action"}, {"then"}],

@@ -9,8 +9,7 @@ from coordinator.participants import Answer, Request
 from coordinator.storage.keys import REGISTRY, STATE_END
 from coordinator.storage.kv import Item, KVUnavailable, Write
 from coordinator.testing.replicated import ReplicatedCluster, ReplicatedNode
-
-from .network import Network
+from tests.coordinator.bank.network import Network
 
 
 class Node(ReplicatedNode):

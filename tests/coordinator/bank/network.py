@@ -10,9 +10,8 @@ from urllib.parse import urlsplit
 from coordinator.participants import Answer, Request
 from coordinator.participants.protocol import judge
 from coordinator.transaction import Result
-
-from . import ledger
-from .audit import Sent
+from tests.coordinator.bank import ledger
+from tests.coordinator.bank.audit import Sent
 
 WRONG_ANSWERS = ((500, "out of order"), (425, "at it"), (200, "ONGOING"))
 """Everything except a check-back may also be refused without a reason."""

@@ -20,12 +20,11 @@ from coordinator.participants import Request
 from coordinator.storage import keys
 from coordinator.transaction import Attempt, Branch, Result, Transaction
 from quorumlog import Refused
-from tests.bench.virtual_loop import run_virtually
-
-from . import audit, ledger, transfers
-from .audit import Entry, Order, Report
-from .cluster import Cluster, Node
-from .network import Network
+from tests.coordinator.bank import audit, ledger, transfers
+from tests.coordinator.bank.audit import Entry, Order, Report
+from tests.coordinator.bank.cluster import Cluster, Node
+from tests.coordinator.bank.network import Network
+from tests.support.virtual_loop import run_virtually
 
 BANKS = 3
 TRANSACTIONS = 20

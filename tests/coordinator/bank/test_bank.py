@@ -11,9 +11,8 @@ from coordinator.models import saga
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.transaction import CallStatus
-
-from .cluster import Node
-from .simulation import simulate
+from tests.coordinator.bank.cluster import Node
+from tests.coordinator.bank.simulation import simulate
 
 
 @pytest.mark.parametrize(

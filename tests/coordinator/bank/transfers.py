@@ -7,8 +7,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from quorumlog import Message, Saga, Tcc
-
-from .ledger import ACCOUNTS, START, Move
+from tests.coordinator.bank.ledger import ACCOUNTS, START, Move
 
 
 class Step(NamedTuple):

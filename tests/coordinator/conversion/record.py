@@ -10,10 +10,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.bench.virtual_loop import run_virtually
 from tests.coordinator.conversion.programs import SCRIPTS, Programs
 from tests.coordinator.conversion.stage import GID, Stage, Surroundings, now_ms, staged
-from tests.releases import BEFORE_JOURNALS, unpack
+from tests.support.releases import BEFORE_JOURNALS, unpack
+from tests.support.virtual_loop import run_virtually
 
 RECORDED = Path(__file__).with_name("recorded.jsonl")
 

@@ -14,7 +14,7 @@ from coordinator.errors import CoordinatorError
 from coordinator.testing.cluster import UNIX_MS
 from quorumlog.http import Reply
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.world import World
+from tests.support.coordinator.world import World
 
 GID = "w"
 

@@ -10,10 +10,10 @@ import pytest
 
 import quorumlog
 from coordinator.workflows import Worker
-from tests.bench.virtual_loop import run_virtually
 from tests.coordinator.conversion.programs import SCRIPTS, Programs
 from tests.coordinator.conversion.record import RECORDED
 from tests.coordinator.conversion.stage import GID, Stage, Surroundings, now_ms, staged
+from tests.support.virtual_loop import run_virtually
 
 LOGS = dict(map(json.loads, RECORDED.read_text().splitlines()))
 SLACK_MS = 4_500

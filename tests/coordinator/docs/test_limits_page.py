@@ -12,7 +12,7 @@ from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, quotas, requests
 from quorumlog._protocol import limits, machine
 from quorumlog.workflows import branches, children, execution
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 LIMITS = {
     "connections to one node": [server.CONNECTIONS_MAX],

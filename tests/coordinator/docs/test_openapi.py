@@ -13,10 +13,10 @@ from coordinator.api.searches import FILTERS
 from coordinator.transaction import Attempt, Result
 from coordinator.workflows import Whereabouts
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.idle import FAILING, idle_coordinator
 from tests.coordinator.api.test_cluster import DEGRADED
 from tests.coordinator.docs.test_stored_form import FULL
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.coordinator.idle import FAILING, idle_coordinator
 
 API = json.loads((ROOT / "docs" / "coordinator.openapi.json").read_text())
 OTHER_NAMES = {f"/api/dtmsvr/register{model}Branch" for model in ("Tcc", "Xa")}

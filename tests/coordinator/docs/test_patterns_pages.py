@@ -14,7 +14,7 @@ from coordinator.api.fields import Fields
 from coordinator.api.lint import late_refusals
 from coordinator.transaction import Options
 from quorumlog_cli.main import build_parser
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 ENGLISH, CHINESE = ((ROOT / "docs" / name).read_text("utf-8") for name in ("patterns.md", "patterns.zh.md"))
 both = pytest.mark.parametrize("page", [ENGLISH, CHINESE], ids=["English", "Chinese"])

@@ -9,8 +9,8 @@ import pytest
 from coordinator.errors import Unavailable
 from coordinator.storage.kv import KVUnavailable
 from coordinator.transaction import Result, Status
-from tests.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
-from tests.coordinator.world import World, message, saga, tcc, tcc_branch, virtually
+from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
+from tests.support.coordinator.world import World, message, saga, tcc, tcc_branch, virtually
 
 
 async def submit_saga(world: World) -> None:

@@ -10,7 +10,7 @@ import pytest
 from coordinator.participants import Answer
 from coordinator.transaction import CallKey, Result, Status
 from quorumlog._protocol.answers import NEVER_CAME
-from tests.coordinator.world import World, saga, virtually
+from tests.support.coordinator.world import World, saga, virtually
 
 ASKED = "http://a.example/what-became-of-it"
 WAS_DONE = Answer(Result.DONE, 200, "", 1, "")

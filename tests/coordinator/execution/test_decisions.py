@@ -10,7 +10,7 @@ from coordinator.errors import Unavailable
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.storage import encoding, keys
 from coordinator.transaction import Status
-from tests.coordinator.world import World, saga, tcc, tcc_branch, virtually
+from tests.support.coordinator.world import World, saga, tcc, tcc_branch, virtually
 
 
 async def prepare(world: World) -> None:

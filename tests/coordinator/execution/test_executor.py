@@ -8,8 +8,8 @@ import pytest
 
 from coordinator.storage.kv import Item
 from coordinator.transaction import Result
-from tests.bench.virtual_loop import run_virtually
-from tests.coordinator.world import Node, World, message, saga
+from tests.support.coordinator.world import Node, World, message, saga
+from tests.support.virtual_loop import run_virtually
 
 
 class Unsteady(World):

@@ -13,8 +13,17 @@ import pytest
 from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write
 from coordinator.transaction import Result, Status
-from tests.bench.virtual_loop import run_virtually
-from tests.coordinator.world import World, followed_saga, message, saga, tcc, tcc_branch, xa, xa_branch
+from tests.support.coordinator.world import (
+    World,
+    followed_saga,
+    message,
+    saga,
+    tcc,
+    tcc_branch,
+    xa,
+    xa_branch,
+)
+from tests.support.virtual_loop import run_virtually
 
 
 async def submit_saga(world: World) -> None:

@@ -7,7 +7,7 @@ import asyncio
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query
-from tests.coordinator.world import World, message, saga, virtually
+from tests.support.coordinator.world import World, message, saga, virtually
 
 
 def listed(world: World) -> set[str]:

@@ -14,7 +14,7 @@ from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.testing.cluster import UNIX_MS
 from coordinator.transaction import Result, Status
-from tests.coordinator.world import RETENTION_S, World, message, saga, tcc, virtually, xa
+from tests.support.coordinator.world import RETENTION_S, World, message, saga, tcc, virtually, xa
 
 COUNT = 500
 

@@ -17,7 +17,7 @@ from coordinator.storage.records import Stored
 from coordinator.storage.removal import removal_write
 from coordinator.testing.cluster import UNIX_MS
 from coordinator.transaction import Call, CallKey, Status, Transaction
-from tests.coordinator.world import RETENTION_S, Node, World, saga, tcc, tcc_branch, virtually
+from tests.support.coordinator.world import RETENTION_S, Node, World, saga, tcc, tcc_branch, virtually
 
 LONG_AGO = UNIX_MS - RETENTION_S * 1000 - 60_000
 RESULT = json.dumps("shipped")

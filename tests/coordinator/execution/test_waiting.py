@@ -12,7 +12,7 @@ from coordinator.execution import executor
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result, Status
-from tests.coordinator.world import Node, World, message, saga, saga_at, virtually
+from tests.support.coordinator.world import Node, World, message, saga, saga_at, virtually
 
 
 def make_slow(world: World, host: str, takes_s: float) -> None:

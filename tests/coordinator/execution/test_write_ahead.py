@@ -14,8 +14,8 @@ from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.transaction import Branch, Result, Status
-from tests.bench.virtual_loop import run_virtually
-from tests.coordinator.world import World, message, saga
+from tests.support.coordinator.world import World, message, saga
+from tests.support.virtual_loop import run_virtually
 
 
 async def with_executor(world: World) -> None:

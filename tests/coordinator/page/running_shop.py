@@ -10,9 +10,9 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 from quorumlog_cli.cluster.child import start_child
-from tests.cluster import links
-from tests.cluster.cluster import HANG_S, wait_until
-from tests.cluster.coordinators import Coordinators
+from tests.support.cluster import links
+from tests.support.cluster.cluster import HANG_S, wait_until
+from tests.support.cluster.coordinators import Coordinators
 
 # The worker is run under a relative name, so that its tracebacks show no directory.
 _RUN_SHOP = "import os, runpy, sys; os.chdir(sys.argv.pop(1)); runpy.run_path('shop.py')"

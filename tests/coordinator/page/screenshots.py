@@ -13,11 +13,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.cluster import links
-from tests.cluster.cluster import run
-from tests.cluster.coordinators import Coordinators
-from tests.coordinator.page.browser import Browser
 from tests.coordinator.page.running_shop import running_shop
+from tests.support.browser import Browser
+from tests.support.cluster import links
+from tests.support.cluster.cluster import run
+from tests.support.cluster.coordinators import Coordinators
 
 WIDTH = 1280
 VIEWS = {

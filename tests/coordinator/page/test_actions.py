@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.coordinator.page.browser import Browser
-from tests.coordinator.page.fake import FakeCoordinator, story, transaction
+from tests.support.browser import Browser
+from tests.support.coordinator.fake import FakeCoordinator, story, transaction
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import cuts, links
-from tests.coordinator.page.browser import Browser
 from tests.coordinator.page.running_shop import running_shop
+from tests.support.browser import Browser
+from tests.support.cluster import cuts, links
 
 pytestmark = pytest.mark.slow
 

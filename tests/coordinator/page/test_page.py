@@ -11,8 +11,8 @@ import pytest
 from coordinator import page
 from coordinator.cluster import Cluster, Member
 from tests.coordinator.api.test_cluster import DEGRADED
-from tests.coordinator.page.browser import Browser
-from tests.coordinator.page.fake import (
+from tests.support.browser import Browser
+from tests.support.coordinator.fake import (
     FakeCoordinator,
     at,
     call,

@@ -14,7 +14,7 @@ from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.participants.throttle import INTERVAL_S, LOOP_LAG_S_MAX
 from coordinator.transaction import Result
-from tests.bench.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually
 
 PAY = "http://pay/in"
 OTHER_ROUTE = "http://PAY:80/out?x=1"

@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.participants import connections as module
 from coordinator.participants.connections import Broken, Connections, NoConnection, NotHttp, Origin, calls_max
-from tests.certificates import make_authority, make_certificate
+from tests.support.certificates import make_authority, make_certificate
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: test\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 
 from coordinator.participants.throttle import INTERVAL_S, LOOP_LAG_S_MAX, Throttle
-from tests.bench.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually
 
 
 def permits_by_interval(*, lag_s):

@@ -14,8 +14,8 @@ from coordinator.storage.keys import MARKER
 from coordinator.storage.keys import PREFIX as P
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
 from kvstore.client import Client, OutcomeUnknown, Put, Txn
-from tests.cluster.cluster import HANG_S, LocalCluster, wait_until
-from tests.coordinator.storage.on_etcd import etcd_kv, private_etcd
+from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
+from tests.support.coordinator.on_etcd import etcd_kv, private_etcd
 
 pytestmark = pytest.mark.slow
 

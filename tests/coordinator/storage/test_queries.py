@@ -20,7 +20,7 @@ from coordinator.storage.records import Stored
 from coordinator.storage.unfinished import INDEXES, Unfinished
 from coordinator.testing.disk import Disk
 from coordinator.transaction import Call, CallKey, Status, Transaction
-from tests.bench.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually
 
 NOW = 100_000
 MODELS = ("saga", "tcc", "msg")

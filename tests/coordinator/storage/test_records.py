@@ -14,8 +14,8 @@ from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import Write
 from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST, Stored, timeline
 from coordinator.transaction import Attempt, CallKey, Options, Result, Status
-from tests.bench.virtual_loop import run_virtually
-from tests.coordinator.world import World, saga, virtually, xa, xa_branch
+from tests.support.coordinator.world import World, saga, virtually, xa, xa_branch
+from tests.support.virtual_loop import run_virtually
 
 
 def test_attempts_that_end_together_may_outdate_each_other() -> None:

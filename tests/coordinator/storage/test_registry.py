@@ -7,7 +7,7 @@ import pytest
 from coordinator.storage.registry import addresses_of
 from kvstore.client import Put, ServiceInstance
 from kvstore.store import Store
-from tests.kvstore.replicas import LocalReplica, command_of
+from tests.support.kvstore.replicas import LocalReplica, command_of
 
 
 async def test_instances_in_the_store(tmp_path):

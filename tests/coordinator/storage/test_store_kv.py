@@ -24,7 +24,7 @@ from kvstore import CommandKind, Store, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest, TxnResponse
 from quorumlog.testing.virtual_loop import run_virtually
 from raft import OutcomeUnknown, Overloaded
-from tests.kvstore.replicas import LocalReplica
+from tests.support.kvstore.replicas import LocalReplica
 
 DONE = TxnResponse(succeeded=True)
 

@@ -13,7 +13,7 @@ from coordinator.api.app import Settings, api_routes
 from coordinator.api.messages import Request
 from coordinator.api.routes import Routes
 from coordinator.errors import CoordinatorError
-from tests.coordinator.world import World, virtually
+from tests.support.coordinator.world import World, virtually
 
 WORKER = {"service": "shop", "process": "p1", "cluster": "c1"}
 POLL = WORKER | {"patience_ms": 3_600_000, "wait_ms": 0, "own": [], "awaited": []}

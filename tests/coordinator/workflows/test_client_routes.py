@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from tests.coordinator.api.guarded import Api
 from tests.coordinator.workflows.test_bad_requests import variants
-from tests.coordinator.world import World, virtually
+from tests.support.coordinator.guarded import Api
+from tests.support.coordinator.world import World, virtually
 
 START = {"service": "shop", "gid": "g", "function": "order", "arguments": '[[1], {"a": 2, "b": 3}]'}
 MESSAGE = {"service": "shop", "gid": "g", "name": "item", "message_id": "m", "data": "1"}

@@ -11,7 +11,7 @@ from coordinator.transaction import Status
 from coordinator.workflows import Claimed, Worker
 from quorumlog._protocol.state import Run
 from tests.coordinator.test_workflows import append, order, renew
-from tests.coordinator.world import World, virtually
+from tests.support.coordinator.world import World, virtually
 
 
 async def queued(world: World, count: int, prefix: str = "g", **limits) -> list[str]:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.auth import passwords
-from tests.kvstore.auth.users import ENABLE, Server
+from tests.support.kvstore.auth import ENABLE, Server
 
 
 @pytest.fixture(autouse=True)

@@ -26,7 +26,7 @@ from kvstore.slices import run_at_once
 from kvstore.store import Store
 from raft import NoQuorum
 from tests.kvstore import strategies
-from tests.kvstore.auth.users import (
+from tests.support.kvstore.auth import (
     DISABLE,
     ENABLE,
     PASSWORD,
@@ -38,8 +38,8 @@ from tests.kvstore.auth.users import (
     new_password,
     revoke,
 )
-from tests.kvstore.helpers import everything, fill
-from tests.kvstore.replicas import LocalMember
+from tests.support.kvstore.helpers import everything, fill
+from tests.support.kvstore.replicas import LocalMember
 
 DENIED, ANONYMOUS, INVALID = "permission denied", "user name is empty", "invalid auth token"
 RECORD = RESERVED + b"1"

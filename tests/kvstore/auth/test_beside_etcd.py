@@ -6,10 +6,10 @@ from contextlib import closing
 
 from kvstore.commands import CommandKind
 from kvstore.pb import rpc_pb2 as pb
-from tests.etcd import running_etcd
-from tests.kvstore.auth.users import READ, READWRITE, WRITE
-from tests.kvstore.replicas import LocalServer
-from tests.kvstore.rpc import Client, Failure
+from tests.support.etcd import running_etcd
+from tests.support.kvstore.auth import READ, READWRITE, WRITE
+from tests.support.kvstore.replicas import LocalServer
+from tests.support.kvstore.rpc import Client, Failure
 
 APP = {"key": b"app/", "range_end": b"app0"}
 

@@ -10,9 +10,9 @@ import pytest
 from kvstore.auth import logins, passwords
 from kvstore.errors import TOO_MANY_REQUESTS, ApiError
 from kvstore.pb import rpc_pb2 as pb
-from tests.coordinator.world import virtually
-from tests.kvstore.auth.users import PASSWORD, Server
 from tests.kvstore.server.test_gateway import post
+from tests.support.coordinator.world import virtually
+from tests.support.kvstore.auth import PASSWORD, Server
 
 BCRYPT_S = 0.06
 FAILED = "authentication failed, invalid user ID or password"

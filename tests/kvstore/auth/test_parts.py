@@ -23,11 +23,11 @@ from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.server.access_rules import put_rule, range_rule
 from kvstore.store import Store
 from raft import Command
-from tests.kvstore.auth.users import DISABLE, ENABLE, HASH, PASSWORD, READ, USERS, grant, new_password, user
-from tests.kvstore.helpers import fill
-from tests.kvstore.replicas import LocalReplica, command_of
 from tests.kvstore.snapshots.test_backup import restored, taken
 from tests.kvstore.transfer import install
+from tests.support.kvstore.auth import DISABLE, ENABLE, HASH, PASSWORD, READ, USERS, grant, new_password, user
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import LocalReplica, command_of
 
 BOUNDS = [b"a", b"a\x00", b"a\x00\x00", b"b", b"c"]
 KEYS = [*BOUNDS, b"\x01", b"a\x00\x00\x00", b"b\x00", b"c\x00"]

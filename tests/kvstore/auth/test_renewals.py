@@ -16,8 +16,8 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.server.guards import _Renewer
-from tests.kvstore.auth.users import DISABLE, ENABLE, PASSWORD, Server, new_password, revoke, user
 from tests.kvstore.transfer import install
+from tests.support.kvstore.auth import DISABLE, ENABLE, PASSWORD, Server, new_password, revoke, user
 
 OWN, SECOND, FOREIGN = 1, 2, 3
 TTL_S = 1000

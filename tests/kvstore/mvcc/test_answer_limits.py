@@ -11,8 +11,8 @@ from kvstore.mvcc import answer_limits
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.server import answer
-from tests.kvstore.helpers import everything, fill
-from tests.kvstore.replicas import LocalCall, LocalReplica
+from tests.support.kvstore.helpers import everything, fill
+from tests.support.kvstore.replicas import LocalCall, LocalReplica
 
 LARGE = 100_000
 

@@ -10,7 +10,7 @@ from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.store import Store
 from raft import Command
-from tests.kvstore.replicas import command_of
+from tests.support.kvstore.replicas import command_of
 
 
 @pytest.fixture(params=["compiled", "python"], autouse=True)

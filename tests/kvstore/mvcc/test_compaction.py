@@ -22,8 +22,8 @@ from kvstore.storage import sweeper
 from kvstore.storage.errors import StateFailed
 from kvstore.store import Store
 from raft import Command
-from tests.kvstore.files import copy_state
-from tests.kvstore.helpers import (
+from tests.support.kvstore.files import copy_state
+from tests.support.kvstore.helpers import (
     DEADLINE_S,
     ask,
     compact_request,
@@ -33,8 +33,8 @@ from tests.kvstore.helpers import (
     until_swept,
     write_history,
 )
-from tests.kvstore.replicas import LocalServer, command_of
-from tests.kvstore.rpc import Client
+from tests.support.kvstore.replicas import LocalServer, command_of
+from tests.support.kvstore.rpc import Client
 
 
 def records(store: Store) -> int:

@@ -43,8 +43,9 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.snapshots.backup import backup_records
 from kvstore.storage.errors import StateFailed
 from kvstore.store import Store
-from tests.kvstore.files import copy_state
-from tests.kvstore.helpers import (
+from tests.kvstore.transfer import install, records
+from tests.support.kvstore.files import copy_state
+from tests.support.kvstore.helpers import (
     DELETE_ALL,
     DELETE_ALL_IN_TXN,
     KEYS,
@@ -60,10 +61,9 @@ from tests.kvstore.helpers import (
     until,
     until_swept,
 )
-from tests.kvstore.replicas import LocalServer
-from tests.kvstore.rpc import Client
-from tests.kvstore.transfer import install, records
-from tests.runtime.cluster import Cluster
+from tests.support.kvstore.replicas import LocalServer
+from tests.support.kvstore.rpc import Client
+from tests.support.raft.cluster import Cluster
 
 
 def steps_of(work: Any) -> tuple[int, Any]:

@@ -13,7 +13,7 @@ from kvstore.mvcc.txn import compiled
 from kvstore.mvcc.view import Overlay
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.store import Store
-from tests.kvstore.helpers import ask, everything, fill, sweep_all
+from tests.support.kvstore.helpers import ask, everything, fill, sweep_all
 
 
 def records(prefix, count):

@@ -24,8 +24,17 @@ from kvstore.mvcc.leases import ADVANCE_MS_MAX, TTL_S_MAX, Lease, Renewed
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.store import Store
-from tests.kvstore.helpers import DELETE_ALL, Batches, ask, everything, fill, filled, stored_keys, sweep_all
 from tests.kvstore.transfer import data_records
+from tests.support.kvstore.helpers import (
+    DELETE_ALL,
+    Batches,
+    ask,
+    everything,
+    fill,
+    filled,
+    stored_keys,
+    sweep_all,
+)
 
 
 def grant(lease_id: int, ttl_s: int = 10) -> LeaseCommand:

@@ -27,7 +27,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.slices import run_at_once
 from kvstore.storage import deletion_backlog, sweeper
 from kvstore.store import Store
-from tests.kvstore.helpers import (
+from tests.support.kvstore.helpers import (
     DELETE_ALL,
     DELETE_ALL_IN_TXN,
     KEYS,

@@ -21,8 +21,8 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.store import Store
-from tests.kvstore.helpers import ask, everything, fill
 from tests.kvstore.model import Model
+from tests.support.kvstore.helpers import ask, everything, fill
 
 
 async def test_against_the_model_with_many_keys_and_hot_ones(store: Store) -> None:

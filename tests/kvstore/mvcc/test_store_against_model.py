@@ -45,11 +45,11 @@ from kvstore.store import Store
 from kvstore.validation import check_txn
 from raft import Command
 from tests.kvstore import strategies
-from tests.kvstore.files import copy_state
-from tests.kvstore.helpers import ask, outcome
 from tests.kvstore.model import Model, assert_same
-from tests.kvstore.replicas import command_of
 from tests.kvstore.transfer import data_records, install, records
+from tests.support.kvstore.files import copy_state
+from tests.support.kvstore.helpers import ask, outcome
+from tests.support.kvstore.replicas import command_of
 
 SMALL_LIMITS: list[tuple[Any, str, int]] = [
     (deletes, "LARGE_DELETE_KEYS", 1),

@@ -20,7 +20,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.storage import plyvel
 from kvstore.storage.leveldb import compact_range
 from kvstore.store import Store
-from tests.kvstore.helpers import fill
+from tests.support.kvstore.helpers import fill
 
 records = st.sampled_from([b"a", b"b", b"c", b"d", b"e", b"f"])
 changes = st.lists(st.tuples(records, st.one_of(st.none(), st.sampled_from([b"1", b"2"]))), max_size=6)

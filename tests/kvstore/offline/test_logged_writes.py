@@ -14,7 +14,7 @@ from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
 from raft import DataDirectory, InitialMember, inspect_directory, logged_commands
 from raft.core.types import Entry, EntryKind, HardState
 from raft.storage import open_log
-from tests.storage.logs import SMALL, change, make_append, voters, write
+from tests.support.raft.logs import SMALL, change, make_append, voters, write
 
 MEMBERS = {0xA1: InitialMember("n1", ("http://127.0.0.1:2380",))}
 ORIGIN = bytes(range(16))

@@ -20,8 +20,8 @@ from kvstore.storage.errors import StateFailed
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState
 from raft.storage import open_log
-from tests.kvstore.files import active_slot
-from tests.storage.logs import SMALL, make_append, write
+from tests.support.kvstore.files import active_slot
+from tests.support.raft.logs import SMALL, make_append, write
 
 MEMBERS = {0xA1: InitialMember("n1", ("http://127.0.0.1:1",))}
 COMMITTED, LAST = 7, 10

@@ -41,8 +41,8 @@ from raft import (
     WriteFate,
 )
 from raft.core.types import Membership
-from tests.kvstore.replicas import LocalMember, LocalServer
-from tests.kvstore.rpc import Client, Failure
+from tests.support.kvstore.replicas import LocalMember, LocalServer
+from tests.support.kvstore.rpc import Client, Failure
 
 PUT = PutRequest(key=b"k", value=b"v")
 DELETE = DeleteRangeRequest(key=b"k")

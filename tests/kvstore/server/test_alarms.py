@@ -28,11 +28,11 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.server import answer, command_kinds
 from raft import NoQuorum
-from tests.etcd import running_etcd
-from tests.kvstore.helpers import fill
-from tests.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalServer
-from tests.kvstore.rpc import Client, Failure
 from tests.kvstore.transfer import install
+from tests.support.etcd import running_etcd
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalServer
+from tests.support.kvstore.rpc import Client, Failure
 
 NOSPACE, CORRUPT = AlarmType.NOSPACE, AlarmType.CORRUPT
 ALARM = "Maintenance/Alarm"

@@ -34,11 +34,11 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from tests.etcd import running_etcd
 from tests.kvstore import strategies
 from tests.kvstore.answers import settle_ties
-from tests.kvstore.replicas import LocalServer
-from tests.kvstore.rpc import Client, Failure
+from tests.support.etcd import running_etcd
+from tests.support.kvstore.replicas import LocalServer
+from tests.support.kvstore.rpc import Client, Failure
 
 TWINS = settings(phases=[Phase.explicit, Phase.generate], database=None)
 

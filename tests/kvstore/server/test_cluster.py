@@ -48,9 +48,9 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.server import cluster
 from kvstore.server.cluster import ClusterService
 from raft import ChangeRefusal, ChangeRefused, InitialMember, MemoryNetwork, Node, NodeConfig
-from tests.kvstore.replicas import LocalCall, LocalMember, LocalServer, LocalStatus
-from tests.kvstore.rpc import Client, Failure
-from tests.runtime.cluster import stop_all, until
+from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalServer, LocalStatus
+from tests.support.kvstore.rpc import Client, Failure
+from tests.support.raft.cluster import stop_all, until
 
 OWN = LocalStatus().node_id
 REPLACE = "/quorumlogpb.Cluster/MemberReplace"

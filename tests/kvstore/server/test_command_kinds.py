@@ -15,7 +15,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server import command_kinds
 from kvstore.storage.errors import CommandUnknown
 from raft import Command
-from tests.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of
+from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of
 
 OWN = LocalReplica.node_id
 LATER = max(CommandKind) + 1

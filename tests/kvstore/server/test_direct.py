@@ -16,8 +16,8 @@ from kvstore.server import direct
 from kvstore.server.context import ApiContext
 from kvstore.store import Store
 from raft import AckState, NoQuorum, OutcomeUnknown, Overloaded, PolicyUnmet
-from tests.kvstore.helpers import until
-from tests.kvstore.replicas import LocalReplica, LocalServer
+from tests.support.kvstore.helpers import until
+from tests.support.kvstore.replicas import LocalReplica, LocalServer
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 USUAL = (("x", "y"),)

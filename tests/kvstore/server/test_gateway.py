@@ -16,8 +16,8 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.server import build_methods, gateway_json
 from kvstore.server.gateway import ROUTES
-from tests.etcd import running_etcd
-from tests.kvstore.replicas import LocalServer
+from tests.support.etcd import running_etcd
+from tests.support.kvstore.replicas import LocalServer
 
 OWN_TO_A_CLUSTER = ("cluster_id", "member_id", "raft_term")
 

@@ -34,9 +34,9 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.server import kv as kv_module
-from tests.etcd import ETCDCTL
-from tests.kvstore.replicas import LocalServer, LocalStatus
-from tests.kvstore.rpc import Client, Failure
+from tests.support.etcd import ETCDCTL
+from tests.support.kvstore.replicas import LocalServer, LocalStatus
+from tests.support.kvstore.rpc import Client, Failure
 
 
 @pytest.fixture

@@ -23,8 +23,8 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from tests.kvstore.rpc import Client
 from tests.kvstore.server.test_beside_etcd import Pair, pair
+from tests.support.kvstore.rpc import Client
 
 __all__ = ["pair"]
 

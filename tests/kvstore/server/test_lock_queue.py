@@ -16,8 +16,8 @@ from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from kvstore.server.lock_queue import Candidate, Candidates, prefix_of
-from tests.kvstore.helpers import fill, until
-from tests.kvstore.replicas import LocalCall, LocalReplica, command_of
+from tests.support.kvstore.helpers import fill, until
+from tests.support.kvstore.replicas import LocalCall, LocalReplica, command_of
 
 NAME = b"lock"
 CLIENTS = 6

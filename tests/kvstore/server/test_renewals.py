@@ -11,8 +11,8 @@ from kvstore import Store
 from kvstore.errors import ApiError, Code
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.server.renewals import Renewals
-from tests.kvstore.helpers import fill, until
-from tests.kvstore.replicas import LocalReplica
+from tests.support.kvstore.helpers import fill, until
+from tests.support.kvstore.replicas import LocalReplica
 
 
 async def test_a_lost_command_delays_only_its_own_renewals(

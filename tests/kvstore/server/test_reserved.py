@@ -17,7 +17,7 @@ from kvstore.pb.election_pb2 import CampaignRequest, LeaderKey, ProclaimRequest,
 from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.server import ApiSettings
-from tests.kvstore.replicas import LocalServer, command_of
+from tests.support.kvstore.replicas import LocalServer, command_of
 
 RESERVED = [b"r/", b"r/a", b"r/\xff"]
 OTHERS = [b"a", b"r", b"r.\xff", b"r0", b"z"]

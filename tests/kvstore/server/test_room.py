@@ -16,8 +16,8 @@ from kvstore.pb.lock_pb2 import LockRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.server import answer
 from kvstore.server.room import DISK_BYTES_PER_BYTE, FREE_DELETE_BYTES, Limit
-from tests.kvstore.helpers import DELETE_ALL, fill, filled
-from tests.kvstore.replicas import LocalCall, LocalMember, LocalReplica
+from tests.support.kvstore.helpers import DELETE_ALL, fill, filled
+from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica
 
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 TOO_MANY = "etcdserver: too many requests"

@@ -10,9 +10,9 @@ from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, AuthRoleGrantPermissionRequest, LeaseTimeToLiveRequest
 from kvstore.server.version import etcd_version
 from raft import NoQuorum
-from tests.kvstore.helpers import fill
-from tests.kvstore.replicas import LocalMember, LocalReplica
 from tests.kvstore.server.test_alarms import ask
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import LocalMember, LocalReplica
 
 
 async def test_no_member_reports_what_another_lacks(store: Store) -> None:

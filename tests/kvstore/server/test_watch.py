@@ -15,11 +15,11 @@ from kvstore import ApiContext, ApiSettings, Store
 from kvstore.pb.rpc_pb2 import PutRequest, WatchCreateRequest, WatchRequest
 from kvstore.server import watch as watch_module
 from raft import NoQuorum
-from tests.etcd import ETCDCTL
-from tests.kvstore.helpers import fill
-from tests.kvstore.replicas import LocalCall, LocalReplica, LocalServer
-from tests.kvstore.rpc import Client
 from tests.kvstore.watching import WatchClient
+from tests.support.etcd import ETCDCTL
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import LocalCall, LocalReplica, LocalServer
+from tests.support.kvstore.rpc import Client
 
 QUICK = ApiSettings(election_timeout_s=0.02, progress_interval_s=0.02)
 

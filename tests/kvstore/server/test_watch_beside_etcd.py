@@ -25,10 +25,10 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from tests.etcd import running_etcd
-from tests.kvstore.replicas import LocalServer
-from tests.kvstore.rpc import Client
 from tests.kvstore.watching import WatchClient
+from tests.support.etcd import running_etcd
+from tests.support.kvstore.replicas import LocalServer
+from tests.support.kvstore.rpc import Client
 
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 

@@ -27,7 +27,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.server.write_batches import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.store import GROUP_REVISIONS_MAX
 from raft import AckState, Command, Overloaded, PolicyUnmet
-from tests.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of
+from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of
 
 OWN = LocalReplica.node_id
 

@@ -27,8 +27,8 @@ from raft import Command, SnapshotMachine, SnapshotSource, StateMachine, Stoppin
 from raft.core.types import Entry, NodeId
 from raft.testing import Violation
 from raft.testing.nodes.runtime_node import RuntimeNode
-from tests.kvstore.replicas import LocalCall
 from tests.kvstore.simulation.connections import Call
+from tests.support.kvstore.replicas import LocalCall
 
 FLUSH_BYTES: Final = 4000
 """Small, so that logs are cut soon, and members that were away need snapshots."""

@@ -41,8 +41,8 @@ from kvstore.snapshots.restore import REVISION_MAX, Base, restore_state
 from kvstore.storage.errors import StateCorrupt, StateFailed
 from kvstore.store import Store, open_or_rebuild
 from raft import Command, NoQuorum
-from tests.kvstore.files import flip, tables
-from tests.kvstore.replicas import LocalReplica, LocalServer, command_of
+from tests.support.kvstore.files import flip, tables
+from tests.support.kvstore.replicas import LocalReplica, LocalServer, command_of
 
 PATH = "/quorumlogpb.Maintenance/Snapshot"
 

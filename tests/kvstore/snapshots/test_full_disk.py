@@ -14,7 +14,7 @@ from kvstore.errors import ApiError
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.storage import sweeper
 from kvstore.store import Store
-from tests.kvstore.helpers import fill, until
+from tests.support.kvstore.helpers import fill, until
 
 
 async def test_a_full_disk_ends_backups(store: Store) -> None:

@@ -20,8 +20,9 @@ from kvstore.snapshots.backup import SnapshotReader
 from kvstore.snapshots.sink import StateSink
 from kvstore.storage.errors import StateError, StateFailed
 from kvstore.store import Store, open_or_rebuild
-from tests.kvstore.files import active_slot, flip, tables
-from tests.kvstore.helpers import (
+from tests.kvstore.transfer import committed, install, pieces, records, seen, taken, written
+from tests.support.kvstore.files import active_slot, flip, tables
+from tests.support.kvstore.helpers import (
     DEADLINE_S,
     DELETE_ALL,
     ask,
@@ -32,7 +33,6 @@ from tests.kvstore.helpers import (
     until,
     write_history,
 )
-from tests.kvstore.transfer import committed, install, pieces, records, seen, taken, written
 
 
 def slots(store: Store) -> list[str]:

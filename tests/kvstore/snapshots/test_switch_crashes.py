@@ -16,9 +16,9 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.storage import slots
 from kvstore.storage.errors import StateCorrupt, StateFailed
 from kvstore.store import Store, open_or_rebuild
-from tests.kvstore.files import active_slot, copy_state, tables
-from tests.kvstore.helpers import fill, put
 from tests.kvstore.transfer import committed, records, taken, written
+from tests.support.kvstore.files import active_slot, copy_state, tables
+from tests.support.kvstore.helpers import fill, put
 
 
 class Crashes:

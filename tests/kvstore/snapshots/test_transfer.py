@@ -45,8 +45,9 @@ from kvstore.storage.errors import (
 )
 from kvstore.store import Store
 from raft import Command, SnapshotChunk
-from tests.kvstore.files import active_slot, flip, tables
-from tests.kvstore.helpers import (
+from tests.kvstore.transfer import committed, install, pieces, records, seen, taken, written
+from tests.support.kvstore.files import active_slot, flip, tables
+from tests.support.kvstore.helpers import (
     DELETE_ALL,
     DELETE_ALL_IN_TXN,
     ask,
@@ -57,7 +58,6 @@ from tests.kvstore.helpers import (
     filled,
     write_history,
 )
-from tests.kvstore.transfer import committed, install, pieces, records, seen, taken, written
 
 
 @pytest.fixture

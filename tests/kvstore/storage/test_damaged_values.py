@@ -10,8 +10,8 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store import Store, open_or_rebuild
 from raft import Node, NodeConfig, StorageError
 from raft.storage.directory import InitialMember
-from tests.kvstore.replicas import command_of
-from tests.ports import free_ports
+from tests.support.kvstore.replicas import command_of
+from tests.support.ports import free_ports
 
 KEYS = 300
 MARK = b"the-value-of-"

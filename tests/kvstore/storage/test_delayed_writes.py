@@ -19,10 +19,10 @@ from kvstore.storage import plyvel
 from kvstore.storage.errors import StateFailed
 from kvstore.store import DELAYED_BYTES_MAX, DELAYED_ENTRIES_MAX, OVERFULL_BYTES, Store
 from raft import Command
-from tests.kvstore.files import copy_state
-from tests.kvstore.helpers import ask, compact_request, everything, put, sweep_all
-from tests.kvstore.replicas import command_of
 from tests.kvstore.transfer import install
+from tests.support.kvstore.files import copy_state
+from tests.support.kvstore.helpers import ask, compact_request, everything, put, sweep_all
+from tests.support.kvstore.replicas import command_of
 
 
 def remove(key: bytes) -> TxnRequest:

@@ -15,7 +15,7 @@ from kvstore.storage import deletion_backlog, plyvel
 from kvstore.storage.deletion_backlog import DeletionBacklog, touch
 from kvstore.storage.leveldb import compact_range
 from kvstore.store import Store
-from tests.kvstore.helpers import compact_request, fill, until
+from tests.support.kvstore.helpers import compact_request, fill, until
 
 RECORDS = 5000
 

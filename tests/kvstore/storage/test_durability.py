@@ -25,9 +25,9 @@ from kvstore.storage.database import Database
 from kvstore.storage.errors import StateCorrupt, StateFailed, StateFormatUnknown
 from kvstore.store import BACKPRESSURE_S_MAX, MIB, Store, open_or_rebuild
 from raft import Command, SnapshotMachine
-from tests.kvstore.files import active_slot, copy_state, flip, tables, tables_in
-from tests.kvstore.helpers import fill, put
-from tests.kvstore.replicas import command_of
+from tests.support.kvstore.files import active_slot, copy_state, flip, tables, tables_in
+from tests.support.kvstore.helpers import fill, put
+from tests.support.kvstore.replicas import command_of
 
 
 def crashed(store: Store, target: Path) -> str:
@@ -73,7 +73,7 @@ FILL_AND_DIE = """
 import os, random, signal, sys
 from kvstore.storage import leveldb
 from kvstore.store import Store
-from tests.kvstore.helpers import fill, put
+from tests.support.kvstore.helpers import fill, put
 
 leveldb.MEMTABLE_BYTES_MAX = 32 << 20
 store = Store(sys.argv[1])

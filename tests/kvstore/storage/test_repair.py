@@ -19,9 +19,9 @@ from kvstore.storage.deletion_backlog import touch
 from kvstore.storage.errors import StateWorkStopped
 from kvstore.storage.repair import split_records
 from kvstore.store import Store, open_or_rebuild
-from tests.kvstore.files import active_slot, copy_state
-from tests.kvstore.helpers import compact_request, fill
 from tests.kvstore.transfer import install, records
+from tests.support.kvstore.files import active_slot, copy_state
+from tests.support.kvstore.helpers import compact_request, fill
 
 KEYS = 35_000
 

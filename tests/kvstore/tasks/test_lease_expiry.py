@@ -23,9 +23,9 @@ from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime, 
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store import Store
 from kvstore.tasks.lease_expiry import LeaseExpiry, Stopwatch
-from tests.kvstore.helpers import fill
-from tests.kvstore.replicas import LocalReplica
 from tests.kvstore.transfer import install
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import LocalReplica
 
 
 class Member:

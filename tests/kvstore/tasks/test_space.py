@@ -24,8 +24,8 @@ from kvstore.server import answer
 from kvstore.server.published import change_published
 from kvstore.server.room import Shortage
 from raft import NoQuorum
-from tests.kvstore.helpers import until
-from tests.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalStatus
+from tests.support.kvstore.helpers import until
+from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalStatus
 
 LIMITS = SpaceLimits(reserve_bytes=1000, quota_bytes=5000)
 PLENTY = Space(free_bytes=10_000, state_bytes=10)

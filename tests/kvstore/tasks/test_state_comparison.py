@@ -17,7 +17,7 @@ from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.server.differences import differences
 from kvstore.store import open_or_rebuild
 from raft import Command
-from tests.bench.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually
 
 PERIOD_S = 60
 

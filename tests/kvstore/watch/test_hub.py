@@ -26,8 +26,8 @@ from kvstore.watch import stream as stream_module
 from kvstore.watch.events import Event
 from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher
-from tests.kvstore.helpers import fill
 from tests.kvstore.transfer import install
+from tests.support.kvstore.helpers import fill
 
 KEYS = [b"a", b"a1", b"a2", b"b", b"b\xff", b"c"]
 SPANS = [Span(b"a", None), Span(b"a", b"b"), Span(b"b", b"c"), Span(b"\0", b""), Span(b"a1", b"b\xff")]

@@ -11,10 +11,10 @@ import pytest
 from kvstore import Store
 from quorumlog.outbox import leases
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on
 from tests.library.outbox.network import Endpoints
-from tests.library.outbox.producer import Producer, connect_fast
+from tests.support.coordinator.serving import ApiServer
+from tests.support.outbox_producer import Producer, connect_fast
 
 
 @pytest.fixture

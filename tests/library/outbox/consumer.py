@@ -13,8 +13,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, create_table
-from tests.library.outbox.producer import connect_fast
-from tests.ports import free_port
+from tests.support.outbox_producer import connect_fast
+from tests.support.ports import free_port
 
 
 class Consumer:

@@ -25,7 +25,7 @@ from typing import Any
 from quorumlog import outbox
 from quorumlog.outbox import leases, scanner
 from tests.library.outbox.consumer import Consumer
-from tests.library.outbox.producer import Producer, connect_fast, until
+from tests.support.outbox_producer import Producer, connect_fast, until
 
 
 def in_a_process(run: Callable[[], Any]) -> int:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 class Request(NamedTuple):

@@ -14,8 +14,8 @@ from quorumlog import outbox
 from quorumlog.outbox import leases
 from quorumlog.outbox.command import main
 from tests.library.outbox.consumer import Consumer
-from tests.library.outbox.producer import Producer, until
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.outbox_producer import Producer, until
 
 SERVICE = "import sqlite3\n\ndef connect():\n    return sqlite3.connect('producer.db')\n"
 

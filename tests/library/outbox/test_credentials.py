@@ -12,8 +12,8 @@ import pytest
 from quorumlog.outbox.credentials import Credentials
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.network import Endpoints
-from tests.library.outbox.producer import Producer, until
-from tests.ports import free_port
+from tests.support.outbox_producer import Producer, until
+from tests.support.ports import free_port
 
 
 @pytest.mark.parametrize(

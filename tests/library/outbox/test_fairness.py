@@ -13,7 +13,7 @@ import pytest
 from quorumlog.outbox import fairness, scanner
 from quorumlog.outbox.fairness import Candidate, FairQueue
 from tests.library.outbox.network import Endpoints
-from tests.library.outbox.producer import Producer, until
+from tests.support.outbox_producer import Producer, until
 
 
 def letters(number: int) -> str:

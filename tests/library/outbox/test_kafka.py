@@ -17,8 +17,8 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox.kafka import Kafka
 from tests.library.outbox.consumer import Consumer
-from tests.library.outbox.producer import Producer, largest_payload, until
-from tests.ports import free_port
+from tests.support.outbox_producer import Producer, largest_payload, until
+from tests.support.ports import free_port
 
 kafka = pytest.importorskip("confluent_kafka")
 QUIET = {"log_level": 0}

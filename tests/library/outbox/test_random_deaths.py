@@ -21,10 +21,10 @@ from urllib.error import URLError
 import pytest
 
 from quorumlog import outbox
-from tests.coordinator.databases.servers import Mariadb, Postgres, Server
 from tests.library.outbox import shop
-from tests.ports import free_ports
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.ports import free_ports
+from tests.support.servers import Mariadb, Postgres, Server
 
 DEADLINE_S = 300
 TABLES = ("sales", "effects", "reversals")

@@ -11,7 +11,7 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox import calls, delivery, relay
 from tests.library.outbox.network import Endpoints
-from tests.library.outbox.producer import Producer, until
+from tests.support.outbox_producer import Producer, until
 
 REFUSE = "CREATE TRIGGER refuse BEFORE {} ON quorumlog_outbox WHEN {} BEGIN SELECT RAISE(ABORT, 'no'); END"
 UNREADABLE = "UPDATE quorumlog_outbox SET {} = CAST(x'736563726574ff' AS TEXT) WHERE number = 1"

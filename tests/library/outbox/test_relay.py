@@ -15,9 +15,9 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox import leases
 from tests.library.outbox.consumer import Consumer
-from tests.library.outbox.producer import Producer, until
-from tests.ports import free_port
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.outbox_producer import Producer, until
+from tests.support.ports import free_port
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from quorumlog.databases import transact, use
 from quorumlog.outbox import leases, poller, scanner
 from quorumlog.outbox.leases import next_state
 from quorumlog.outbox.table import AttemptResult, Message
-from tests.library.outbox.producer import Producer
+from tests.support.outbox_producer import Producer
 
 URL = "http://127.0.0.1:8081/do"
 NOT_SENT = AttemptResult("", was_sent=False)

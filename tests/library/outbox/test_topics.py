@@ -12,7 +12,7 @@ import pytest
 from quorumlog.transactions import to_payload
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.network import Endpoints, Proxy
-from tests.library.outbox.producer import Producer, largest_payload, until
+from tests.support.outbox_producer import Producer, largest_payload, until
 
 
 async def subscribe(url: str, *subscribers: str) -> None:

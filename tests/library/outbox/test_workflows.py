@@ -18,13 +18,13 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from coordinator.api import read_tokens
 from quorumlog import Rejected, Run, SyncWorkflowClient, WorkflowClient, WorkflowNotFound, Workflows, outbox
-from tests.coordinator.acks import DEGRADED, UNMET
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
-from tests.coordinator.world import World
-from tests.library.outbox.producer import Producer, until
-from tests.ports import free_port
-from tests.releases import BEFORE_JOURNALS, python_arguments, unpack
+from tests.support.coordinator.acks import DEGRADED, UNMET
+from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.world import World
+from tests.support.outbox_producer import Producer, until
+from tests.support.ports import free_port
+from tests.support.releases import BEFORE_JOURNALS, python_arguments, unpack
 
 SHOP = SyncWorkflowClient("shop", "http://127.0.0.1:1")
 """Its address is never used."""

@@ -14,7 +14,7 @@ import pytest
 
 from quorumlog import Run, Workflows, create_table
 from quorumlog.testing import Outcome, across_deploy
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 STEPS = """
 from dataclasses import dataclass

@@ -25,7 +25,7 @@ from quorumlog import (
     create_table,
     testing,
 )
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 flows = Workflows("shop")
 

@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from tests.library.outbox.conftest import producer, url
 from tests.library.workflows.conftest import early_suspension, world
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 __all__ = ["early_suspension", "producer", "url", "world"]
 

@@ -11,11 +11,11 @@ from aiohttp import ClientSession
 
 from quorumlog import Coordinator, RolledBack, Saga, SyncCoordinator, Tcc, Xa
 from quorumlog._protocol.trace_context import TraceContext
-from tests.coordinator import world as cluster
-from tests.library.outbox.producer import largest_payload, until
 from tests.library.outbox.test_kafka import broker, read
 from tests.library.tracing.conftest import OTHER, PARENT, TRACE_ID, traceparent
-from tests.releases import BEFORE_JOURNALS, python_arguments, unpack
+from tests.support.coordinator import world as cluster
+from tests.support.outbox_producer import largest_payload, until
+from tests.support.releases import BEFORE_JOURNALS, python_arguments, unpack
 
 __all__ = ["broker"]
 

@@ -18,10 +18,10 @@ from quorumlog import (
     Workflows,
     tracing,
 )
-from tests.library.outbox.producer import until
 from tests.library.tracing.conftest import PARENT, traceparent
 from tests.library.tracing.test_transactions import post, saga_of
 from tests.library.workflows.world import Process, outcome, run_for, virtually
+from tests.support.outbox_producer import until
 
 SECRET = "4111-1111"
 

@@ -11,8 +11,8 @@ from tempfile import TemporaryDirectory
 
 from kvstore import Store
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on
+from tests.support.coordinator.serving import ApiServer
 
 
 @contextmanager

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from quorumlog import Ack, PolicyUnmet, Run, Workflows
-from tests.coordinator.acks import DEGRADED, MET, UNMET, UNMET_BEFORE_APPLY
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import PATIENCE_S, Process, World, running, virtually
+from tests.support.coordinator.acks import DEGRADED, MET, UNMET, UNMET_BEFORE_APPLY
 
 
 @pytest.mark.parametrize("method", ["start", "run"])

@@ -30,7 +30,7 @@ from quorumlog.workflows.attempts import Attempts
 from quorumlog.workflows.steps import StepThreads
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.serving import coordinator_in_thread
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,7 @@ from quorumlog import (
 )
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.serving import coordinator_in_thread
-from tests.style.rules import ROOT
+from tests.support import ROOT
 
 
 @pytest.fixture(scope="module")

@@ -24,11 +24,11 @@ from quorumlog import (
     outbox,
 )
 from quorumlog.workflows import results
-from tests.coordinator.world import RETENTION_S
-from tests.coordinator.world import virtually as without_a_time_limit
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import World, outcome, until, virtually, with_a_fault_anywhere
+from tests.support.coordinator.world import RETENTION_S
+from tests.support.coordinator.world import virtually as without_a_time_limit
 
 
 @dataclass

@@ -12,10 +12,10 @@ import pytest
 
 from kvstore import Store
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on
-from tests.library.outbox.producer import until
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.coordinator.serving import ApiServer
+from tests.support.outbox_producer import until
 
 KILLS = 12
 

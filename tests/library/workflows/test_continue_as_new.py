@@ -11,9 +11,9 @@ import pytest
 from coordinator.storage import keys
 from quorumlog import Refused, Run
 from quorumlog.workflows import journal
-from tests.bench.virtual_loop import run_virtually
-from tests.coordinator.world import RETENTION_S
 from tests.library.workflows.world import outcome, running, until, virtually, with_a_fault_anywhere
+from tests.support.coordinator.world import RETENTION_S
+from tests.support.virtual_loop import run_virtually
 
 
 async def collect(run: Run, count: int, each_run: int, found: list[int]) -> list[int]:

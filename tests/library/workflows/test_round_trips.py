@@ -10,7 +10,7 @@ from quorumlog.http import Reply
 from quorumlog.workflows import results
 from quorumlog.workflows.connection import Connection
 from quorumlog.workflows.worker import Settings, Worker
-from tests.coordinator.world import virtually
+from tests.support.coordinator.world import virtually
 
 
 class Transport:

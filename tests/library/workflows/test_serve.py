@@ -12,8 +12,8 @@ import pytest
 from kvstore import Store
 from quorumlog import WorkflowClient
 from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.serving import ApiServer
 from tests.coordinator.api.test_dtmcli import coordinator_on
+from tests.support.coordinator.serving import ApiServer
 
 STEP = """
 import asyncio, os, signal, sys, time, quorumlog

@@ -14,8 +14,8 @@ from coordinator.storage import failures
 from quorumlog import NeedsAttention, Refused, Retry, Run, Workflows
 from quorumlog_cli.tx.story import describe, retry_warning
 from quorumlog_cli.tx.workflow_story import as_in_a_call
-from tests.coordinator.api.guarded import Api
 from tests.library.workflows.world import PATIENCE_S, Process, World, outcome, running, virtually
+from tests.support.coordinator.guarded import Api
 
 SECRET = "confidential"
 

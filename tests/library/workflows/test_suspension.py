@@ -17,7 +17,6 @@ from coordinator.scope import Scope
 from coordinator.storage import records
 from quorumlog import RolledBack, Run, Workflows
 from quorumlog.workflows import suspension
-from tests.coordinator.world import saga
 from tests.library.workflows.world import (
     PATIENCE_S,
     SUSPEND_AFTER_S,
@@ -29,6 +28,7 @@ from tests.library.workflows.world import (
     with_a_fault_anywhere,
     worker_with,
 )
+from tests.support.coordinator.world import saga
 
 pytestmark = pytest.mark.usefixtures("early_suspension")
 LONG_S = 3 * SUSPEND_AFTER_S

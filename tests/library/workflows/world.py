@@ -32,8 +32,8 @@ from quorumlog.acks import read_ack
 from quorumlog.http import Reply
 from quorumlog.nodes import ack_field_of
 from quorumlog.workflows.blocking import _as_coroutine
-from tests.coordinator import world as coordinator_world
 from tests.library.workflows.diary import Diary
+from tests.support.coordinator import world as coordinator_world
 
 PATIENCE_S = 2.0
 SUSPEND_AFTER_S = 1.0

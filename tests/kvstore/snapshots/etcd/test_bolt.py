@@ -12,7 +12,7 @@ from kvstore.snapshots.backup import SnapshotDamaged, SnapshotUnusable
 from kvstore.snapshots.etcd import bolt, bolt_reader
 from kvstore.snapshots.etcd.bolt import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE_HEADER, Meta
 from kvstore.snapshots.etcd.bolt_reader import BoltReader
-from tests.kvstore.snapshots.etcd.files import Bucket, database
+from tests.support.kvstore.etcd_files import Bucket, database
 
 PAGE = 512
 

@@ -16,9 +16,9 @@ from kvstore.snapshots.etcd import export as exporting
 from kvstore.snapshots.etcd.bolt_reader import BoltReader
 from kvstore.snapshots.etcd.export import Exported, export
 from kvstore.store import Store
-from tests.kvstore.helpers import compact_request, fill, sweep_all
-from tests.kvstore.snapshots.etcd.files import lease, put, read, sample, snapshot, user
 from tests.kvstore.snapshots.test_backup import taken
+from tests.support.kvstore.etcd_files import lease, put, read, sample, snapshot, user
+from tests.support.kvstore.helpers import compact_request, fill, sweep_all
 
 
 def exported(backup: bytes) -> tuple[Exported, bytes]:

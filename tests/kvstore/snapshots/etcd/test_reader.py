@@ -20,8 +20,7 @@ from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType, PutRequest
 from kvstore.snapshots.backup import SnapshotUnusable
 from kvstore.snapshots.restore import Base, restore_state
 from kvstore.store import Store, open_or_rebuild
-from tests.kvstore.helpers import ask, compact_request, everything, fill, sweep_all
-from tests.kvstore.snapshots.etcd.files import (
+from tests.support.kvstore.etcd_files import (
     HASH,
     Bucket,
     compacted,
@@ -36,6 +35,7 @@ from tests.kvstore.snapshots.etcd.files import (
     snapshot,
     user,
 )
+from tests.support.kvstore.helpers import ask, compact_request, everything, fill, sweep_all
 
 
 @contextmanager

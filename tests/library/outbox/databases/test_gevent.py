@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.coordinator.databases.servers import Postgres
 from tests.library.outbox.test_random_deaths import ending, node, subscribe
-from tests.ports import free_port
-from tests.style.rules import ROOT
+from tests.support import ROOT
+from tests.support.ports import free_port
+from tests.support.servers import Postgres
 
 
 @pytest.mark.slow

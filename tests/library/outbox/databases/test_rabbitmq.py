@@ -13,9 +13,9 @@ import pytest
 from quorumlog._protocol.trace_context import TraceContext
 from quorumlog.outbox import leases
 from quorumlog.tracing import resume_trace
-from tests.coordinator.databases.servers import Rabbitmq
 from tests.library.outbox.network import Endpoints, Proxy
-from tests.library.outbox.producer import Producer, largest_payload, until
+from tests.support.outbox_producer import Producer, largest_payload, until
+from tests.support.servers import Rabbitmq
 
 aio_pika = pytest.importorskip("aio_pika")
 pytestmark = pytest.mark.slow

@@ -12,11 +12,11 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.databases import base
-from tests.coordinator.databases.servers import Mariadb, Mysql, Postgres
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.network import Endpoints
-from tests.library.outbox.producer import Producer, until
 from tests.library.outbox.test_relay import deliver_with_four_relays
+from tests.support.outbox_producer import Producer, until
+from tests.support.servers import Mariadb, Mysql, Postgres
 
 
 @pytest.fixture(params=[Postgres, Mariadb, pytest.param(Mysql, marks=pytest.mark.slow)])

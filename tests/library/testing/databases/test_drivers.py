@@ -19,8 +19,8 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from quorumlog import Run, Workflows, create_table, testing
 from quorumlog.testing.io_loop import shared_loop
-from tests.coordinator.databases.drivers import execute
-from tests.coordinator.databases.servers import Postgres
+from tests.library.databases.drivers import execute
+from tests.support.servers import Postgres
 
 TABLES = (
     "CREATE TABLE IF NOT EXISTS crates (apples INTEGER)",

@@ -1,0 +1,393 @@
+"""Leases and locks of the client, with a real etcd and with our server."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import (
+    Client,
+    LeaseLost,
+    Lock,
+    LockTimeout,
+    RequestRefused,
+    SyncClient,
+    SyncLock,
+    Unavailable,
+)
+from kvstore.client.lease import Lease, slept_s
+from kvstore.lock_leases import LOCK_LEASES
+from kvstore.pb import rpc_pb2
+from tests.support.coordinator.world import virtually
+from tests.support.endpoints import ScriptedServer, never
+from tests.support.relay import Relay
+
+TIME_LIMITS_S = [0.01 * 2**power for power in range(12)]
+"""A lock blames its holder only if the server has answered within the limit. A busy machine needs longer."""
+
+
+async def give_up_waiting(client: Client, key: str) -> LockTimeout:
+    for timeout_s in TIME_LIMITS_S:
+        with pytest.raises(Unavailable) as caught:
+            async with client.lock(key, timeout_s=timeout_s):
+                raise AssertionError("two have the lock")
+        if isinstance(caught.value, LockTimeout):
+            return caught.value
+    raise caught.value
+
+
+def test_a_lease_by_hand(endpoint: str, key: str) -> None:
+    with SyncClient(endpoint) as client:
+        lease_id = client.lease_grant(60)
+        client.put(key, "v", lease=lease_id)
+        assert lease_id in client.lease_list() and client.lease_keep_alive(lease_id) == 60
+        status = client.lease_status(lease_id, keys=True)
+        assert status and (status.ttl_s, status.keys) == (60, (key.encode(),)) and 0 < status.left_s < 60
+        client.lease_revoke(lease_id)
+        assert client.get(key) is None
+        assert client.lease_status(lease_id) is None and client.lease_keep_alive(lease_id) == 0
+        with pytest.raises(RequestRefused, match="requested lease not found"):
+            client.lease_revoke(lease_id)
+
+
+async def test_keys_live_as_long_as_the_code_inside(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client:
+        async with client.lease(60) as lease:
+            await client.put(key, "v", lease=lease.id)
+        assert await client.get(key) is None
+
+
+async def test_the_code_inside_ends_when_the_lease_is_lost(endpoint: str) -> None:
+    async with Client(endpoint) as client:
+        with pytest.raises(LeaseLost):
+            async with client.lease(1) as lease:  # the servers make it 2
+                await client.lease_revoke(lease.id)
+                await asyncio.Event().wait()
+
+
+async def test_a_lease_that_ends_while_it_is_given_up_cancels_nobody(endpoint: str) -> None:
+    async with Client(endpoint) as client:
+        async with client.lease(60) as lease:
+            lease._renewing.cancel()
+
+            async def end_slowly() -> None:
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    with suppress(RuntimeError):  # nobody watches its time any more
+                        lease._expiry.reschedule(0)
+                    await asyncio.sleep(0.01)
+
+            lease._renewing = asyncio.create_task(end_slowly())
+            await asyncio.sleep(0)
+        assert await client.lease_status(lease.id) is None
+
+
+@pytest.mark.slow
+async def test_a_lease_is_renewed_and_is_lost_without_a_server(endpoint: str, key: str) -> None:
+    now_s = asyncio.get_running_loop().time
+    async with Relay(int(endpoint.rpartition(":")[2])) as relay, Client(f"127.0.0.1:{relay.port}") as client:
+        began_s = now_s()
+        with pytest.raises(LeaseLost):
+            async with client.lease(2):
+                await asyncio.sleep(3)
+                relay.close()
+                relay.tear()
+                await asyncio.Event().wait()
+        assert now_s() - began_s >= 3
+
+
+@virtually
+async def test_an_answer_that_comes_after_the_time_to_live_renews_nothing() -> None:
+    """The process was paused while it came. Others may have the lock already."""
+    loop = asyncio.get_running_loop()
+
+    class Calls:
+        has_password = False
+
+        async def write(self, method: object, request: object) -> object:
+            return rpc_pb2.LeaseGrantResponse(ID=1, TTL=9), {}
+
+        async def read(self, *arguments: object, silence_s: float) -> object:
+            loop._virtual.now_s += 7  # it was sent after 3 s
+            return rpc_pb2.LeaseKeepAliveResponse(ID=1, TTL=9)
+
+    with pytest.raises(LeaseLost):
+        async with Lease(Calls(), 9):
+            await asyncio.sleep(11)  # less than 9 s after it was sent
+
+
+@virtually
+async def test_a_lease_is_lost_while_the_machine_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clock of the event loop stands still then."""
+
+    class Calls:
+        has_password = False
+
+        async def write(self, method: object, request: object) -> object:
+            return rpc_pb2.LeaseGrantResponse(ID=1, TTL=9), {}
+
+        async def read(self, *arguments: object, silence_s: float) -> object:
+            return rpc_pb2.LeaseKeepAliveResponse(ID=1, TTL=9)
+
+    with pytest.raises(LeaseLost):
+        async with Lease(Calls(), 9) as lease:
+            await asyncio.sleep(20)
+            assert lease.is_held
+            before_s = slept_s()
+            monkeypatch.setattr("kvstore.client.lease.slept_s", lambda: before_s + 10)
+            assert not lease.is_held
+            await asyncio.sleep(4)  # until the next renewal
+
+
+async def test_the_lease_of_a_lock_says_what_it_is(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client:
+        async with client.lock(key) as lock:
+            assert lock.lease_id in LOCK_LEASES
+        async with client.lease(60) as lease:
+            assert lease.id not in LOCK_LEASES, "its keys may outlive an outage"
+
+
+async def test_a_lock_has_one_holder_and_a_rising_token(endpoint: str, key: str) -> None:
+    holders = 0
+    tokens: list[int] = []
+
+    async def hold(client: Client) -> None:
+        nonlocal holders
+        async with client.lock(key) as lock:
+            holders += 1
+            held = await client.get(lock.key)
+            assert holders == 1 and held is not None and held.create_revision == lock.token
+            tokens.append(lock.token)
+            holders -= 1
+
+    async with Client(endpoint) as one, Client(endpoint) as other:
+        await asyncio.gather(*(hold(client) for client in (one, other) * 4))
+        assert len(tokens) == 8 and tokens == sorted(set(tokens))
+        assert not (await one.get_prefix(key)).kvs, "nothing is left"
+
+
+async def test_an_election_tells_who_won(endpoint: str, key: str) -> None:
+    won = []
+
+    async def win(client: Client, value: str) -> None:
+        async with client.elect(key, value) as elected:
+            leader = await client.leader(key)
+            assert leader is not None
+            assert (leader.value, leader.create_revision) == (value.encode(), elected.token)
+            won.append(leader)
+
+    async with Client(endpoint) as client, aclosing(client.watch_leader(key)) as leaders:
+        assert await client.leader(key) is None
+        first = asyncio.create_task(anext(leaders))
+        await asyncio.gather(*(win(client, value) for value in "abc"))
+        assert await client.leader(key) is None
+        assert [await first, await anext(leaders), await anext(leaders)] == won
+
+
+def lose(lock: Lock) -> None:
+    """Let the client of a lock believe that no server has renewed it in time."""
+    lock._lease._expiry.reschedule(0)
+
+
+async def test_nobody_waits_for_the_key_of_a_lost_lock(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client:
+        with pytest.raises(LeaseLost):
+            async with client.lock(key, ttl_s=3600) as lost:
+                lose(lost)
+                assert not lost.is_held
+                await asyncio.Event().wait()
+        async with client.lock(key, timeout_s=30) as lock:
+            assert lock.is_held and lock.token > lost.token
+        assert not lock.is_held
+
+
+async def test_a_restarted_process_does_not_wait_for_its_own_lock(
+    endpoint: str, key: str, tmp_path: Path
+) -> None:
+    file = tmp_path / "lease"
+    async with Client(endpoint) as client:
+        lease_id = await client.lease_grant(60)  # of a process that was killed
+        await client.put(f"{key}/{lease_id:x}", "", lease=lease_id)
+        await give_up_waiting(client, key)
+        file.write_text(f"{lease_id:x}")
+        for _ in range(2):  # the second time, that lease has ended by itself
+            async with client.lock(key, timeout_s=20, lease_file=file) as lock:
+                assert file.read_text() == f"{lock.lease_id:x}"
+                with pytest.raises(RequestRefused, match=r"uses .*lease now"):
+                    async with client.lock(key, lease_file=file):
+                        pass
+
+
+def test_the_next_process_waits_if_the_work_may_go_on(endpoint: str, key: str, tmp_path: Path) -> None:
+    file = tmp_path / "lease"
+    with SyncClient(endpoint) as client:
+        with pytest.raises(LeaseLost), client.lock(key, lease_file=file):
+            assert file.read_text()
+            client.close()  # the code inside does not notice
+        assert not file.read_text()
+    file.write_text("my notes")
+    with (
+        SyncClient(endpoint) as client,
+        pytest.raises(ValueError, match="does not contain a lease"),
+        client.lock(key, lease_file=file),
+    ):
+        pass
+    assert file.read_text() == "my notes"
+
+
+async def test_a_lost_lease_is_revoked_when_a_server_answers_again(endpoint: str, key: str) -> None:
+    async with (
+        Client(endpoint) as other,
+        Relay(int(endpoint.rpartition(":")[2])) as relay,
+        Client(f"127.0.0.1:{relay.port}") as client,
+    ):
+        with pytest.raises(LeaseLost):
+            async with client.lock(key, ttl_s=3600) as lost:
+                relay.close()
+                relay.tear()
+                lose(lost)
+                await asyncio.Event().wait()
+        assert await other.get(lost.key)
+        await relay.listen()
+        async with other.lock(key, timeout_s=30):
+            assert await other.get(lost.key) is None
+
+
+async def test_waiting_for_a_lock_has_a_time_limit(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client, client.lock(key):
+        assert "others have test_waiting" in str(await give_up_waiting(client, key))
+        assert len(await client.get_prefix(key)) == 1, "who has given up waits no more"
+
+
+async def test_a_lock_does_not_wait_for_ever_for_a_key_of_somebody_else(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client:
+        await client.put(key + "/progress", "half")
+        with pytest.raises(RequestRefused, match=r"would wait forever for the key .*/progress"):
+            async with client.lock(key):
+                raise AssertionError("etcd's clients would not respect this lock")
+        assert len(await client.get_prefix(key)) == 1
+
+
+class WatchingClient(Client):
+    """Tells when it begins to wait for a change."""
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__(endpoint)
+        self.waits = asyncio.Event()
+
+    def watch(self, *args, **arguments):
+        self.waits.set()
+        return super().watch(*args, **arguments)
+
+
+@pytest.mark.parametrize("is_left_behind", [False, True])
+async def test_the_holder_of_a_lock_may_put_a_key_below_it(
+    endpoint: str, key: str, is_left_behind: bool
+) -> None:
+    async with Client(endpoint) as client, WatchingClient(endpoint) as other:
+        async with client.lock(key):
+            await client.put(key + "/progress", "half")
+            taking = asyncio.create_task(other.lock(key).__aenter__())
+            waiting = asyncio.create_task(other.waits.wait())
+            await asyncio.wait([taking, waiting], return_when=asyncio.FIRST_COMPLETED)
+            assert not taking.done()
+            if not is_left_behind:
+                await client.delete(key + "/progress")
+        if is_left_behind:
+            with pytest.raises(RequestRefused, match="would wait forever"):
+                await taking
+        else:
+            await (await taking).__aexit__(None, None, None)
+
+
+async def test_a_lock_is_not_said_to_be_taken_if_nobody_knows(endpoint: str, key: str) -> None:
+    async with Relay(int(endpoint.rpartition(":")[2])) as relay, Client(f"127.0.0.1:{relay.port}") as client:
+        lock = client.lock(key, timeout_s=0.3)
+
+        async def wait_for_others() -> None:
+            await asyncio.Event().wait()  # no server answers
+
+        lock._wait_for_others = wait_for_others
+        with pytest.raises(Unavailable, match="no answer within") as caught:
+            await lock.__aenter__()
+        assert not isinstance(caught.value, LockTimeout)
+
+
+async def test_a_lock_says_that_no_server_answers_in_time(key: str) -> None:
+    async with ScriptedServer(never) as server, Client(server.endpoint) as client:
+        with pytest.raises(Unavailable, match=r"no answer within 0\.05 s, perhaps the cluster has no quorum"):
+            async with client.lock(key, timeout_s=0.05):
+                pass
+
+
+def test_locks_and_elections_without_asyncio(endpoint: str, key: str) -> None:
+    with SyncClient(endpoint) as client:
+        with client.lock(key) as lock:
+            held = client.get(lock.key)
+            assert lock.is_held and held and held.create_revision == lock.token
+            lock.check()
+            lock.sleep(0.001)
+            for timeout_s in TIME_LIMITS_S:
+                with pytest.raises(Unavailable) as caught, client.lock(key, timeout_s=timeout_s):
+                    raise AssertionError("two have the lock")
+                if caught.type is LockTimeout:
+                    break
+            assert caught.type is LockTimeout
+        with client.elect(key, "me") as elected:
+            leader = client.leader(key)
+            assert leader and leader.value == b"me" and elected.token > lock.token
+        assert client.leader(key) is None
+        assert not lock.is_held
+        with pytest.raises(ZeroDivisionError), client.lock(key):
+            raise ZeroDivisionError
+        assert client.leader(key) is None
+
+
+def lose_in_its_thread(client: SyncClient, lock: SyncLock) -> None:
+    client._thread()._loop.call_soon_threadsafe(lose, lock._lock)
+
+
+def test_code_without_asyncio_notices_that_its_lock_is_lost(endpoint: str, key: str) -> None:
+    with SyncClient(endpoint) as client:
+        with pytest.raises(LeaseLost), client.lock(key) as lock:
+            lose_in_its_thread(client, lock)
+            with pytest.raises(LeaseLost):
+                lock.sleep(60)
+            assert not lock.is_held
+            assert client.get(lock.key), "nobody else has it as long as the code inside goes on"
+        with pytest.raises(ZeroDivisionError), client.lock(key) as lock:
+            lose_in_its_thread(client, lock)
+            raise ZeroDivisionError
+
+
+def test_a_lock_can_be_taken_again_but_not_twice_at_a_time(endpoint: str, key: str) -> None:
+    lock = SyncClient(endpoint).lock(key)  # which keeps its client open
+    tokens = []
+    for _ in range(2):
+        with lock:
+            tokens.append(lock.token)
+            with pytest.raises(RuntimeError, match="already used"), lock:
+                raise AssertionError("others could not tell the two apart")
+            lock.check()
+    assert tokens[0] < tokens[1]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_closing_a_client_frees_no_lock_at_once(endpoint: str, key: str, is_lost: bool) -> None:
+    """The code inside may belong to another thread, and needs time to notice it."""
+    client = SyncClient(endpoint)
+    with SyncClient(endpoint) as other:
+        with pytest.raises(LeaseLost), client.lock(key) as lock:
+            if is_lost:
+                lose_in_its_thread(client, lock)
+                with pytest.raises(LeaseLost):
+                    lock.sleep(60)
+            client.close()
+            assert not lock.is_held
+            leader = other.leader(key)
+            assert leader and leader.key == lock.key
+        other.lease_revoke(leader.lease)

@@ -1,0 +1,27 @@
+"""The programs of docs/client.md, run as one."""
+
+from __future__ import annotations
+
+import re
+import runpy
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import prefix_range
+
+PAGE = (Path(__file__).parents[3] / "docs" / "client.md").read_text()
+
+
+def test_the_programs_of_the_page(etcd: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    blocks = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    program = tmp_path / "program.py"
+    program.write_text(re.sub(r'"127\.0\.0\.1:[^"]*"', repr(etcd), "\n".join(blocks)))
+    with runpy.run_path(str(program))["client"] as client:
+        client.delete(*prefix_range(""))  # other tests use this etcd, too
+    printed = "b'admin'\nuser/ada admin\nuser/bob guest\n100\n1\n"
+    printed += "{'config/color': 'red'} is current\n{'config/color': 'blue'} is current\n"
+    printed += "True\n"
+    printed += "cleaning up\n"
+    printed += "10.0.0.7:8080 {'zone': 'a'}\nrequest False no\netcdserver: key is not provided\n"
+    assert capsys.readouterr().out == printed

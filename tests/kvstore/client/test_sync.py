@@ -1,0 +1,103 @@
+"""The client without an event loop: in threads, after a fork, and when a program simply ends."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvstore.client import SyncClient, Unavailable, prefix_range
+from tests.support.endpoints import refusing_endpoint
+
+
+def test_calls_pages_and_threads(etcd: str, key: str) -> None:
+    with SyncClient(etcd) as client:
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(lambda number: client.put(f"{key}{number}", str(number)), range(8)))
+        pages = client.range_pages(*prefix_range(key), page_keys=3)
+        assert [len(page) for page in pages] == [3, 3, 2]
+        next(client.range_pages(*prefix_range(key), page_keys=3))  # the rest is not asked for
+        assert client.delete_prefix(key).deleted == 8
+    with pytest.raises(RuntimeError, match="closed"):
+        client.get(key)
+
+
+def test_it_goes_on_after_an_error(etcd: str, key: str) -> None:
+    with refusing_endpoint() as dead, SyncClient(dead) as client:
+        for _ in range(2):
+            with pytest.raises(Unavailable, match="connection refused"):
+                client.put(key)
+
+
+PROGRAM = """
+import os, sys
+from kvstore.client import SyncClient, Unavailable
+
+client = SyncClient(sys.argv[1])
+client.put(sys.argv[3], "parent")
+if not os.fork():
+    try:
+        client.put(sys.argv[3], "child")
+    except RuntimeError as error:
+        print(error)
+    sys.exit()
+os.wait()
+print(client.get(sys.argv[3]).value)
+try:
+    SyncClient(sys.argv[2]).get("k")
+except Unavailable:
+    print("down")
+"""
+"""Leaves its clients open."""
+
+
+@pytest.mark.parametrize(
+    ("library", "output"),
+    [
+        ("", "b'child'\ndown\n"),
+        pytest.param("grpcio", "grpcio cannot be used both before and after a fork", marks=pytest.mark.slow),
+    ],
+)
+def test_a_program_has_its_standard_error_for_itself(etcd: str, key: str, library: str, output: str) -> None:
+    with refusing_endpoint() as dead:
+        done = subprocess.run(
+            [sys.executable, "-W", "ignore::DeprecationWarning", "-c", PROGRAM, etcd, dead, key],
+            env={**os.environ, "NGRPC": library, "PYTHONPATH": os.getcwd()},
+            capture_output=True,
+            text=True,
+        )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.startswith(output)
+
+
+WATCHING = """
+import sys, threading
+from kvstore.client import SyncClient
+
+client = SyncClient(sys.argv[1])
+start = client.put(sys.argv[2]).header.revision
+begun = threading.Event()
+
+def follow():
+    while True:
+        for event in client.watch(sys.argv[2], start_revision=start):
+            begun.set()
+
+threading.Thread(target=follow, daemon=True).start()
+begun.wait()
+"""
+
+
+def test_a_program_ends_quietly_while_it_watches(etcd: str, key: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-X", "dev", "-c", WATCHING, etcd, key],
+        env={**os.environ, "PYTHONPATH": os.getcwd()},
+        capture_output=True,
+        text=True,
+    )
+    # On a busy machine asyncio reports slow callbacks: "Executing <...> took 0.133 seconds".
+    said = [line for line in done.stderr.splitlines() if not line.startswith("Executing ")]
+    assert (done.returncode, done.stdout, said) == (0, "", [])

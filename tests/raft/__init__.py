@@ -1,0 +1,1 @@
+"""Tests of the Raft library, in folders like those of raft/."""

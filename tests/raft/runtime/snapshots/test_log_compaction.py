@@ -1,0 +1,107 @@
+"""How much of the log is kept, and for whom: real nodes, a real log."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raft.core.messages import AppendEntries, Message
+from raft.transport.memory_network import DROP
+from tests.support.raft.cluster import Shelves, away, until
+from tests.support.raft.machines import ShelfMachine
+
+pytestmark = pytest.mark.usefixtures("nothing_left_behind")
+
+
+async def test_the_log_is_kept_to_its_size_and_to_what_is_flushed(tmp_path: Path) -> None:
+    """Also if the log fills with commands that change nothing, and give the machine no reason to flush."""
+    async with Shelves(tmp_path, size=1) as cluster:
+        for _ in range(20):
+            await cluster.add(100)
+            status = cluster.nodes[1].status()
+            assert status.first_index <= status.flushed_index + 1
+        await until(lambda: cluster.nodes[1].status().first_index > 1500, "the log is cut")
+        await cluster.stop(1)
+        sizes = [path.stat().st_size for path in (tmp_path / "n1" / "log").iterdir()]
+        assert sum(sizes) < 8192 + 8 * 4096
+        assert len(sizes) < 10
+        await cluster.start(1)
+        await cluster.add(10)
+        await cluster.same_everywhere()
+
+
+async def test_less_of_the_log_may_be_kept_while_the_node_runs(tmp_path: Path) -> None:
+    """The log is cut even if nothing more is written."""
+    async with Shelves(tmp_path, size=1, log_bytes_max=1 << 30) as cluster:
+        node = cluster.nodes[1]
+        await cluster.add(300)
+        await cluster.applied_everywhere()
+        assert node.status().first_index == 1
+        node.keep_log(8192)
+        await until(lambda: node.status().first_index > 1, "the log is cut")
+        first_index = node.status().first_index
+        node.keep_log(1 << 30)
+        await cluster.add(300)
+        assert node.status().first_index == first_index
+
+
+async def test_the_log_behind_a_state_stays_until_its_receiver_can_have_read_it(tmp_path: Path) -> None:
+    """While a state is on its way the log may grow to twice its size. If it were cut on arrival, the member
+    would miss what it needs next, and be sent another state, and so on, for as long as the load lasts."""
+    async with Shelves(tmp_path) as cluster:
+        network = cluster.network
+        assert network is not None
+        leader, follower = await away(cluster)
+        node = cluster.nodes[leader]
+
+        # It is installed, and then hears nothing for a while: a slow network, many entries.
+        def late(message: Message) -> float:
+            return DROP if isinstance(message, AppendEntries) and message.to == follower else 0.0
+
+        network.heal()
+        await until(lambda: cluster.machine(leader).sources, "it is being sent")
+        network.fault = late
+        index = cluster.machine(leader).sources[0].index
+        log = node._parts.log
+        assert log is not None
+        while sum(span.bytes for span in log.segments() if span.last_index > index) < 9000:
+            await cluster.add(10, node)
+        await until(lambda: node.stats.snapshots_sent, "it is there")
+        flushes = node.stats.flushes
+        cluster.machine(leader).wants_flush = True
+        await cluster.add(1, node)
+        await until(lambda: node.stats.flushes > flushes, "a flush, after which the log is cut")
+        await cluster.add(1, node)
+        network.fault = None
+        await cluster.same_everywhere()
+        assert len(cluster.machine(leader).sources) == 1
+
+
+async def test_the_log_is_not_cut_behind_a_state_marked_as_lost(tmp_path: Path) -> None:
+    """Its index used to pass for flushed, so the start cut the log while its entries still had to be applied.
+    The state that is to come may need them."""
+    async with Shelves(tmp_path, log_bytes_max=1 << 20) as cluster:
+        await cluster.add(300)
+        await cluster.applied_everywhere()
+        victim = await cluster.a_follower()
+        await cluster.stop(victim)
+        assert cluster.shelves[victim].state[0] > 200
+        cluster.settings["log_bytes_max"] = 8192
+        make = cluster.make_machine
+
+        def lost(node_id: int) -> ShelfMachine:
+            machine = make(node_id)
+            assert isinstance(machine, ShelfMachine)
+            machine.is_lost = True
+            return machine
+
+        cluster.make_machine = lost
+        assert cluster.network is not None
+        cluster.network.pipe_fault = lambda _, to, __: to == victim
+        node = await cluster.start(victim)
+        turns = node.stats.turns
+        await until(lambda: node.stats.turns > turns + 50, "some turns")
+        assert node.status().first_index == 1
+        cluster.network.pipe_fault = None
+        await cluster.same_everywhere()

@@ -1,0 +1,57 @@
+"""The alerts for the ack policy fire when they should, according to Prometheus' own promtool."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.servers.process import find
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find("promtool"), reason="needs tests/install-servers"),
+]
+
+MET, LEADER = "quorumlog_ack_policy_met{", "etcd_server_has_leader{"
+SYNC, MISSED = 'quorumlog_ack_policy_state{state="sync",', "quorumlog_ack_no_tx_total{"
+SUSPENDED = "quorumlog_ack_policy_suspended{"
+HEALTHY = {MET: "1x20", LEADER: "1x20", SYNC: "1x20", MISSED: "0x20", SUSPENDED: "0x20"}
+"""A sample for each minute."""
+
+
+@pytest.mark.parametrize(
+    ("series", "firing"),
+    [
+        ({}, []),
+        ({MET: "1x17 0x2"}, ["AckPolicyUnmet"]),
+        ({MET: "1x19 0", SYNC: "1x19 0"}, []),
+        ({MET: "0x18 1 1", SYNC: "0x18 1 1"}, []),
+        ({MET: "0x20", SYNC: "0x20"}, ["AckPolicyUnmet", "AckPolicyDegraded"]),
+        ({SYNC: "1x17 0x2"}, ["AckPolicyDegraded"]),
+        ({SYNC: "0x20", LEADER: "0x20"}, []),
+        ({MISSED: "0+1x20"}, ["AckPolicyMissed"]),
+        ({MISSED: "0x17 9x2"}, []),
+        ({SUSPENDED: "0x19 1"}, ["AckPolicySuspended"]),
+    ],
+)
+def test_what_fires_after_twenty_minutes(tmp_path, series, firing):
+    inputs = [
+        {"series": f'{name}job="q",instance="{instance}"}}', "values": values}
+        for instance, own in (("n1", HEALTHY | series), ("n2", HEALTHY))
+        for name, values in own.items()
+    ]
+    check = {
+        "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "20m",
+        "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in firing],
+    }
+    tests = [{"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}]
+    path = tmp_path / "test.yaml"
+    path.write_text(json.dumps({"rule_files": [str(ROOT / "deploy" / "alerts.yaml")], "tests": tests}))
+    done = subprocess.run(
+        [find("promtool"), "test", "rules", path], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr

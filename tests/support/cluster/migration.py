@@ -1,0 +1,73 @@
+"""Moves the data of one cluster into a new one, with the commands of docs/migrating-from-etcd.md."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+
+from tests.support.cluster.cluster import ClusterError, LocalCluster, command_of, program, run, wait_until
+
+QUORUMLOG = command_of("quorumlog")[0]
+
+_RESTORE_FLAGS = (
+    *("--name", "--data-dir", "--initial-advertise-peer-urls"),
+    *("--initial-cluster", "--initial-cluster-token"),
+)
+
+
+def etcd_tool(name: str) -> str:
+    """Return etcdctl or etcdutl of the etcd that the tests run. In 3.4, etcdctl does the work of both."""
+    beside = (Path(command_of("etcd")[0]).with_name(each) for each in (name, "etcdctl"))
+    return next((str(tool) for tool in beside if tool.exists()), program(name))
+
+
+async def must(*command: str | Path) -> str:
+    """Run a command, and return its output. Raises ClusterError if it fails."""
+    words = [str(word) for word in command]
+    status, output, errors = await run(*words)
+    if status:
+        raise ClusterError(f"{' '.join(words)}: {errors}")
+    return output
+
+
+async def save(cluster: LocalCluster, *flags: str) -> Path:
+    """Return a new snapshot of `cluster` in etcd's format. `flags` are those of the client that saves it."""
+    file, flags = cluster.directory / "etcd.db", (f"--endpoints={cluster.endpoints[0]}", *flags)
+    if cluster.kind == "etcd":
+        await must(etcd_tool("etcdctl"), "snapshot", "save", file, *flags)
+    else:
+        backup = cluster.directory / "backup.snap"
+        await must(QUORUMLOG, "snapshot", "save", backup, *flags)
+        await must(QUORUMLOG, "snapshot", "export", backup, file)
+        await must(etcd_tool("etcdutl"), "snapshot", "status", file)  # which runs bbolt's own checks
+    return file
+
+
+async def restore(cluster: LocalCluster, file: Path, *flags: str) -> None:
+    """Restore all members of a cluster that has never run, start them, and wait until they have a leader."""
+    tool = etcd_tool("etcdutl") if cluster.kind == "etcd" else QUORUMLOG
+    for index in range(len(cluster.members)):
+        serve = cluster.command(index)
+        identity = [f"{flag}={serve[serve.index(flag) + 1]}" for flag in _RESTORE_FLAGS]
+        await must(tool, "snapshot", "restore", file, *identity, *flags)
+    cluster.start()
+    for endpoint in cluster.endpoints:
+        await wait_until(partial(_is_healthy, endpoint), f"{endpoint} is healthy", poll_s=0.1)
+
+
+async def _is_healthy(endpoint: str) -> bool:
+    """This needs no login, unlike `wait_healthy`."""
+    try:
+        async with aiohttp.request("GET", f"http://{endpoint}/health") as response:
+            return response.status == 200
+    except aiohttp.ClientError:
+        return False
+
+
+async def move(source: LocalCluster, target: LocalCluster, *flags: str) -> None:
+    """Save `source`, stop it, and start `target` with its data."""
+    file = await save(source, *flags)
+    source.kill(*source.running())
+    await restore(target, file)

@@ -1,0 +1,17 @@
+"""Real databases and brokers for tests, which get them from the fixture `servers`.
+
+`./setup.sh dev` installs PostgreSQL and MariaDB. `tests/install-servers` installs the others, so tests that
+need those must be marked `slow`. RabbitMQ listens on loopback, and the others on socket files.
+"""
+
+from typing import Final
+
+from tests.support.servers.database import Server
+from tests.support.servers.mysql import Mariadb, Mysql
+from tests.support.servers.postgres import Pgbouncer, Postgres
+from tests.support.servers.process import Process
+from tests.support.servers.rabbitmq import Rabbitmq
+
+__all__ = ["KINDS", "Mariadb", "Mysql", "Pgbouncer", "Postgres", "Process", "Rabbitmq", "Server"]
+
+KINDS: Final = {"postgres": Postgres, "mariadb": Mariadb, "mysql": Mysql}
