@@ -1,4 +1,4 @@
-"""Replicate your own state machine: see docs/library.md, and Node.
+"""Replicate your own state machine: see docs/raft/embedding.md, and Node.
 
 These are the public names; whatever is not listed here may change without notice.
 """

@@ -1,4 +1,4 @@
-"""The endpoint for a workflow's story (`coordinator.workflows.story`). docs/stories.md describes it."""
+"""The endpoint for a workflow's story (`coordinator.workflows.story`). See docs/operations/stories.md."""
 
 from __future__ import annotations
 

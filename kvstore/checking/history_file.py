@@ -1,5 +1,5 @@
 """Reads and writes histories as files: one JSON object per line, one line per event.
-docs/history.schema.json has every field.
+docs/reference/history.schema.json has every field.
 
 The file has events rather than operations, so that a client can record a call before it makes it. So even a
 killed writer leaves a valid history: calls without an answer have an unknown outcome, and an incomplete

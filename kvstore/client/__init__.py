@@ -1,4 +1,4 @@
-"""The Python client for quorumlog, and for any other server of the etcd v3 API: see docs/client.md.
+"""The Python client for quorumlog, and any other server of the etcd v3 API: see docs/store/python-client.md.
 
     with SyncClient("127.0.0.1:2379") as client:
         client.put("greeting", "hello")

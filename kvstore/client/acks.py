@@ -1,7 +1,7 @@
 """Semi-sync acknowledgements: the cluster's ack policy, and what a single write can ask for beyond a
 majority.
 
-Only quorumlog supports them (docs/ack-policy.md). etcd accepts such a write and ignores the request.
+Only quorumlog supports them (docs/raft/semi-sync.md). etcd accepts such a write and ignores the request.
 """
 
 from __future__ import annotations

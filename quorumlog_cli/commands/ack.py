@@ -23,7 +23,7 @@ Semi-sync replication: make writes wait for more acknowledgements than Raft need
 
 Raft commits a write once a majority of the members has it on disk. The ack policy can also require a number
 of replicas, or replicas with certain labels, before the client gets its reply, as MySQL's semi-synchronous
-replication does. It is off by default. See `quorumlog manual ack-policy`.
+replication does. It is off by default. See `quorumlog manual semi-sync`.
 """
 
 _SHOW_HELP = """\

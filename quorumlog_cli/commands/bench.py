@@ -28,7 +28,7 @@ It never connects to a cluster of yours, which can keep running meanwhile.
 workloads:
   put            a write to one of 1,000 keys, acknowledged when a majority has synced it to disk
   get            a linearizable read of one of these keys
-  semi-sync put  a put under an ack policy that waits for all nodes (see `quorumlog manual ack-policy`)
+  semi-sync put  a put under an ack policy that waits for all nodes (see `quorumlog manual semi-sync`)
   saga           a distributed transaction of two steps, which call a service that does no work
 
 Each workload runs as a closed loop: a fixed number of requests is in flight, and each response triggers the

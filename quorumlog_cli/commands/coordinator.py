@@ -27,7 +27,7 @@ EXIT_CONFIG: Final = 2
 _DESCRIPTION: Final = """\
 Run a coordinator of distributed transactions until SIGTERM or SIGINT, with its records in an existing etcd.
 Any number of these processes share the work. Members of quorumlog need none: `serve` includes the
-coordinator. `quorumlog manual etcd` says how to prepare etcd, which must compact its history.
+coordinator. `quorumlog manual coordinator-on-etcd` says how to prepare etcd, which must compact its history.
 """
 
 _EPILOG: Final = f"""\
@@ -80,7 +80,10 @@ def run(args: argparse.Namespace) -> int:
             complain(COMMAND, fault)
         return EXIT_CONFIG
     except MirrorLost as error:
-        complain(COMMAND, f"{error}. Before you start this process again, see `quorumlog manual etcd`")
+        complain(
+            COMMAND,
+            f"{error}. Before you start this process again, see `quorumlog manual coordinator-on-etcd`",
+        )
         return EXIT_FATAL
     except (ListenError, OSError) as error:
         complain(COMMAND, str(error))

@@ -20,13 +20,13 @@ from quorumlog_cli.console.typos import did_you_mean
 
 _HELP = """\
 Print a page of the manual, or an example file: a unit for systemd, settings, a container, or a program that
-uses transactions. Without PAGE, list them all.
+uses transactions. Without PAGE, list them all. The folder of a page may be left out.
 """
 
 _EXAMPLES = """\
 examples:
   quorumlog manual
-  quorumlog manual operations | less
+  quorumlog manual members | less
   quorumlog manual quorumlog.service > /etc/systemd/system/quorumlog.service
   quorumlog manual shop.py > shop.py
 """
@@ -34,6 +34,40 @@ examples:
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
 _FILES: Final = _PACKAGE if os.path.isdir(os.path.join(_PACKAGE, "docs")) else os.path.dirname(_PACKAGE)
 """Where docs/, deploy/ and examples/ are: in this package once it is installed, beside it in a clone."""
+
+_PATTERNS: Final = (
+    ("docs", "*.md"),
+    ("docs", "*/*.md"),
+    ("docs", "*/*.json"),
+    ("deploy", "*"),
+    ("docs/examples", "*.py"),
+    ("examples", "**/*.py"),
+    ("examples", "*/*.patch"),
+    ("examples", "*.ini"),
+)
+
+_FORMER_NAMES: Final = {
+    "ack-policy": "raft/semi-sync",
+    "actions": "operations/stuck-transactions",
+    "bench": "benchmarks",
+    "checkout": "workflows/tutorial",
+    "children": "workflows/child-workflows",
+    "cli": "reference/command-line",
+    "client": "store/python-client",
+    "coordinator": "operations/coordinator",
+    "etcd": "operations/coordinator-on-etcd",
+    "fault-injection": "raft/partition-tests",
+    "library": "raft/embedding",
+    "on-call": "operations/web-page",
+    "operations": "operations/deploy",
+    "plants": "internals/planted-bugs",
+    "proof": "internals/long-runs",
+    "services": "transactions/python-library",
+    "store": "store/etcd-compatibility",
+    "transactions": "transactions/sagas",
+    "workflows": "workflows/writing",
+}
+"""Names of pages in earlier releases, which scripts and the messages of older members still use."""
 
 
 def add_arguments(subparsers: Any) -> None:
@@ -51,21 +85,30 @@ def run_manual(args: argparse.Namespace) -> Exit:
         return print_locally(
             args, lambda output: output.table(("PAGE", "ABOUT"), titles), default_output="table"
         )
-    name = args.page.removeprefix("docs/").removeprefix("examples/").removesuffix(".md")
-    if name not in pages:
-        raise UsageError(f"no page {args.page!r}{did_you_mean(name, pages)}")
+    path = _find(args.page, pages)
 
     def show(output: Output) -> None:
-        with open(pages[name], "rb") as page:
+        with open(path, "rb") as page:
             output.write(page.read())
 
     return print_locally(args, show, default_output="simple")
 
 
+def _find(page: str, pages: dict[str, str]) -> str:
+    """Return the path of a page, given its name, a former name, or the target of a link to it."""
+    name = page.partition("#")[0].lstrip("./")
+    name = name.removeprefix("docs/").removeprefix("examples/").removesuffix(".md")
+    names = {os.path.basename(each): path for each, path in pages.items() if path.endswith((".md", ".json"))}
+    names |= pages
+    found = names.get(_FORMER_NAMES.get(name, name))
+    if found is None:
+        raise UsageError(f"no page {page!r}{did_you_mean(name, [*names, *_FORMER_NAMES])}")
+    return found
+
+
 def _pages() -> Iterator[tuple[str, str]]:
     """Yield the name and the path of each page, and of each example file."""
-    patterns = (("docs", "*.md"), ("docs", "*.json"), ("deploy", "*"), ("examples", "**/*.py"))
-    for directory, pattern in patterns:
+    for directory, pattern in _PATTERNS:
         place = os.path.join(_FILES, directory)
         for name in sorted(glob(pattern, root_dir=place, recursive=True)):
             yield name.removesuffix(".md"), os.path.join(place, name)

@@ -3,39 +3,40 @@
 from __future__ import annotations
 
 from enum import Enum
+from pathlib import PurePath
 from typing import NamedTuple
 
 
 class Section(Enum):
     """The part of the manual that explains a state: a page below docs/, and a heading in it."""
 
-    SLOW = "disks.md", "Writes are slow"
-    CONNECTIONS = "operations.md", "Connections and open files"
-    TRANSACTIONS = "transactions.md", "When a transaction needs attention"
-    WORKERS = "workers.md", "See workers and queues"
-    RECORDS = "records.md", "Repair a record"
-    GROWING = "members.md", "Add a member"
-    SHRINKING = "members.md", "Remove a member"
-    MEMBER_LOST = "members.md", "Replace a lost machine or disk"
-    MAJORITY_LOST = "recovery.md", "The majority is lost for good"
-    NOT_BEGUN = "members.md", "A new cluster does not start"
-    DAMAGED = "recovery.md", "A log is damaged"
-    RECOVERING = "recovery.md", "A member lost the end of its log"
-    DIFFERS = "recovery.md", "A member's state differs"
-    NO_SPACE = "disks.md", "No space for new writes"
-    ALARMS = "store.md", "Alarms"
-    ETCD_FAILURES = "etcd.md", "When something fails"
-    DISK_HANGS = "disks.md", "A disk hangs"
-    ACKS = "ack-policy.md", "When writes wait or fail"
-    WAY_BACK = "two-data-centres.md", "The way back"
-    RESTORE = "backup.md", "Restore"
-    NO_CONTACT = "members.md", "Members cannot reach each other"
-    CLIENT_TLS = "tls.md", "Clients"
-    PEER_TLS = "tls.md", "Between members"
-    CERTIFICATES = "tls.md", "New certificates"
-    FAULTS = "fault-injection.md", "A single member"
-    ADDRESS = "members.md", "Change an address"
-    UPGRADE = "operations.md", "Restart or upgrade"
+    SLOW = "operations/disks.md", "Writes are slow"
+    CONNECTIONS = "operations/deploy.md", "Connections and open files"
+    TRANSACTIONS = "transactions/sagas.md", "When a transaction needs attention"
+    WORKERS = "workflows/workers.md", "See workers and queues"
+    RECORDS = "operations/records.md", "Repair a record"
+    GROWING = "operations/members.md", "Add a member"
+    SHRINKING = "operations/members.md", "Remove a member"
+    MEMBER_LOST = "operations/members.md", "Replace a lost machine or disk"
+    MAJORITY_LOST = "operations/recovery.md", "The majority is lost for good"
+    NOT_BEGUN = "operations/members.md", "A new cluster does not start"
+    DAMAGED = "operations/recovery.md", "A log is damaged"
+    RECOVERING = "operations/recovery.md", "A member lost the end of its log"
+    DIFFERS = "operations/recovery.md", "A member's state differs"
+    NO_SPACE = "operations/disks.md", "No space for new writes"
+    ALARMS = "store/etcd-compatibility.md", "Alarms"
+    ETCD_FAILURES = "operations/coordinator-on-etcd.md", "When something fails"
+    DISK_HANGS = "operations/disks.md", "A disk hangs"
+    ACKS = "raft/semi-sync.md", "When writes wait or fail"
+    WAY_BACK = "operations/two-data-centres.md", "The way back"
+    RESTORE = "operations/backup.md", "Restore"
+    NO_CONTACT = "operations/members.md", "Members cannot reach each other"
+    CLIENT_TLS = "operations/tls.md", "Clients"
+    PEER_TLS = "operations/tls.md", "Between members"
+    CERTIFICATES = "operations/tls.md", "New certificates"
+    FAULTS = "raft/partition-tests.md", "A single member"
+    ADDRESS = "operations/members.md", "Change an address"
+    UPGRADE = "operations/deploy.md", "Restart or upgrade"
 
     @property
     def page(self) -> str:
@@ -44,7 +45,7 @@ class Section(Enum):
     @property
     def command(self) -> str:
         """The command that prints the page."""
-        return f"`quorumlog manual {self.value[0].removesuffix('.md')}`"
+        return f"`quorumlog manual {PurePath(self.page).stem}`"
 
     @property
     def heading(self) -> str:

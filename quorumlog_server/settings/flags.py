@@ -197,7 +197,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "upgrade-finished",
             "false",
             "declare that this member will not be downgraded to the previous release; see `quorumlog manual "
-            "operations`",
+            "deploy`",
             is_switch=True,
         ),
     ),
@@ -293,7 +293,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "BYTES",
         ),
     ),
-    "semi-sync acknowledgements (see `quorumlog manual ack-policy`)": (
+    "semi-sync acknowledgements (see `quorumlog manual semi-sync`)": (
         Option(
             "labels",
             "",
@@ -327,7 +327,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "MS",
         ),
     ),
-    "distributed transactions (see `quorumlog manual transactions`)": (
+    "distributed transactions (see `quorumlog manual sagas`)": (
         Option(
             "listen-coordinator-urls",
             "",

@@ -38,7 +38,7 @@ LOGIN_HELP: Final = "Check --store-user, and --store-password-file or QUORUMLOG_
 NO_SPACE_ALARM: Final = "NOSPACE"
 NO_SPACE_HELP: Final = (
     "etcd is full, so no transaction can begin or continue. Compact it, defragment it, and disarm its alarm: "
-    "see `quorumlog manual etcd`"
+    "see `quorumlog manual coordinator-on-etcd`"
 )
 SPACE_PROBE: Final = Txn((Compare("MOD", MARKER, "<", 0),), (Put(MARKER),))
 """Its condition never holds. A full etcd refuses it all the same, because it contains a put."""

@@ -48,7 +48,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "store-password-file", f"file with the password of --store-user (default: ${PASSWORD_VARIABLE})"
         ),
     ),
-    "distributed transactions (see `quorumlog manual transactions`)": (
+    "distributed transactions (see `quorumlog manual sagas`)": (
         Option(
             "listen-coordinator-urls",
             COORDINATOR_URL,

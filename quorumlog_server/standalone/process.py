@@ -40,11 +40,11 @@ _OWN_NODES: Final = (
 _CORRUPTING_VERSIONS: Final = ("3.5.0", "3.5.1", "3.5.2")
 _CORRUPTING: Final = (
     "%s runs etcd %s, which can lose committed writes when it is killed under load. Upgrade it before you "
-    "rely on it: see `quorumlog manual etcd`"
+    "rely on it: see `quorumlog manual coordinator-on-etcd`"
 )
 _NEVER_COMPACTED: Final = (
     "etcd has not compacted its history yet. Unless it runs with --auto-compaction-retention, or another "
-    "program compacts it, transactions will fill it: see `quorumlog manual etcd`"
+    "program compacts it, transactions will fill it: see `quorumlog manual coordinator-on-etcd`"
 )
 
 
@@ -137,7 +137,7 @@ async def _connect(client: Client, view: EtcdView, kv: EtcdKV) -> None:
             if isinstance(error, RequestRefused) and error.code != "OUT_OF_RANGE":  # compacted while loading
                 needs = f"The coordinator needs to read and write the keys that begin with {keys.PREFIX}"
                 raise ConfigError(
-                    [f"--store: etcd has {error}. {needs}: see `quorumlog manual etcd`"]
+                    [f"--store: etcd has {error}. {needs}: see `quorumlog manual coordinator-on-etcd`"]
                 ) from error
             if error.message != logged:
                 logger.warning("waiting for etcd: %s", error)

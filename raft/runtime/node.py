@@ -609,7 +609,7 @@ class Node:
             raise ChangeRefused(ChangeRefusal.UNKNOWN_MEMBER, node_id)
         return info
 
-    # The ack policy: see AckPolicy and docs/ack-policy.md
+    # The ack policy: see AckPolicy and docs/raft/semi-sync.md
 
     async def set_ack_policy(
         self, policy: AckPolicy, *, before: AckPolicy | None = None, timeout_s: float

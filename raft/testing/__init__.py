@@ -1,8 +1,9 @@
 """Deterministic simulation testing: Raft clusters on a virtual clock, network and disk. A seed determines the
 whole run.
 
-`check` runs your own state machine on every node of such a cluster (docs/library.md). `python -m raft.testing
---help` is the simulator's command line, and simulator.py is where to begin reading. The folders:
+`check` runs your own state machine on every node of such a cluster (docs/raft/embedding.md).
+`python -m raft.testing --help` is the simulator's command line, and simulator.py is where to begin reading.
+The folders:
 
     world           clock, event loop, network and disk, all virtual.
     faults          the faults that a seed plans, and their injection.

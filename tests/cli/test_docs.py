@@ -1,4 +1,4 @@
-"""The commands of docs/cli.md work with a real etcd too. tests/docs runs them with a cluster."""
+"""The commands of docs/reference/command-line.md work with a real etcd too. tests/docs uses a cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorumlog_cli.console.exits import Exit
 from tests.cli.helpers import quorumlog
 from tests.docs.pages import Page
 
-PAGE = Page.read("docs/cli.md")
+PAGE = Page.read("docs/reference/command-line.md")
 
 
 @pytest.fixture

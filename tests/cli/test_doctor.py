@@ -376,7 +376,11 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
     for section in Section:
         assert section.heading in headings(section.page), section
     explained = {section.heading for section in Section}
-    problems = headings("docs/members.md") | headings("docs/recovery.md") | headings("docs/disks.md")
+    problems = (
+        headings("docs/operations/members.md")
+        | headings("docs/operations/recovery.md")
+        | headings("docs/operations/disks.md")
+    )
     assert problems - explained == {
         "Move the leader",
         "A disk fails",

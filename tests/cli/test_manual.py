@@ -9,8 +9,17 @@ import pytest
 
 from quorumlog_cli.commands import manual
 from tests.cli.helpers import quorumlog
+from tests.style.rules import ROOT, read_tree
 
-ROOT = Path(__file__).parents[2]
+FLAT_NAMES = """
+ack-policy actions auth backup bench checkout children cli client concepts consistency coordinator
+coordinator.openapi.json databases disks etcd etcd-settings fault-injection fault-matrix histories
+history.schema.json install invariants library limits members migrating-from-etcd monitoring mysql ngrpc
+on-call operations outbox patterns patterns.zh plants proof records recovery security services signed-calls
+sizing store stories tables testing tls tour tracing transactions traps two-data-centres values workers
+workflows xa
+"""
+"""Every page that docs/ had before it had folders, from release 0.1.0 on."""
 
 
 def test_the_list_names_every_page_and_example_file() -> None:
@@ -20,26 +29,43 @@ def test_the_list_names_every_page_and_example_file() -> None:
         "a page does not say what it is about"
     )
     listed = [line.split("  ")[0] for line in lines]
-    pages = {path.stem for path in (ROOT / "docs").glob("*.md")}
-    schemas = {path.name for path in (ROOT / "docs").glob("*.json")}
-    assert {"install", "operations"} <= pages
-    files = {path.name for path in (ROOT / "deploy").iterdir()}
-    programs = {str(path.relative_to(ROOT / "examples")) for path in (ROOT / "examples").rglob("*.py")}
-    assert {"shop.py", "saga/stock.py"} <= programs
-    assert sorted(listed) == sorted(pages | schemas | files | programs)
+    files = [
+        source.path
+        for source in read_tree()
+        if re.match(r"(docs/(?!images/|internals/adr/)|deploy/|examples/(?!\.))", source.path)
+    ]
+    names = [re.sub(r"^(docs/examples|docs|deploy|examples)/|\.md$", "", file) for file in files]
+    assert {"install", "operations/members", "shop.py", "saga/stock.py", "job_queue.py"} <= set(names)
+    assert sorted(listed) == sorted(names)
 
 
 @pytest.mark.parametrize(
     ("name", "file"),
     [
-        ("tls", "docs/tls.md"),
-        ("tls.md", "docs/tls.md"),
-        ("docs/tls.md", "docs/tls.md"),
+        ("tls", "docs/operations/tls.md"),
+        ("tls.md", "docs/operations/tls.md"),
+        ("operations/tls", "docs/operations/tls.md"),
+        ("docs/operations/tls.md", "docs/operations/tls.md"),
+        ("../operations/tls.md#clients", "docs/operations/tls.md"),
+        ("workflows", "docs/workflows/writing.md"),
+        ("docs/examples/job_queue.py", "docs/examples/job_queue.py"),
         ("examples/saga/stock.py", "examples/saga/stock.py"),
     ],
 )
 def test_a_page_is_printed_as_it_is(name: str, file: str) -> None:
     assert quorumlog("manual", name).text == (ROOT / file).read_text()
+
+
+@pytest.mark.parametrize("name", FLAT_NAMES.split())
+def test_a_former_name_still_works(name: str) -> None:
+    path = manual._find(name, dict(manual._pages()))
+    assert manual._find(f"docs/{name}", dict(manual._pages())) == path
+    assert "/internals/" not in path or name in {"fault-matrix", "invariants", "plants", "proof", "traps"}
+
+
+def test_no_page_hides_another_of_the_same_name() -> None:
+    names = [path.name for path in (ROOT / "docs").glob("*/*.md") if path.parent.name != "internals"]
+    assert len(set(names)) == len(names)
 
 
 def test_a_page_that_does_not_exist() -> None:
@@ -51,5 +77,6 @@ def test_every_page_that_a_message_names_exists() -> None:
     sources = [*ROOT.glob("quorumlog_*/**/*.py"), *(ROOT / "deploy").iterdir()]
     text = "".join(path.read_text() for path in sources)
     named = set(re.findall(r"`quorumlog manual ([\w.-]+)`", text))
-    assert "ack-policy" in named
-    assert named <= dict(manual._pages()).keys()
+    assert "semi-sync" in named
+    pages = dict(manual._pages())
+    assert [name for name in named if Path(manual._find(name, pages)).name not in (name, f"{name}.md")] == []

@@ -72,9 +72,13 @@ def test_the_readme_quotes_the_shop(path: str) -> None:
 
 
 def test_the_page_on_workflows_quotes_its_examples() -> None:
-    programs = [text for language, text in Page.read("docs/workflows.md").blocks() if language == "python"]
+    programs = [
+        text for language, text in Page.read("docs/workflows/writing.md").blocks() if language == "python"
+    ]
     assert programs[0] == EXAMPLES["examples/workflow/order.py"]
-    programs += [text for language, text in Page.read("docs/workers.md").blocks() if language == "python"]
+    programs += [
+        text for language, text in Page.read("docs/workflows/workers.md").blocks() if language == "python"
+    ]
     assert all(map(quoted_examples, programs))
 
 

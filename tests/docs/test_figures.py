@@ -1,4 +1,4 @@
-"""The headline figures of both READMEs and of docs/sizing.md are those of docs/bench.md, rounded."""
+"""The headline figures of both READMEs and of the page on sizing are those of docs/benchmarks.md, rounded."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import pytest
 
 from tests.support import ROOT
 
-BENCH = (ROOT / "docs" / "bench.md").read_text()
+BENCH = (ROOT / "docs" / "benchmarks.md").read_text()
 
 
 def cells(row: str) -> list[str]:
-    """Return the figures in the first row of docs/bench.md that begins like this, without their ranges."""
+    """Return the figures in the first row of the benchmarks that begins like this, without their ranges."""
     found = re.search(rf"^\| {re.escape(row)} \| (\d[^|]* \| .*) \|$", BENCH, re.M)
     assert found, row
     return [cell.partition(" (")[0] for cell in found[1].split(" | ")]
@@ -38,11 +38,11 @@ def test_the_headlines(page: str, heading: str) -> None:
     ]
     for result, figures in zip(results, measured, strict=True):
         for text, figure in zip(re.findall(r"\d+\.\d+", result), figures, strict=True):
-            assert is_rounded(text, figure), f"{text}, but docs/bench.md has {figure}"
+            assert is_rounded(text, figure), f"{text}, but docs/benchmarks.md has {figure}"
 
 
 def test_the_rates_for_sizing() -> None:
-    text = " ".join((ROOT / "docs" / "sizing.md").read_text().split())
+    text = " ".join((ROOT / "docs/operations/sizing.md").read_text().split())
     [(puts, sagas)] = re.findall(r"they reach (\S+) puts or (\S+) sagas a second, with 256 in flight", text)
     assert is_rounded(puts, cells("put | 256")[0]) and is_rounded(sagas, cells("saga | 256")[0])
 

@@ -101,7 +101,7 @@ def test_no_flag_that_restricts_access_is_without_effect() -> None:
 
 
 def test_the_manual_lists_every_refused_flag() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "etcd-settings.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/etcd-settings.md").read_text()
     refused = [name.removeprefix("experimental-") for name in FLAGS if isinstance(FLAGS[name], Refused)]
     assert not [name for name in refused if not re.search(rf"^\| .*`--{name}[`=]", page, re.MULTILINE)]
 

@@ -93,7 +93,7 @@ async def replacement(sites):
 
 
 async def lost_site(sites):
-    """Follow docs/two-data-centres.md."""
+    """Follow docs/operations/two-data-centres.md."""
     sites.is_cut = True
     await asyncio.sleep(timeout_s(sites) + 4)
     await sites.kill(*sites.running)
@@ -118,7 +118,7 @@ async def lost_site(sites):
 
 
 def lock_ttl_s(sites):
-    """Return the shortest TTL with which docs/ack-policy.md lets a holder keep its lock."""
+    """Return the shortest TTL with which docs/raft/semi-sync.md lets a holder keep its lock."""
     return round(2 * timeout_s(sites)) if sites.policy.wait_point.value == "before_apply" else 3
 
 

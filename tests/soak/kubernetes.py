@@ -1,7 +1,7 @@
 """Moves the objects of a Kubernetes API server from three members of etcd to three of ours, and back.
 
-It follows docs/migrating-from-etcd.md. On each cluster the API server creates, changes and deletes objects,
-and compacts the history. After each move these must be as before it:
+It follows docs/operations/migrating-from-etcd.md. On each cluster the API server creates, changes and
+deletes objects, and compacts the history. After each move these must be as before it:
 
 * every key in the store with its revisions, version and lease, and the store's revision;
 * every object that the API server lists, with its resource version, except the server's own lease;

@@ -42,7 +42,7 @@ def test_only_what_resembles_a_field_gets_a_warning(fields, warnings) -> None:
 
 
 def test_no_documented_field_gets_a_warning() -> None:
-    api = json.loads((Path(__file__).parents[3] / "docs/coordinator.openapi.json").read_text())
+    api = json.loads((Path(__file__).parents[3] / "docs/reference/coordinator.openapi.json").read_text())
     schemas = api["components"]["schemas"].values()
     [transaction, *_] = (each for each in schemas if "wait_result" in each.get("properties", {}))
     assert transaction["properties"].keys() <= spelling.DTM_FIELDS

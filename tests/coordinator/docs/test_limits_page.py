@@ -1,4 +1,4 @@
-"""The limits in docs/limits.md are those of the code."""
+"""The limits in docs/reference/limits.md are those of the code."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ LIMITS = {
         execution.DATA_BYTES_MAX,
         execution.ALL_DATA_BYTES_MAX,
     ],
-    "[calls of other workflows](children.md) by one workflow, until it continues as new": [
+    "[calls of other workflows](../workflows/child-workflows.md) by one workflow, until it continues as new": [  # noqa: E501
         branches.CALLS_MAX,
         children.REQUESTS_MAX,
     ],
@@ -75,5 +75,7 @@ def numbers(text: str) -> list[int]:
 
 
 def test_the_page_names_the_limits() -> None:
-    _, *rows = re.findall(r"^\| (.+?) \| (.+?) \| .+ \|$", (ROOT / "docs" / "limits.md").read_text(), re.M)
+    _, *rows = re.findall(
+        r"^\| (.+?) \| (.+?) \| .+ \|$", (ROOT / "docs/reference/limits.md").read_text(), re.M
+    )
     assert {what: numbers(limit) for what, limit in rows} == LIMITS

@@ -1,4 +1,4 @@
-"""docs/coordinator.openapi.json has every route of the coordinator, and every field of its answers."""
+"""The OpenAPI file has every route of the coordinator, and every field of its answers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.coordinator.docs.test_stored_form import FULL
 from tests.support import ROOT
 from tests.support.coordinator.idle import FAILING, idle_coordinator
 
-API = json.loads((ROOT / "docs" / "coordinator.openapi.json").read_text())
+API = json.loads((ROOT / "docs/reference/coordinator.openapi.json").read_text())
 OTHER_NAMES = {f"/api/dtmsvr/register{model}Branch" for model in ("Tcc", "Xa")}
 
 

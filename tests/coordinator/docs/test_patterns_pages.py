@@ -16,7 +16,9 @@ from coordinator.transaction import Options
 from quorumlog_cli.main import build_parser
 from tests.support import ROOT
 
-ENGLISH, CHINESE = ((ROOT / "docs" / name).read_text("utf-8") for name in ("patterns.md", "patterns.zh.md"))
+ENGLISH, CHINESE = (
+    (ROOT / "docs/transactions" / name).read_text("utf-8") for name in ("patterns.md", "patterns.zh.md")
+)
 both = pytest.mark.parametrize("page", [ENGLISH, CHINESE], ids=["English", "Chinese"])
 
 

@@ -238,7 +238,7 @@ def test_hostile_bytes_are_refused_in_words(data: st.DataObject) -> None:
 
 
 def test_the_schema_has_a_right_history_with_every_field() -> None:
-    schema = json.loads((Path(__file__).parents[3] / "docs" / "history.schema.json").read_text())
+    schema = json.loads((Path(__file__).parents[3] / "docs/reference/history.schema.json").read_text())
     examples = schema["examples"]
     first = examples[: [one.get("type") for one in examples].index("watch")]
     assert check_history(read_history(file_of(*first), "docs")).status == "correct"

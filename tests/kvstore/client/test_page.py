@@ -1,4 +1,4 @@
-"""The programs of docs/client.md, run as one."""
+"""The programs of docs/store/python-client.md, run as one."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client import prefix_range
 
-PAGE = (Path(__file__).parents[3] / "docs" / "client.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/store/python-client.md").read_text()
 
 
 def test_the_programs_of_the_page(etcd: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

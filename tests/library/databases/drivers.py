@@ -1,4 +1,4 @@
-"""Every driver that docs/databases.md lists, on each of its databases, by itself and under SQLAlchemy."""
+"""Every driver of docs/transactions/databases.md, on each of its databases, alone and under SQLAlchemy."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ def url() -> Iterator[str]:
 
 
 def options_for_pgbouncer(way: Way) -> dict[str, Any]:
-    """Return what docs/databases.md asks for."""
+    """Return what docs/transactions/databases.md asks for."""
     if way.name != "asyncpg":
         return {}
     if way.layer == "alone":

@@ -1,4 +1,4 @@
-"""Each feature with each driver on MySQL 8, for a user who has exactly the privileges of docs/mysql.md."""
+"""Each feature with each driver on MySQL 8, with exactly the privileges of docs/transactions/mysql.md."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 GRANTS, RECOVER, DECISIONS = (
     [line.removesuffix(";") for line in block.splitlines()]
-    for block in re.findall(r"```sql\n(.*?)```", (ROOT / "docs/mysql.md").read_text(), re.DOTALL)
+    for block in re.findall(r"```sql\n(.*?)```", (ROOT / "docs/transactions/mysql.md").read_text(), re.DOTALL)
 )
 GIVE = "UPDATE account SET balance = balance + 30"
 

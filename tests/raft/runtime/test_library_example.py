@@ -1,4 +1,4 @@
-"""The examples in docs/ run, and docs/library.md names only what exists."""
+"""The examples in docs/ run, and docs/raft/embedding.md names only what exists."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.ports import free_ports
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "docs" / "examples"
-PAGE = (ROOT / "docs" / "library.md").read_text()
+PAGE = (ROOT / "docs/raft/embedding.md").read_text()
 
 
 def load(name: str) -> ModuleType:

@@ -1,4 +1,4 @@
-"""Moves the data of one cluster into a new one, with the commands of docs/migrating-from-etcd.md."""
+"""Moves a cluster's data into a new one, with the commands of docs/operations/migrating-from-etcd.md."""
 
 from __future__ import annotations
 

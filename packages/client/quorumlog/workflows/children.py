@@ -1,6 +1,7 @@
 """What one execution knows about the workflows that it has called, and how it records those calls.
 
-`child_calls.py` makes the calls. docs/children.md says what becomes of a child when its parent ends.
+`child_calls.py` makes the calls. docs/workflows/child-workflows.md says what becomes of a child when its
+parent ends.
 """
 
 from __future__ import annotations
