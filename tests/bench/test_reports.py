@@ -22,8 +22,7 @@ from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.figures import Figures, Options
 from quorumlog_cli.bench.loops import Tally
 from quorumlog_cli.bench.workload import Mix, ValueSize
-
-DOCUMENT = (Path(__file__).parents[2] / "bench" / "README.md").read_text(encoding="utf-8")
+from tests.support.bench_fields import DOCUMENT, undocumented
 
 
 def figures_of(latencies_us: list[int], **options: Any) -> Figures:
@@ -31,22 +30,6 @@ def figures_of(latencies_us: list[int], **options: Any) -> Figures:
     for latency_us in latencies_us:
         tally.succeeded("put", 0, latency_us * 1000)
     return Figures("grpc", Options(("127.0.0.1:1",), **options), 2.0, tally)
-
-
-def names_in(value: Any) -> set[str]:
-    """All keys of an object and of what is in it, but those that are data: reasons and operations."""
-    if isinstance(value, list):
-        return set().union(*map(names_in, value))
-    if not isinstance(value, dict):
-        return set()
-    inner = {name: one for name, one in value.items() if name not in ("versions", "settings", "servers")}
-    if "by_op" in value:
-        inner["by_op"] = list(value["by_op"].values())
-    return set(inner) | set().union(*map(names_in, inner.values()))
-
-
-def undocumented(report: dict[str, Any]) -> set[str]:
-    return {name for name in names_in(report) | {"settings", "servers"} if f"`{name}`" not in DOCUMENT}
 
 
 # Figures

@@ -31,7 +31,7 @@ from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.ids import cluster_id
 from quorumlog_server.settings.flags import add_options, load
 from raft import DataDirectory
-from tests.cli.test_snapshot import snapshot_file
+from tests.cli.backups import snapshot_file
 
 SETTINGS = Settings(Path("/nowhere"))
 OLD_FILE = "size=3\nport=2379\ntoken=0123456789abcdef\n"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client, Header, Member, MemberStatus
+from kvstore.client import Client, Header, Member
 from kvstore.errors import ALARM_ACTIVATED, DISK_LOST, LOG_STALLED, MISSING, RECOVERING
 from kvstore.server.differences import Differences
 from kvstore.server.room import Shortage
@@ -25,18 +25,9 @@ from raft import Inspection, Verdict, inspect_directory
 from raft.storage.inspection import Finding as Fault
 from raft.transport.handshake import OTHER_DISK
 from tests.cli.helpers import quorumlog
+from tests.cli.observations import MEMBERS, seen
 from tests.support.endpoints import refusing_endpoint
 from tests.support.members import config_for, running, served
-
-MEMBERS = tuple(Member(i, f"n{i}", (f"http://h{i}:2380",), (f"http://h{i}:2379",), False) for i in (1, 2, 3))
-
-
-def seen(
-    member: int, *errors: str, leader: int = 1, applied: int = 100_000, release: str = "", **fields
-) -> Observation:
-    header = Header(7, member, 1, 1)
-    status = MemberStatus(header, "3.5.1", 1, 1, leader, 100_000, 1, applied, False, errors, release)
-    return Observation(f"h{member}:2379", status, **fields)
 
 
 def silent(member: int) -> Observation:

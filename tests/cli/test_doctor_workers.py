@@ -9,7 +9,7 @@ from quorumlog_cli.doctor.facts import Facts, Unserved
 from quorumlog_cli.doctor.workers import reported_unserved
 from quorumlog_server.monitoring.metrics import as_text
 from quorumlog_server.monitoring.workflows import workflow_metrics
-from tests.cli.test_doctor import MEMBERS, seen
+from tests.cli.observations import MEMBERS, seen
 
 
 def load(function: str, workers: int, **counts: int) -> FunctionLoad:

@@ -27,7 +27,7 @@ from raft.core.types import Entry, EntryKind, HardState, Membership
 from raft.runtime.membership.members import encode_details
 from raft.storage import open_log
 from tests.cli.helpers import assert_one_line, quorumlog
-from tests.server.test_data_directory import config
+from tests.support.members import config
 from tests.support.raft.logs import SMALL, change, make_append, write
 
 URLS = {f"n{i}": (f"http://127.0.0.1:{i}",) for i in (1, 2, 3)}

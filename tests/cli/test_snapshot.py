@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import subprocess
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from kvstore import CommandKind, Store, encode_command
-from kvstore.pb.rpc_pb2 import PutRequest
-from raft import Command
+from tests.cli.backups import snapshot_file
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer
@@ -40,20 +36,6 @@ def test_what_etcdctl_saves_is_verified_and_restored(tmp_path: Path) -> None:
     file.write_bytes(file.read_bytes()[:-32] + bytes(32))
     outcome = quorumlog("snapshot", "restore", str(file), "--data-dir", str(tmp_path / "other"))
     assert_one_line(outcome, 2, "not a usable snapshot", "footer")
-
-
-def snapshot_file(path: Path, keys: int = 3) -> Path:
-    with closing(Store(str(path / "store"))) as store:
-        for index in range(1, keys + 1):
-            put = PutRequest(key=b"k%d" % index, value=b"v")
-            store.apply([Command(index, 1, encode_command(CommandKind.PUT, put.SerializeToString()))], index)
-
-        async def taken() -> bytes:
-            return b"".join([piece async for piece in store.backup(1, 1, 1)])
-
-        file = path / "backup.snap"
-        file.write_bytes(asyncio.run(taken()))
-    return file
 
 
 def test_a_volume_can_be_restored_into(tmp_path: Path) -> None:

@@ -11,8 +11,8 @@ import pytest
 
 from quorumlog_cli.console import progress
 from quorumlog_server.files.restored_note import read_base, read_recovery
+from tests.cli.backups import snapshot_file
 from tests.cli.helpers import assert_one_line, quorumlog
-from tests.cli.test_snapshot import snapshot_file
 from tests.support.kvstore.etcd_files import sample
 
 pytestmark = pytest.mark.slow

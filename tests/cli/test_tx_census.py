@@ -11,7 +11,7 @@ import pytest
 from coordinator.api import Settings
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx.options import TOKEN_VARIABLE
-from tests.server.monitoring.test_transactions import queue
+from tests.support.coordinator.queues import queue
 from tests.support.coordinator.serving import ApiServer
 from tests.support.coordinator.world import World
 

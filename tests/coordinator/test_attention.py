@@ -7,7 +7,7 @@ import asyncio
 from coordinator.storage.kv import Item
 from coordinator.storage.queries import Query
 from coordinator.transaction import Result, Status
-from tests.coordinator.storage.test_queries import knowing_attention, one, stored
+from tests.coordinator.storage.records import knowing_attention, one, stored
 from tests.support.coordinator.world import Node, World, message, saga_at, virtually
 
 

@@ -25,8 +25,8 @@ from coordinator.workflows.legacy.requests import LegacyRequests
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Restart
 from quorumlog._protocol.state import Run
-from tests.coordinator.test_schedules import TENTH
-from tests.coordinator.test_workflows import DONE, append, begin, claim, order, poll, renew
+from tests.coordinator.samples import TENTH
+from tests.coordinator.workflows.worker_requests import DONE, append, begin, claim, order, poll, renew
 from tests.support.coordinator.world import Node, World, saga, tcc, tcc_branch, virtually
 from tests.support.virtual_loop import run_virtually
 

@@ -11,13 +11,12 @@ import pytest
 from coordinator.cron import text_of
 from coordinator.errors import BadRequest, Conflict, NotFound, Unavailable
 from coordinator.scope import Scope
-from coordinator.storage.workflows import Schedule
 from coordinator.transaction import Status
-from tests.coordinator.test_workflows import append, begin, claim, renew
+from tests.coordinator.samples import TENTH
+from tests.coordinator.workflows.worker_requests import append, begin, claim, renew
 from tests.support.coordinator.world import World, saga, virtually
 
 PATIENCE_MS = 5_000
-TENTH = Schedule("shop", "report", "[[], {}]", "@every 10m", "UTC", "last")
 
 
 def begun(world: World) -> list[str]:

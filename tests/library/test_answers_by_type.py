@@ -12,7 +12,7 @@ from aiohttp import web
 
 from quorumlog import Coordinator, NeedsAttention, RollingBack, Run, Workflows
 from tests.library.bank import Bank
-from tests.library.test_with_coordinator import Town
+from tests.library.town import Town
 
 AMOUNT = "1234.123456789012345678"
 

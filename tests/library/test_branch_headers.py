@@ -13,7 +13,7 @@ from aiohttp import web
 from quorumlog import Coordinator, Message, Rejected, RollingBack, Saga, Tcc, Xa
 from tests.library.bank import Bank
 from tests.library.fake_coordinator import FakeCoordinator
-from tests.library.test_with_coordinator import Town
+from tests.library.town import Town
 
 SECRET = "0123456789abcdef"
 HEADERS = {"Authorization": f"Bearer {SECRET}", "X-Shop": " Zürich ", "content-type": "application/x+json"}

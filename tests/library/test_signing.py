@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sqlite3
 import time
-from base64 import b64encode
 from datetime import UTC, datetime
 from typing import Annotated, Any
 from urllib.parse import parse_qs, unquote, urlencode
@@ -26,8 +25,8 @@ from quorumlog._protocol.signing import MODE_VARIABLE, PREFIX_VARIABLE, SECRET_V
 from tests.library.bank import START, Bank
 from tests.library.web import FRAMEWORKS, Request, ask_aiohttp, ask_asgi, ask_django, ask_flask, set_up_django
 from tests.support import ROOT
+from tests.support.signing_secrets import OTHER, SECRET
 
-SECRET, OTHER = (f"whsec_{b64encode(bytes(range(first, first + 32))).decode()}" for first in (0, 32))
 QUERY = "gid=g&trans_type=saga&branch_id=01&op=action"
 CALL = Request("POST", "/do", QUERY, b"3")
 CHECK_BACK = Request("GET", "/check", QUERY)

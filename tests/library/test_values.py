@@ -30,23 +30,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import (
-    AfterValidator,
     Base64Bytes,
     BaseModel,
     ConfigDict,
     Field,
     Json,
-    PrivateAttr,
     RootModel,
     SecretStr,
     computed_field,
-    field_validator,
 )
-from pydantic.alias_generators import to_camel
 
 from quorumlog import Barrier, answer_call, create_table, from_json
 from quorumlog.values import UNKNOWN, NotStorable, parameter_types, result_type, to_json
 from quorumlog.workflows.arguments import decode_arguments, encode_arguments
+from tests.library.value_types import Cents, Hidden, Holder, Line, LongLine, Loose, Split
 
 if TYPE_CHECKING:
     from psycopg import Cursor
@@ -59,11 +56,6 @@ class Colour(Enum):
 
 class Size(IntEnum):
     SMALL = 1
-
-
-class Line(BaseModel):
-    model_config = ConfigDict(alias_generator=to_camel)
-    piece_count: int = 1
 
 
 class Tolerant(Line):
@@ -105,37 +97,6 @@ class Point(NamedTuple):
 
 class Login(BaseModel):
     password: SecretStr
-
-
-class Hidden(BaseModel):
-    cost: int = Field(0, exclude=True)
-
-
-class Loose(BaseModel):
-    value: Any
-
-
-class Cents(BaseModel):
-    amount: Annotated[int, AfterValidator(lambda euros: euros * 100)]
-
-
-class Holder(BaseModel):
-    line: Line
-
-
-class LongLine(Line):
-    metres: int = 0
-
-
-class Private(BaseModel):
-    _count: int = PrivateAttr(0)
-
-    def model_post_init(self, context):
-        self._count = 0
-
-    def counted(self):
-        self._count += 1
-        return self
 
 
 @dataclass
@@ -387,15 +348,6 @@ def test_models_that_earlier_releases_sent_to_receivers_of_json():
     assert to_json(RootModel[str]("a"), "it", Any) == '"a"'
     with pytest.raises(NotStorable, match="not a valid Careless"):
         to_json(Careless(), "it", Careless)
-
-
-class Split(BaseModel):
-    tags: list[str]
-
-    @field_validator("tags", mode="before")
-    @classmethod
-    def split(cls, text):
-        return text.split()
 
 
 @pytest.mark.parametrize(("value", "annotation"), [(Split(tags="a b"), Split), (Line(), BaseModel)])

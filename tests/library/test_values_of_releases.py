@@ -16,7 +16,7 @@ from pydantic.alias_generators import to_camel
 from quorumlog import Saga, from_json
 from quorumlog.values import NotStorable, from_stored, to_exact_json, to_stored
 from quorumlog.workflows.arguments import decode_arguments, encode_arguments
-from tests.library.test_values import Cents, Hidden, Holder, Line, LongLine, Loose, Private, Split
+from tests.library.value_types import Account, Cents, Hidden, Holder, Line, LongLine, Loose, Private, Split
 
 DAY = date(2026, 1, 2)
 
@@ -44,11 +44,6 @@ class Open(Priced, extra="allow"): ...
 class User(BaseModel):
     name: str = "ada"
     password_hash: str = Field(exclude=True)
-
-
-class Account(BaseModel, frozen=True):
-    name: str = "ada"
-    token: SecretStr = SecretStr("hunter2")
 
 
 class HiddenToken(BaseModel):

@@ -4,98 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import TestServer
 
 from coordinator.api import dtm
-from kvstore import Store
 from quorumlog import (
     Found,
     Message,
     Refused,
     RolledBack,
     RollingBack,
-    Saga,
     Stopped,
-    SyncCoordinator,
     Tcc,
-    aiohttp_check_back,
-    aiohttp_participant,
 )
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_dtmcli import coordinator_on
 from tests.library.bank import START, Bank
-from tests.support.coordinator.serving import ApiServer
-
-
-class Town:
-    """A bank, and the coordinator. `is_closed` keeps the bank from giving money back."""
-
-    def __init__(self, bank: Bank) -> None:
-        self.bank = bank
-        self.is_closed = False
-        self.moved = asyncio.Condition()
-        self.client: SyncCoordinator
-        self.url = ""
-
-    @asynccontextmanager
-    async def running(self, path: Path) -> AsyncIterator[None]:
-        store = Store(str(path))
-        async with (
-            coordinator_on(store) as self.coordinator,
-            ApiServer(self.coordinator, SETTINGS) as api,
-            TestServer(self.app()) as service,
-        ):
-            self.url = str(service.make_url("")).rstrip("/")
-            with SyncCoordinator(str(api.make_url("")).rstrip("/")) as self.client:
-                yield
-        store.close()
-
-    def app(self) -> web.Application:
-        app = web.Application()
-        app.add_routes(
-            [
-                web.post("/take", self.moves(-1)),
-                web.post("/give", self.moves(1)),
-                web.post("/keep", self.moves(0)),
-                web.get("/check", aiohttp_check_back(self.bank.connect)),
-            ]
-        )
-        return app
-
-    def moves(self, sign: int) -> Callable[[web.Request], Any]:
-        @aiohttp_participant(self.bank.connect)
-        def move(cursor: sqlite3.Cursor, amount: int) -> int:
-            if amount > START:
-                raise Refused("not enough money")
-            cursor.execute("UPDATE account SET balance = balance + ?", [sign * amount])
-            return amount
-
-        async def handle(request: web.Request) -> web.StreamResponse:
-            if sign > 0 and self.is_closed:
-                return web.Response(status=425)
-            async with self.moved:
-                response = await move(request)
-                self.moved.notify_all()
-            return response
-
-        return handle
-
-    async def wait_for_balance(self, balance: int) -> None:
-        async with asyncio.timeout(20), self.moved:
-            await self.moved.wait_for(lambda: self.bank.balance() == balance)
-
-    def saga(self, *amounts: int) -> Saga:
-        saga = Saga(request_timeout_s=1, retry_interval_s=1)
-        for amount in amounts:
-            saga.step(f"{self.url}/take", compensate=f"{self.url}/give", payload=amount)
-        return saga
+from tests.library.town import Town
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ import uvloop
 from grpc_tools import protoc
 
 import ngrpc
+from tests.support.grpc_handlers import Paths
 
 
 def pytest_asyncio_loop_factories(config: object, item: object) -> dict[str, Any]:
@@ -66,13 +67,3 @@ async def until(condition: Callable[[], object]) -> None:
     """Let the event loop run until a condition holds."""
     while not condition():  # noqa: ASYNC110  # what is waited for has no event of its own
         await asyncio.sleep(0)
-
-
-class Paths(ngrpc.GenericRpcHandler):
-    """Finds handlers by path."""
-
-    def __init__(self, handlers: dict[str, Any]) -> None:
-        self._handlers = handlers
-
-    def service(self, handler_call_details: Any) -> Any:
-        return self._handlers.get(handler_call_details.method)

@@ -13,8 +13,8 @@ import pytest
 import ngrpc
 from ngrpc import listener
 from ngrpc.serving import ServerLink
+from tests.ngrpc.calls import caller, echoed
 from tests.ngrpc.conftest import Serve, until
-from tests.ngrpc.test_server import caller, echoed
 
 HANDLERS = {"/a": ngrpc.unary_unary_rpc_method_handler(echoed)}
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])

@@ -16,8 +16,9 @@ from ngrpc import grpcio
 from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
 from ngrpc.relay import RelayServer
-from tests.ngrpc.conftest import Paths, until
+from tests.ngrpc.conftest import until
 from tests.support.certificates import make_authority, make_certificate
+from tests.support.grpc_handlers import Paths
 
 
 @pytest.fixture(scope="module")

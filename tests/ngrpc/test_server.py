@@ -16,14 +16,12 @@ import pytest
 import ngrpc
 from ngrpc._http2 import Connection
 from ngrpc.link import Link
-from tests.ngrpc.conftest import Paths, Serve, until
+from tests.ngrpc.calls import caller, echoed
+from tests.ngrpc.conftest import Serve, until
 from tests.ngrpc.wire import REQUEST
+from tests.support.grpc_handlers import Paths
 
 unary = ngrpc.unary_unary_rpc_method_handler
-
-
-async def echoed(request: bytes, context: Any) -> bytes:
-    return request
 
 
 class Waiting:
@@ -43,11 +41,6 @@ class Waiting:
                 await asyncio.sleep(0)
             self.ended.set()
         return request
-
-
-def caller(port: int | str, path: str = "/a") -> tuple[ngrpc.Channel, Any]:
-    channel = ngrpc.insecure_channel(port if isinstance(port, str) else f"127.0.0.1:{port}")
-    return channel, channel.unary_unary(path)
 
 
 async def status_of(call: Any) -> tuple[str, str]:

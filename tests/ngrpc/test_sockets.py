@@ -17,7 +17,8 @@ from aiohttp import web
 
 import ngrpc
 from ngrpc._http2 import Connection
-from tests.ngrpc.conftest import Paths, until
+from tests.ngrpc.conftest import until
+from tests.support.grpc_handlers import Paths
 
 
 async def who(request: bytes, context: Any) -> bytes:

@@ -18,16 +18,8 @@ import pytest
 import ngrpc
 from ngrpc import grpcio, listener, tls
 from tests.ngrpc.conftest import until
+from tests.ngrpc.identity import Who
 from tests.support.certificates import make_authority, make_certificate
-
-
-async def name_of_client(request: bytes, context: ngrpc.ServerContext) -> bytes:
-    return b",".join(context.auth_context().get("x509_common_name", []))
-
-
-class Who(ngrpc.GenericRpcHandler):
-    def service(self, details: object) -> object:
-        return ngrpc.unary_unary_rpc_method_handler(name_of_client)
 
 
 @pytest.fixture(scope="session")

@@ -15,6 +15,8 @@ from typing import Any, cast
 import pytest
 
 from tests.support.cluster.cluster import Kind, LocalCluster
+from tests.support.cluster.script import Script
+from tests.support.ports import port_block
 
 KIND = cast(Kind, os.environ.get("QUORUMLOG_TEST_KIND", "quorumlog"))
 
@@ -87,3 +89,11 @@ async def shared(shared_cluster: LocalCluster) -> AsyncIterator[LocalCluster]:
     yield shared_cluster
     await shared_cluster.wait_healthy()
     assert [member.pid for member in shared_cluster.members] == pids
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Iterator[Script]:
+    made = Script(tmp_path / "cluster", port_block())
+    yield made
+    if (made.directory / "cluster").exists():
+        made.ok("wipe")

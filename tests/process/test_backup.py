@@ -7,7 +7,6 @@ import contextlib
 import json
 import resource
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -17,35 +16,13 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
+from tests.process.backups import QUORUMLOG, restore, snapshot
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.cluster import LocalCluster, run, wait_until
 
 pytestmark = pytest.mark.ours
 
-QUORUMLOG = str(Path(sys.executable).with_name("quorumlog"))
 VALUE = b"v" * 1000
-
-
-async def snapshot(*arguments: object, status: int = 0) -> tuple[str, str]:
-    """Run `quorumlog snapshot ...`. Return its output and its error output."""
-    found, out, err = await run(QUORUMLOG, "snapshot", *map(str, arguments))
-    assert found == status, (found, out, err)
-    if status:
-        assert err.startswith("quorumlog snapshot") and err.count("\n") == 1, err
-    return out, err
-
-
-async def restore(cluster: LocalCluster, index: int, file: Path, *more: str, status: int = 0) -> str:
-    member = cluster.members[index]
-    flags = {
-        "--name": member.name,
-        "--data-dir": str(member.data_dir),
-        "--initial-cluster": ",".join(f"{one.name}={one.peer_url}" for one in cluster.members),
-        "--initial-cluster-token": cluster.token,
-        "--initial-advertise-peer-urls": member.peer_url,
-    }
-    words = [word for pair in flags.items() for word in pair]
-    return (await snapshot("restore", file, *words, *more, status=status))[1]
 
 
 async def put(rpc: Rpc, key: bytes, value: bytes) -> int:

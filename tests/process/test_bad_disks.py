@@ -18,7 +18,7 @@ import pytest
 from kvstore.client import Client, ClientError
 from quorumlog_cli.history.rpc import Rpc
 from tests.process.conftest import MakeCluster
-from tests.process.test_data_directory import refusal
+from tests.process.refusals import refusal
 from tests.support.cluster.bad_disk import (
     NO_ROOM,
     STATE_FULL,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,14 +11,6 @@ import pytest
 from quorumlog_cli.commands.cluster.subcommands import COMMANDS
 from tests.support.cluster.script import Script, table_of
 from tests.support.ports import port_block
-
-
-@pytest.fixture
-def script(tmp_path: Path) -> Iterator[Script]:
-    made = Script(tmp_path / "cluster", port_block())
-    yield made
-    if (made.directory / "cluster").exists():
-        made.ok("wipe")
 
 
 def test_help_names_every_command(script: Script) -> None:

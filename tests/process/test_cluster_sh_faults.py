@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.process.test_cluster_sh import script as script
 from tests.support.cluster.cluster import LocalCluster, run
 from tests.support.cluster.script import Script
 

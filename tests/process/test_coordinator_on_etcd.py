@@ -17,7 +17,6 @@ from aiohttp.test_utils import TestServer
 from coordinator.storage import keys
 from kvstore.client import Client, OutcomeUnknown
 from quorumlog import Run, Schedule, Workflows
-from tests.coordinator.api.test_dtmcli import Shop
 from tests.soak import in_flight
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.cluster.cluster import (
@@ -30,6 +29,7 @@ from tests.support.cluster.cluster import (
     wait_until,
 )
 from tests.support.cluster.coordinators import CoordinatorsOnEtcd
+from tests.support.coordinator.real import Shop
 from tests.support.etcd import ETCDCTL
 from tests.support.ports import free_port
 

@@ -20,6 +20,7 @@ from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
 from raft.storage.record import FRAME_BYTES, MAGIC
 from tests.process.conftest import MakeCluster
+from tests.process.refusals import refusal
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.judge import verify_equal_members
 
@@ -42,18 +43,6 @@ async def write(cluster: LocalCluster, member: int, count: int = WRITES) -> int:
         for i in range(count):
             reply = await rpc.put(rpc_pb2.PutRequest(key=b"key-%03d" % i, value=b"value-%03d" % i * 20))
     return reply.header.revision
-
-
-async def refusal(cluster: LocalCluster, index: int, **changed: str) -> str:
-    """Start a member that must refuse to start, and return its message."""
-    log_path = cluster.members[index].log_path
-    before = log_path.stat().st_size if log_path.exists() else 0
-    cluster.start(index, **changed)
-    status = await cluster.wait_exit(index)
-    text = log_path.read_bytes()[before:].decode()
-    assert status not in (0, None) and status > 0, f"status {status}, and says:\n{text}"
-    assert "Traceback" not in text, f"a refusal is no crash:\n{text}"
-    return text
 
 
 async def test_a_second_process_on_one_directory_is_refused(make_cluster: MakeCluster) -> None:

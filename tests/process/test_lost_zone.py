@@ -15,8 +15,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Coordinator, PolicyUnmet, Run, Saga, Tcc, TransactionError, Workflows
-from tests.process.test_backup import QUORUMLOG, run
-from tests.support.cluster.cluster import HANG_S, wait_until
+from tests.process.backups import QUORUMLOG
+from tests.support.cluster.cluster import HANG_S, run, wait_until
 from tests.support.cluster.coordinators import Coordinators
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]

@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import ALL, Rpc
+from tests.process.backups import restore, snapshot
 from tests.process.conftest import MakeCluster
-from tests.process.test_backup import restore, snapshot
 from tests.support.cluster.cluster import LocalCluster, Member, wait_until
 from tests.support.cluster.lagging_member import (
     INSTALLED,

@@ -10,10 +10,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from dtmcli import msg, saga
 
-from tests.coordinator.api.test_dtmcli import Services, Shop, query, run_tcc
 from tests.soak import in_flight
 from tests.support.cluster.cluster import HANG_S, wait_until
 from tests.support.cluster.coordinators import Coordinators
+from tests.support.coordinator.real import Services, Shop, query, run_tcc
 
 pytestmark = pytest.mark.ours
 

@@ -3,7 +3,6 @@ matters only at the first start, and may be outdated later."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 from pathlib import Path
@@ -11,27 +10,11 @@ from pathlib import Path
 import pytest
 
 from quorumlog_server.member.data_directory import open_directory
-from quorumlog_server.settings.flags import ServeConfig, add_options, load
+from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError, NodeId, StorageError, WrongIdentity
 from tests.support.endpoints import refusing_endpoint
-from tests.support.members import config_for, running
+from tests.support.members import THREE, URL, config, config_for, running
 from tests.support.raft.cluster import until
-
-URL = {name: f"http://127.0.0.1:{port}" for name, port in (("n1", 1), ("n2", 2), ("n3", 3), ("moved", 4))}
-THREE = ",".join(f"{name}={URL[name]}" for name in ("n1", "n2", "n3"))
-
-
-def config(path: Path, name: str, url: str, cluster: str = THREE, words: str = "t") -> ServeConfig:
-    parser = argparse.ArgumentParser()
-    add_options(parser)
-    flags = {
-        "--name": name,
-        "--data-dir": str(path),
-        "--listen-peer-urls": url,
-        "--initial-cluster": cluster,
-        "--initial-cluster-token": words,
-    }
-    return load(parser.parse_args([word for pair in flags.items() for word in pair]), {})
 
 
 async def opened_by(config: ServeConfig) -> tuple[int, NodeId]:

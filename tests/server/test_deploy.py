@@ -7,7 +7,7 @@ from pathlib import Path
 
 from quorumlog_server.environment import unknown_variables
 from quorumlog_server.settings.flags import OPTIONS
-from tests.server.test_settings import settings
+from tests.server.settings import settings
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

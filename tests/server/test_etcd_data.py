@@ -7,26 +7,16 @@ from pathlib import Path
 import pytest
 
 from quorumlog_server.backup.restore import check_is_new
-from raft import DataDirectory
-from tests.server.test_settings import faults, new_member, settings
+from tests.server.settings import faults, in_empty_directory, new_member, settings, use
+
+__all__ = ["in_empty_directory"]
 
 WAL = "0000000000000000-0000000000000000.wal"
-
-
-@pytest.fixture(autouse=True)
-def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
 
 
 def touch(path: str) -> None:
     Path(path).parent.mkdir(parents=True, exist_ok=True)
     Path(path).touch()
-
-
-def use(data_dir: str) -> None:
-    """Make a member's directory as releases up to 0.4.0 do."""
-    member = new_member()
-    DataDirectory.open(data_dir, node_id=member.node_id, members=member.members).close()
 
 
 @pytest.mark.parametrize(

@@ -19,9 +19,21 @@ from quorumlog_server.member.data_directory import open_directory
 from quorumlog_server.settings.addresses import TlsFiles
 from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, Refused, variable_of
 from quorumlog_server.settings.flags import OPTIONS, ServeConfig, load
-from tests.server.test_etcd_data import in_empty_directory, use  # noqa: F401 (a fixture)
-from tests.server.test_settings import CLIENTS_TOO, N1, N2, N3, PEERS, faults, new_member, settings
+from tests.server.settings import (
+    CLIENTS_TOO,
+    N1,
+    N2,
+    N3,
+    PEERS,
+    faults,
+    in_empty_directory,
+    new_member,
+    settings,
+    use,
+)
 from tests.support.cluster.cluster import command_of
+
+__all__ = ["in_empty_directory"]
 
 OWN = {option.name: option for option in OPTIONS}
 CLUSTER = "e1=https://10.0.0.1:2380,e2=https://10.0.0.2:2380,e3=https://10.0.0.3:2380"

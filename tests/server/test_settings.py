@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import argparse
 import re
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -21,39 +20,13 @@ from quorumlog_server.member.process import LEADER_ACK_STATEMENT
 from quorumlog_server.settings.addresses import TlsFiles
 from quorumlog_server.settings.flags import (
     OPTIONS,
-    NewMember,
-    ServeConfig,
-    add_options,
-    load,
-    load_new_member,
 )
 from raft import ConfigError, DataDirectory, InitialMember
+from tests.server.settings import CERTIFICATE, CLIENTS_TOO, N1, N2, N3, PEERS, faults, new_member, settings
 from tests.support.ports import free_port
 from tests.support.saved_text import SAVED
 
-N1, N2, N3 = (f"http://127.0.0.1:{port}" for port in (2380, 2390, 2400))
-CERTIFICATE = ["--cert-file", "c", "--key-file", "k"]
-PEERS = ["--peer-cert-file", "c", "--peer-key-file", "k", "--peer-trusted-ca-file", "ca"]
-CLIENTS_TOO = [*CERTIFICATE, "--trusted-ca-file", "ca"]
 THREE = ["--name", "n1", "--initial-cluster", f"n1={N1},n2={N2},n3={N3}", "--listen-peer-urls", N1]
-
-
-def settings(*args: str, env: Mapping[str, str] | None = None) -> ServeConfig:
-    parser = argparse.ArgumentParser()
-    add_options(parser)
-    return load(parser.parse_args(args), env or {})
-
-
-def new_member(*args: str, env: Mapping[str, str] | None = None) -> NewMember:
-    parser = argparse.ArgumentParser()
-    add_options(parser)
-    return load_new_member(parser.parse_args(args), env or {})
-
-
-def faults(*args: str, env: Mapping[str, str] | None = None) -> list[str]:
-    with pytest.raises(ConfigError) as caught:
-        settings(*args, env=env)
-    return caught.value.faults
 
 
 def test_the_defaults_are_etcds() -> None:

@@ -32,9 +32,9 @@ from quorumlog import (
 from quorumlog_server.coordinator import reloading
 from quorumlog_server.coordinator.signing_secrets import signing_keys
 from raft import ConfigError
-from tests.library.test_signing import OTHER, SECRET
 from tests.support.members import config_for, running
 from tests.support.ports import free_port
+from tests.support.signing_secrets import OTHER, SECRET
 
 
 class Service:

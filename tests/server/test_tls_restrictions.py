@@ -13,9 +13,11 @@ from ngrpc.tls import channel_credentials
 from quorumlog.tls import ClientTls, TlsFiles
 from raft import PeerTls, TransportOptions, describe_cluster
 from raft.transport.interface import ClusterUnreachable
-from tests.ngrpc.test_restrictions import TLS_1_2, files, made  # noqa: F401 (fixtures)
 from tests.support.members import config_for, running, served
 from tests.support.ports import free_ports
+from tests.support.tls_files import TLS_1_2, files, made
+
+__all__ = ["files", "made"]
 
 pytestmark = pytest.mark.slow
 

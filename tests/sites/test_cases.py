@@ -18,7 +18,7 @@ from quorumlog_server.monitoring.acks import ack_metrics
 from raft import AckPolicy
 from tests.sites.cluster import peer_urls, run_sites
 from tests.sites.features import LOCK, ROLE_ADD
-from tests.sites.test_combinations import DEGRADE, FAIL, POLICIES
+from tests.sites.policies import DEGRADE, FAIL, POLICIES
 from tests.support import ROOT
 
 ALARM = Method("/etcdserverpb.Maintenance/Alarm", rpc_pb2.AlarmResponse, True)

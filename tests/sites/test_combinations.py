@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import product
 from unittest import mock
 
 import pytest
 
-from raft import AckPolicy, AckRequirement, LabelRule, OnTimeout, WaitPoint
 from tests.sites.cluster import run_sites
 from tests.sites.conditions import CONDITIONS
 from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
+from tests.sites.policies import POLICIES
 from tests.support import ROOT
 
-FAIL = AckPolicy(AckRequirement(rules=(LabelRule("zone", "", 2),)))
-DEGRADE = replace(FAIL, on_timeout=OnTimeout.DEGRADE)
-POLICIES = {
-    "off": AckPolicy(),
-    "fail": FAIL,
-    "degrade": DEGRADE,
-    "hide-fail": replace(FAIL, wait_point=WaitPoint.BEFORE_APPLY),
-    "mysql": replace(DEGRADE, wait_point=WaitPoint.BEFORE_APPLY, wait_timeout_ms=10_000),
-}
 QUICK = {
     ("fail", "lost_site", True),
     ("fail", "replacement", False),

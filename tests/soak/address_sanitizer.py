@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from ngrpc import _http2
-from tests.ngrpc.test_random_walk import Walk, test_whatever_both_sides_do
+from tests.ngrpc.random_walk import Walk, check_walk
 
 TOP = Path(__file__).resolve().parents[2]
 COPIED = ("ngrpc", "tests")
@@ -90,7 +90,7 @@ def load(seed: int, duration_s: float) -> None:
     """Run seed after seed."""
     first, end_s = seed, time.monotonic() + duration_s
     while time.monotonic() < end_s:
-        test_whatever_both_sides_do(seed)
+        check_walk(seed)
         disturb(seed)
         seed += 1
     print(f"{seed - first} seeds of random load, from {first} on: no error ({_http2.__file__})")

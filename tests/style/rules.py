@@ -215,6 +215,24 @@ def no_import_of_tests(source: Source) -> Iterator[str]:
             yield f"{source.path}:{line}: the program imports {module}"
 
 
+_MIRRORS = {"ngrpc", "raft", "kvstore", "coordinator", "library", "server", "cli"}
+"""The folders of tests/ that each test one package."""
+
+
+def tests_share_through_support(source: Source) -> Iterator[str]:
+    if source.layer != "tests" or not source.is_python:
+        return
+    folder = source.path.split("/")[1]
+    for line, module, _ in _imports(source):
+        top, *below = module.split(".")
+        if top != "tests" or not below:
+            continue
+        if below[-1].startswith("test_"):
+            yield f"{source.path}:{line}: move what it needs of {module} to a module without tests"
+        elif folder in {*_MIRRORS, "support"} and below[0] in _MIRRORS - {folder}:
+            yield f"{source.path}:{line}: move what it needs of {module} to tests/support"
+
+
 # --- what is never done -------------------------------------------------------------------------------------
 
 _UNSAFE_MODULES = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}

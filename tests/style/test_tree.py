@@ -25,6 +25,7 @@ RULES = [
     rules.core_is_pure,
     rules.raft_by_its_public_names(RAFT_NAMES),
     rules.no_import_of_tests,
+    rules.tests_share_through_support,
     rules.no_code_from_data,
     rules.no_print_in_libraries,
     rules.messages_name_what_is_installed,

@@ -51,3 +51,20 @@ async def served(client: Client) -> None:
                 await client.get(b"k")
                 return
             await asyncio.sleep(0.02)
+
+
+URL = {name: f"http://127.0.0.1:{port}" for name, port in (("n1", 1), ("n2", 2), ("n3", 3), ("moved", 4))}
+THREE = ",".join(f"{name}={URL[name]}" for name in ("n1", "n2", "n3"))
+
+
+def config(path: Path, name: str, url: str, cluster: str = THREE, words: str = "t") -> ServeConfig:
+    parser = argparse.ArgumentParser()
+    add_options(parser)
+    flags = {
+        "--name": name,
+        "--data-dir": str(path),
+        "--listen-peer-urls": url,
+        "--initial-cluster": cluster,
+        "--initial-cluster-token": words,
+    }
+    return load(parser.parse_args([word for pair in flags.items() for word in pair]), {})

@@ -13,7 +13,7 @@ from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.suite import Result, Settings, Step
 from quorumlog_cli.commands.cluster import subcommands as cluster
 from quorumlog_cli.main import main
-from tests.bench.test_reports import undocumented
+from tests.support.bench_fields import undocumented
 
 ON_DISK = {"disk": {"file_system": "ext4"}}
 

@@ -5,19 +5,10 @@ from collections.abc import AsyncIterator
 import pytest
 from aiohttp.test_utils import TestClient
 
-from coordinator.api import Settings
 from coordinator.coordinator import Coordinator
 from coordinator.storage.queries import Page, Query
 from tests.support.coordinator.idle import idle_coordinator
-from tests.support.coordinator.serving import ApiServer
-
-
-def check_url(url: str) -> None:
-    if "forbidden" in url:
-        raise ValueError("forbidden.example:80 is not allowed")
-
-
-SETTINGS = Settings(check_url=check_url, version="1.2.3")
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 
 
 @pytest.fixture

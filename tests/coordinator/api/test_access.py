@@ -12,10 +12,9 @@ from coordinator.api import read_tokens
 from coordinator.api.access import Access, Role
 from coordinator.api.messages import Request
 from coordinator.errors import Forbidden
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_dtm import SAGA
+from tests.coordinator.samples import SAGA
 from tests.support.coordinator.idle import backing_off, store, submitted
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.saved_text import SAVED
 
 SUBMITTER, READER, OPERATOR = ("submitter-0123456789", "reader-0123456789", "operator-0123456789")

@@ -18,9 +18,8 @@ from coordinator.transaction import Result
 from quorumlog import Ack, Coordinator, Message, OutcomeUnknown, PolicyUnmet, RolledBack, Saga, Unavailable
 from quorumlog.io import LoopIo
 from quorumlog.nodes import Nodes
-from tests.coordinator.api.conftest import SETTINGS
 from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.coordinator.world import World
 
 SUBMIT = "/api/dtmsvr/submit"

@@ -8,23 +8,10 @@ import pytest
 
 from coordinator.api import Settings, build_server
 from coordinator.api.messages import Request
-from coordinator.cluster import AckPolicy, Cluster, Fault, Member
+from coordinator.cluster import Cluster
 from coordinator.errors import BadRequest, Unavailable
+from tests.coordinator.samples import DEGRADED
 from tests.support.coordinator.world import World, saga, virtually
-
-DEGRADED = Cluster(
-    node="n1",
-    leader="n2",
-    term=7,
-    commit_index=1200,
-    members=[
-        Member(name="n1", role="voter", is_reachable=True, lag_entries=0),
-        Member(name="n2", role="leader", is_reachable=True, lag_entries=0),
-        Member(name="n3", role="voter", is_reachable=False, lag_entries=31),
-    ],
-    ack_policy=AckPolicy(state="degraded", replicas=2, rules=[], on_timeout="degrade", is_satisfiable=False),
-    faults=[Fault(source="n1", target="n3", is_cut=True, delay_ms=0, loss_percent=0)],
-)
 
 
 async def observe() -> Cluster:

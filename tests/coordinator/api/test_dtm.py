@@ -10,10 +10,9 @@ import pytest
 
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, TransactionOutcome
+from tests.coordinator.samples import SAGA, URL
 from tests.support.coordinator.idle import store, submitted
 
-URL = "http://a.example/do"
-SAGA = {"gid": "s", "trans_type": "saga", "steps": [{"action": URL, "compensate": URL}], "payloads": ["{}"]}
 TCC = {"gid": "t", "trans_type": "tcc"}
 BRANCH = {**TCC, "branch_id": "01", "data": "{}", "confirm": URL, "cancel": URL}
 MESSAGE = {

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import pytest
 
 from coordinator.transaction import Call, CallKey, CallStatus, Options, Status
-from tests.coordinator.api.test_dtm import SAGA, URL
+from tests.coordinator.samples import SAGA, URL
 from tests.support.coordinator.idle import CLOCK_BEHIND_MS, CREATED_UNIX_MS, backing_off, store, submitted
 
 

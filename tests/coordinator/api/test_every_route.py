@@ -23,8 +23,8 @@ from coordinator.repairs import REPAIRS
 from coordinator.storage import keys, records, workflows
 from coordinator.storage.removal import removal_write
 from coordinator.transaction import Result
-from tests.coordinator.api.conftest import SETTINGS
 from tests.support.coordinator.guarded import TOKENS, Api
+from tests.support.coordinator.serving import SETTINGS
 from tests.support.coordinator.world import World, virtually
 
 ROUTES = api_routes(Mock(), SETTINGS)

@@ -16,7 +16,7 @@ from coordinator.errors import CoordinatorError, Paused, TooMany, Unavailable
 from coordinator.models.message import CHECK_BACK
 from coordinator.storage.queries import Page
 from coordinator.transaction import Attempt, Call, Result, Status
-from tests.coordinator.api.test_dtm import SAGA, URL
+from tests.coordinator.samples import SAGA, URL
 from tests.support.coordinator.idle import FAILING, backing_off, pause, store, submitted
 
 

@@ -18,9 +18,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
 from kvstore import Store
 from quorumlog import Refused, Rejected, RolledBack, Run, Schedule, Stopped, Workflows
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_dtmcli import coordinator_on
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.real import coordinator_on
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 
 
 @pytest.fixture

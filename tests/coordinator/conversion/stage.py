@@ -13,7 +13,7 @@ from coordinator.api.messages import Request
 from coordinator.errors import CoordinatorError
 from coordinator.testing.cluster import UNIX_MS
 from quorumlog.http import Reply
-from tests.coordinator.api.conftest import SETTINGS
+from tests.support.coordinator.serving import SETTINGS
 from tests.support.coordinator.world import World
 
 GID = "w"

@@ -12,11 +12,10 @@ from coordinator.api.app import api_routes
 from coordinator.api.searches import FILTERS
 from coordinator.transaction import Attempt, Result
 from coordinator.workflows import Whereabouts
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_cluster import DEGRADED
-from tests.coordinator.docs.test_stored_form import FULL
+from tests.coordinator.samples import DEGRADED, FULL
 from tests.support import ROOT
 from tests.support.coordinator.idle import FAILING, idle_coordinator
+from tests.support.coordinator.serving import SETTINGS
 
 API = json.loads((ROOT / "docs/reference/coordinator.openapi.json").read_text())
 OTHER_NAMES = {f"/api/dtmsvr/register{model}Branch" for model in ("Tcc", "Xa")}

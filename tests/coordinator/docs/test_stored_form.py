@@ -11,60 +11,13 @@ from coordinator.storage.records import Stored
 from coordinator.storage.removal import removal_write
 from coordinator.transaction import (
     Attempt,
-    Branch,
-    Call,
-    CallKey,
-    CallStatus,
-    Options,
     Result,
     Status,
     Transaction,
 )
-from quorumlog._protocol.trace_context import TraceContext
+from tests.coordinator.samples import FULL
 
 PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "coordinator.md").read_text()
-
-FULL = Transaction(
-    gid="g",
-    model="msg",
-    status=Status.SUBMITTED,
-    began=1,
-    created_unix_ms=1,
-    options=Options(delay_s=1),
-    branches=[Branch("01", {"action": "http://a/"}), Branch("02", {"then": "http://a/"})],
-    calls={
-        CallKey("01", "action"): Call(
-            CallStatus.SUCCEED,
-            failures=6,
-            running_since=1,
-            executor=("n1", 1),
-            retry_at=1,
-            last_result=Result.LOST,
-            ended_unix_ms=1,
-            is_write_ahead=True,
-        )
-    },
-    query_prepared="http://b/",
-    custom_data="{}",
-    protocol="http",
-    digest="d",
-    tags=("t",),
-    rollback_reason="r",
-    attempts=1,
-    due=1,
-    updated_unix_ms=1,
-    finished_unix_ms=1,
-    created_steady_ms=1,
-    finished_steady_ms=1,
-    is_stopped=True,
-    owner=7,
-    last_error="t",
-    service="shop",
-    started_by="p",
-    trace=TraceContext(f"00-{1:032}-{1:016}-01", "a=1"),
-    redirects={CallKey("01", "action"): "http://c/"},
-)
-"""A transaction without any default value."""
 
 
 def rows(heading: str) -> dict[str, set[str]]:

@@ -11,7 +11,7 @@ from coordinator.models import saga
 from coordinator.models.orders import sequential, steps_before
 from coordinator.transaction import Result, Status
 from tests.coordinator.models.machine import transaction_of
-from tests.coordinator.models.test_saga import compensation, sagas, steps
+from tests.coordinator.models.strategies import compensation, sagas, steps
 
 MOVES = st.tuples(st.integers(0, 3), st.sampled_from([*repairs.REPAIRS, Result.DONE, Result.TIMEOUT]))
 """Which of the waiting calls ends, and how."""

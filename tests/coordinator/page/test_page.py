@@ -10,7 +10,7 @@ import pytest
 
 from coordinator import page
 from coordinator.cluster import Cluster, Member
-from tests.coordinator.api.test_cluster import DEGRADED
+from tests.coordinator.samples import DEGRADED
 from tests.support.browser import Browser
 from tests.support.coordinator.fake import (
     FakeCoordinator,

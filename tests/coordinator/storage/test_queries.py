@@ -2,81 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
 from random import Random
 from typing import Any, cast
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.attention import FAILING_MS, Attention
-from coordinator.participants import Participant
-from coordinator.storage import encoding, keys
-from coordinator.storage.kv import Item, Write
+from coordinator.attention import Attention
+from coordinator.storage import keys
+from coordinator.storage.kv import Write
 from coordinator.storage.queries import Page, Query, find
-from coordinator.storage.records import Stored
 from coordinator.storage.unfinished import INDEXES, Unfinished
-from coordinator.testing.disk import Disk
-from coordinator.transaction import Call, CallKey, Status, Transaction
+from coordinator.transaction import Status, Transaction
+from tests.coordinator.storage.records import KV, NOW, knowing_attention, one, stored, why
 from tests.support.virtual_loop import run_virtually
 
-NOW = 100_000
 MODELS = ("saga", "tcc", "msg")
-
-
-class KV:
-    """Counts the keys that are read."""
-
-    def __init__(self) -> None:
-        self.disk = Disk()
-        self.read = 0
-
-    async def get(self, key: str) -> Item | None:
-        self.read += 1
-        return self.disk.items.get(key)
-
-    async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
-        names = sorted(key for key in self.disk.items if start <= key < end)
-        found = (names[::-1] if backwards else names)[: limit or None]
-        self.read += len(found)
-        return [self.disk.items[key] for key in found]
-
-
-def stored(transactions: list[Transaction], *, lists_models: bool = True) -> KV:
-    kv = KV()
-    for transaction in transactions:
-        kv.disk.write(Stored(transaction).update())
-    epoch = 7 if lists_models else 6
-    kv.disk.write(Write(puts={keys.REGISTRY: encoding.encode({"epoch": 7}), keys.MODELS: b"%d" % epoch}))
-    return kv
-
-
-def one(
-    number: int, model: str, status: Status, tags: tuple[str, ...] = (), failures: int = 0
-) -> Transaction:
-    """Several transactions are created in each millisecond."""
-    calls = {CallKey("01", "action"): Call(failures=failures)}
-    return Transaction(f"g{number}", model, status, 0, NOW + number // 3, calls=calls, tags=tags)
-
-
-def why(transaction: Transaction) -> str:
-    """Say why a transaction needs attention. Each fifth one waits for a participant that fails."""
-    is_held_up = transaction.gid.endswith(("0", "5")) and not transaction.status.is_final
-    return transaction.attention() or "it waits" * is_held_up
-
-
-@asynccontextmanager
-async def knowing_attention(kv: KV, unfinished: Collection[str]) -> AsyncIterator[Attention]:
-    """Provide the index of transactions that need attention, with those that wait."""
-    attention = Attention(kv, cast(Any, unfinished), lambda: FAILING_MS + 1, why)
-    await attention.load()
-    attention.receive_participants([Participant("http://a/", False, 0, 1, 9, 9, "it fails", 1, NOW)])
-    task = asyncio.create_task(attention.run())
-    await asyncio.sleep(10)
-    yield attention
-    task.cancel()
 
 
 async def search(kv: KV, query: Query, now_unix_ms: int, attention: Attention) -> Page:

@@ -13,6 +13,7 @@ from coordinator.api.app import Settings, api_routes
 from coordinator.api.messages import Request
 from coordinator.api.routes import Routes
 from coordinator.errors import CoordinatorError
+from tests.coordinator.workflows.variants import ODD, variants
 from tests.support.coordinator.world import World, virtually
 
 WORKER = {"service": "shop", "process": "p1", "cluster": "c1"}
@@ -21,7 +22,6 @@ START = {"do": "start", "gid": "g", "function": "order", "arguments": "[[], {}]"
 APPEND = {"do": "append", "gid": "g", "claim": 1, "seen": 0, "number": 1}
 STEP = {"id": "01", "type": "step", "name": "take", "origin": "a:b", "undo": "put", "data": "3", "error": ""}
 TIMES = {"seen": 0, "began": 1, "ended": 2, "attempts": 1}
-ODD = [None, True, -1, 2**62, 1.5, "", "a/\0\n", "x" * 300, [[]], {"a": 1}]
 
 COMMANDS = {
     "start": START | {"gid": "new", "fingerprint": "f", "parent": "g", "at_once": 1, "per_minute": 1},
@@ -39,13 +39,6 @@ ENTRIES = {
     "timer": {"id": "01", "after_ms": 0, "deadline": 0},
     "wait": {"id": "01", "name": "paid", "timer": "02"},
 }
-
-
-def variants(valid: dict) -> Iterator[dict]:
-    """Yield copies in which one field is missing, or has an odd value."""
-    for name in valid:
-        yield {key: value for key, value in valid.items() if key != name}
-        yield from (valid | {name: value} for value in ODD)
 
 
 class Api:

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.coordinator.workflows.test_bad_requests import variants
+from tests.coordinator.workflows.variants import variants
 from tests.support.coordinator.guarded import Api
 from tests.support.coordinator.world import World, virtually
 

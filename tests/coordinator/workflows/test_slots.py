@@ -10,7 +10,7 @@ from coordinator.errors import Unavailable
 from coordinator.transaction import Status
 from coordinator.workflows import Claimed, Worker
 from quorumlog._protocol.state import Run
-from tests.coordinator.test_workflows import append, order, renew
+from tests.coordinator.workflows.worker_requests import append, order, renew
 from tests.support.coordinator.world import World, virtually
 
 

@@ -12,7 +12,7 @@ from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.server.access_rules import RULES
 from kvstore.server.calls import Method
 from kvstore.server.gateway import ROUTES
-from tests.kvstore.server.test_gateway import post, requested
+from tests.kvstore.gateway import post, requested
 from tests.support.kvstore.auth import PASSWORD, Server
 
 OPEN = {"Auth/Authenticate", "Auth/AuthStatus"}

@@ -10,7 +10,7 @@ import pytest
 from kvstore.auth import logins, passwords
 from kvstore.errors import TOO_MANY_REQUESTS, ApiError
 from kvstore.pb import rpc_pb2 as pb
-from tests.kvstore.server.test_gateway import post
+from tests.kvstore.gateway import post
 from tests.support.coordinator.world import virtually
 from tests.support.kvstore.auth import PASSWORD, Server
 

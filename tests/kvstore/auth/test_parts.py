@@ -23,7 +23,7 @@ from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.server.access_rules import put_rule, range_rule
 from kvstore.store import Store
 from raft import Command
-from tests.kvstore.snapshots.test_backup import restored, taken
+from tests.kvstore.snapshots.backups import restored, taken
 from tests.kvstore.transfer import install
 from tests.support.kvstore.auth import DISABLE, ENABLE, HASH, PASSWORD, READ, USERS, grant, new_password, user
 from tests.support.kvstore.helpers import fill

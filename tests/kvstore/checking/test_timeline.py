@@ -7,9 +7,7 @@ import hashlib
 import json
 import random
 import re
-from html.parser import HTMLParser
 from itertools import pairwise
-from typing import Any
 
 import pytest
 
@@ -19,42 +17,10 @@ from kvstore.checking.history import History, Mark, Put, PutResult, Range, Range
 from kvstore.checking.history_timeline import draw
 from kvstore.checking.timeline import Lane, Moment, Span, Timeline, Verdict, render
 from kvstore.checking.verdict import Evidence, check_history
+from tests.kvstore.checking.page import Page
 from tests.support.histories import A, B, Scribe, kv, random_run
 
 HOSTILE = "</script><script>alert(1)</script></script x><!--<script <img src=x onerror=f()>\u2028&\"'\x1b[2J"
-
-
-class Page(HTMLParser):
-    """The parts of the page that a browser would find."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__()
-        self.tags: list[tuple[str, dict[str, str | None]]] = []
-        self.text = ""
-        self.blocks: list[str] = []
-        self._is_in_block = False
-        self.feed(text)
-        self.close()
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.tags.append((tag, dict(attrs)))
-        self._is_in_block = tag in ("script", "style")
-        if self._is_in_block:
-            self.blocks.append("")
-
-    def handle_endtag(self, tag: str) -> None:
-        self._is_in_block = False
-
-    def handle_data(self, data: str) -> None:
-        if self._is_in_block:
-            self.blocks[-1] += data
-        else:
-            self.text += data
-
-    @property
-    def data(self) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(self.blocks[1])
-        return found
 
 
 def hostile_history() -> History:

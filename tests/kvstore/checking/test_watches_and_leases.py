@@ -14,7 +14,7 @@ from kvstore.checking.history_file import HistoryUnreadable, read_history, save_
 from kvstore.checking.history_timeline import draw
 from kvstore.checking.logs import LogEntry, NodeLog
 from kvstore.checking.verdict import Evidence, Report, check_history
-from tests.kvstore.checking.test_timeline import Page
+from tests.kvstore.checking.page import Page
 
 S = 1_000_000_000
 

@@ -13,8 +13,8 @@ import ngrpc
 from kvstore.client import AuthenticationFailed, Client, OutcomeUnknown, Unavailable
 from kvstore.client.errors import TOKEN_REJECTED_TEXTS
 from kvstore.pb import backup_pb2, rpc_pb2
-from tests.ngrpc.conftest import Paths
 from tests.support.cluster.cluster import wait_until
+from tests.support.grpc_handlers import Paths
 
 PASSWORD = "s3cret"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Store, build_methods, publish_member
+from kvstore import ApiContext, ApiError, Store, publish_member
 from kvstore.commands import CommandKind
 from kvstore.mvcc.alarms import ALARMS_MAX, Alarm
 from kvstore.mvcc.keys import META_ALARMS
@@ -26,12 +26,13 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from kvstore.server import answer, command_kinds
+from kvstore.server import command_kinds
 from raft import NoQuorum
+from tests.kvstore.server.alarm_requests import ask
 from tests.kvstore.transfer import install
 from tests.support.etcd import running_etcd
 from tests.support.kvstore.helpers import fill
-from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalServer
+from tests.support.kvstore.replicas import LocalMember, LocalReplica, LocalServer
 from tests.support.kvstore.rpc import Client, Failure
 
 NOSPACE, CORRUPT = AlarmType.NOSPACE, AlarmType.CORRUPT
@@ -99,11 +100,6 @@ async def context(store: Store) -> ApiContext:
     context = ApiContext(store, LocalReplica(store))
     await publish_member(context, "n1", ())
     return context
-
-
-async def ask(context: ApiContext, method: str, request) -> bytes:
-    call = LocalCall(request.SerializeToString())
-    return await answer(build_methods(context)[f"/etcdserverpb.{method}"], call)
 
 
 async def listed(context: ApiContext, request: AlarmRequest | None = None) -> list[tuple[int, int]]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -35,49 +34,10 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from tests.kvstore import strategies
-from tests.kvstore.answers import settle_ties
-from tests.support.etcd import running_etcd
-from tests.support.kvstore.replicas import LocalServer
-from tests.support.kvstore.rpc import Client, Failure
+from tests.kvstore.server.pair import Pair
+from tests.support.kvstore.rpc import Failure
 
 TWINS = settings(phases=[Phase.explicit, Phase.generate], database=None)
-
-
-class Pair:
-    def __init__(self, ours: Client, theirs: Client) -> None:
-        self.ours = ours
-        self.theirs = theirs
-
-    def call(self, method: str, request: Any, **options: Any) -> tuple[Any, Any]:
-        return tuple(client.call(method, request, **options) for client in (self.ours, self.theirs))  # type: ignore[return-value]
-
-    def same(self, method: str, request: Any, **options: Any) -> Any:
-        """Send to both, compare, and return our answer."""
-        ours, theirs = self.call(method, request, **options)
-        if isinstance(ours, Failure) or isinstance(theirs, Failure):
-            assert isinstance(ours, Failure) and isinstance(theirs, Failure), (request, ours, theirs)
-            assert ours[:2] == theirs[:2], request
-            return ours
-        for answer in (ours, theirs):
-            if answer.DESCRIPTOR.fields_by_name.get("header") and answer.HasField("header"):
-                header = answer.header
-                assert header.cluster_id and header.member_id and header.raft_term
-                header.cluster_id = header.member_id = header.raft_term = 0
-        settle_ties(request, ours, theirs)
-        assert ours == theirs, request
-        return ours
-
-
-@pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    directory: Path = tmp_path_factory.mktemp("twin")
-    with running_etcd(directory / "etcd") as etcd:
-        server = LocalServer(str(directory / "state"))
-        pair = Pair(Client(server.port), Client(etcd.client_port))
-        yield pair
-        pair.ours.close()
-        pair.theirs.close()
-        server.stop()
 
 
 METHODS = {

@@ -21,11 +21,9 @@ from kvstore.pb.election_pb2 import (
 )
 from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest
-from tests.kvstore.server.test_beside_etcd import Pair, pair
+from tests.kvstore.server.pair import Pair
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.kvstore.rpc import Client, Failure
-
-__all__ = ["pair"]
 
 LOCK, UNLOCK = "/v3lockpb.Lock/Lock", "/v3lockpb.Lock/Unlock"
 ELECTION = "/v3electionpb.Election/"

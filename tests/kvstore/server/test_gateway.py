@@ -6,7 +6,7 @@ import json
 import socket
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from hashlib import sha256
 from http.client import HTTPConnection, HTTPResponse
 
@@ -16,32 +16,13 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.server import build_methods, gateway_json
 from kvstore.server.gateway import ROUTES
+from tests.kvstore.gateway import comparable, post, requested
 from tests.support.etcd import running_etcd
 from tests.support.kvstore.replicas import LocalServer
-
-OWN_TO_A_CLUSTER = ("cluster_id", "member_id", "raft_term")
 
 
 def b64(text: str) -> str:
     return b64encode(text.encode()).decode()
-
-
-def comparable(text: bytes):
-    return json.loads(text, object_hook=lambda found: found | dict.fromkeys(found.keys() & OWN_TO_A_CLUSTER))
-
-
-@contextmanager
-def requested(port: int, path: str, body, **headers: str) -> Iterator[HTTPResponse]:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
-        text = body if isinstance(body, str) else json.dumps(body)
-        connection.request("POST", f"/v3/{path}", text.encode(), headers)
-        with connection.getresponse() as response:
-            yield response
-
-
-def post(port: int, path: str, body, **headers: str):
-    with requested(port, path, body, **headers) as response:
-        return response.status, [comparable(line) for line in response.read().splitlines()]
 
 
 @pytest.fixture(scope="module")

@@ -23,10 +23,8 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from tests.kvstore.server.test_beside_etcd import Pair, pair
+from tests.kvstore.server.pair import Pair
 from tests.support.kvstore.rpc import Client
-
-__all__ = ["pair"]
 
 GRANT, REVOKE, TIME, ALL = (
     "Lease/LeaseGrant",

@@ -10,7 +10,7 @@ from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, AuthRoleGrantPermissionRequest, LeaseTimeToLiveRequest
 from kvstore.server.version import etcd_version
 from raft import NoQuorum
-from tests.kvstore.server.test_alarms import ask
+from tests.kvstore.server.alarm_requests import ask
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalMember, LocalReplica
 

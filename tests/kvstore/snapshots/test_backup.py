@@ -37,10 +37,11 @@ from kvstore.snapshots.backup import (
     SnapshotVersionUnknown,
     snapshot_pieces,
 )
-from kvstore.snapshots.restore import REVISION_MAX, Base, restore_state
+from kvstore.snapshots.restore import REVISION_MAX, Base
 from kvstore.storage.errors import StateCorrupt, StateFailed
 from kvstore.store import Store, open_or_rebuild
 from raft import Command, NoQuorum
+from tests.kvstore.snapshots.backups import restored, taken
 from tests.support.kvstore.files import flip, tables
 from tests.support.kvstore.replicas import LocalReplica, LocalServer, command_of
 
@@ -63,16 +64,6 @@ def fill(store: Store) -> None:
     do(store, PutRequest(key=b"k015", value=b"again", lease=0), PutRequest(key=b"\x00\x01\xff", value=b""))
     puts = [RequestOp(request_put=PutRequest(key=b"txn/%d" % i, value=b"t")) for i in range(5)]
     do(store, TxnRequest(success=puts), DeleteRangeRequest(key=b"txn/3"))
-
-
-async def taken(store: Store) -> bytes:
-    return b"".join([piece async for piece in store.backup(0xC1, 0xA1, 1_790_000_000_000)])
-
-
-def restored(data: bytes, path: Path, bump_revision: int = 0) -> bytes:
-    """Build a state from a backup; return its base."""
-    summary = restore_state(io.BytesIO(data), len(data), str(path), bump_revision=bump_revision)
-    return Base(summary.digest, bump_revision).packed()
 
 
 async def everything(store: Store) -> list[Any]:

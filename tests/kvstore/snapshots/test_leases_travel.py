@@ -12,7 +12,7 @@ from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_LEASES, META_LEASE_CLOCK
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, LeaseTime
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store import Store
-from tests.kvstore.snapshots.test_backup import restored, taken
+from tests.kvstore.snapshots.backups import restored, taken
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
 

@@ -12,8 +12,8 @@ from quorumlog.databases.drivers import completed
 from quorumlog.reservations import Column
 from quorumlog.responses import answer_reservation
 from tests.library.databases.drivers import TAKE, Way, ways
+from tests.library.databases.everything import use_everything
 from tests.library.databases.shop import query_of
-from tests.library.databases.test_drivers import use_everything
 
 SMILE, FROWN = "\N{GRINNING FACE}", "\N{CRYING FACE}"
 

@@ -10,10 +10,9 @@ import pytest
 
 from kvstore import Store
 from quorumlog.outbox import leases
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_dtmcli import coordinator_on
 from tests.library.outbox.network import Endpoints
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.real import coordinator_on
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.outbox_producer import Producer, connect_fast
 
 

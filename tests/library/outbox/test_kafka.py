@@ -17,29 +17,13 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox.kafka import Kafka
 from tests.library.outbox.consumer import Consumer
+from tests.library.outbox.kafka_broker import QUIET, broker, kafka, read
 from tests.support.outbox_producer import Producer, largest_payload, until
 from tests.support.ports import free_port
 
-kafka = pytest.importorskip("confluent_kafka")
-QUIET = {"log_level": 0}
+__all__ = ["broker"]
+
 RECORD: Any = SimpleNamespace(id="1", url="kafka://orders", message_key="k", payload="1", trace=None)
-
-
-@pytest.fixture
-def broker() -> Iterator[str]:
-    """The address of a broker, which runs as long as its producer."""
-    runs_it = kafka.Producer({"test.mock.num.brokers": "1", "bootstrap.servers": "none", **QUIET})
-    [metadata] = runs_it.list_topics(timeout=60).brokers.values()
-    yield f"{metadata.host}:{metadata.port}"
-    del runs_it
-
-
-def read(broker: str, count: int) -> list[Any]:
-    """Return the records of the topic `orders`."""
-    with closing(kafka.Consumer({"bootstrap.servers": broker, "group.id": "g", **QUIET})) as consumer:
-        partitions = consumer.list_topics("orders", timeout=60).topics["orders"].partitions
-        consumer.assign([kafka.TopicPartition("orders", partition, 0) for partition in partitions])
-        return consumer.consume(count, timeout=60)
 
 
 async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker: str) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.outbox import leases
+from tests.library.outbox.competing_relays import deliver_with_four_relays
 from tests.library.outbox.consumer import Consumer
 from tests.support import ROOT
 from tests.support.outbox_producer import Producer, until
@@ -29,22 +30,6 @@ async def consumer(tmp_path: Path) -> AsyncIterator[Consumer]:
 
 async def test_messages_of_a_key_arrive_once_and_in_order(producer: Producer, consumer: Consumer) -> None:
     await deliver_with_four_relays(producer, consumer)
-
-
-async def deliver_with_four_relays(producer: Producer, consumer: Consumer) -> None:
-    """Check that no request is made twice."""
-    for key in range(8):
-        producer.add(f"{consumer.url}/do", range(key * 100, key * 100 + 10), key=f"k{key}")
-    async with AsyncExitStack() as relays:
-        for _ in range(4):
-            await relays.enter_async_context(producer.relay())
-        await until(producer.is_done)
-    effects = consumer.effects()
-    for key in range(8):
-        mine = [effect for effect in effects if effect // 100 == key]
-        assert mine == list(range(key * 100, key * 100 + 10))
-    assert len(consumer.requests) == len(effects) == 80
-    assert set(producer.states()) == {"sent"}
 
 
 async def test_a_long_backlog_for_one_url_does_not_hold_up_the_others(

@@ -18,9 +18,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from coordinator.api import read_tokens
 from quorumlog import Rejected, Run, SyncWorkflowClient, WorkflowClient, WorkflowNotFound, Workflows, outbox
-from tests.coordinator.api.conftest import SETTINGS
 from tests.support.coordinator.acks import DEGRADED, UNMET
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.coordinator.world import World
 from tests.support.outbox_producer import Producer, until
 from tests.support.ports import free_port

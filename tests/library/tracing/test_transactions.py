@@ -9,10 +9,11 @@ import sys
 import pytest
 from aiohttp import ClientSession
 
-from quorumlog import Coordinator, RolledBack, Saga, SyncCoordinator, Tcc, Xa
+from quorumlog import Coordinator, RolledBack, SyncCoordinator, Tcc, Xa
 from quorumlog._protocol.trace_context import TraceContext
-from tests.library.outbox.test_kafka import broker, read
+from tests.library.outbox.kafka_broker import broker, read
 from tests.library.tracing.conftest import OTHER, PARENT, TRACE_ID, traceparent
+from tests.library.tracing.sagas import post, saga_of
 from tests.support.coordinator import world as cluster
 from tests.support.outbox_producer import largest_payload, until
 from tests.support.releases import BEFORE_JOURNALS, python_arguments, unpack
@@ -20,20 +21,9 @@ from tests.support.releases import BEFORE_JOURNALS, python_arguments, unpack
 __all__ = ["broker"]
 
 
-async def post(url: str, body: dict, *headers: tuple[str, str]) -> None:
-    async with ClientSession() as session, session.post(url, json=body, headers=headers) as response:
-        assert response.status == 200, await response.text()
-
-
 async def trace_id(url: str, gid: str) -> str | None:
     async with ClientSession() as session, session.get(f"{url}/v1/transactions/{gid}") as response:
         return (await response.json())["trace_id"]
-
-
-def saga_of(participant, gid: str = "g", **options) -> Saga:
-    saga = Saga(gid=gid, **options)
-    saga.step(f"{participant.url}/a", compensate=f"{participant.url}/a")
-    return saga
 
 
 async def test_any_client_sends_it_as_headers_and_a_retry_may_have_another(url, participant) -> None:

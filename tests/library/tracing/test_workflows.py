@@ -19,7 +19,7 @@ from quorumlog import (
     tracing,
 )
 from tests.library.tracing.conftest import PARENT, traceparent
-from tests.library.tracing.test_transactions import post, saga_of
+from tests.library.tracing.sagas import post, saga_of
 from tests.library.workflows.world import Process, outcome, run_for, virtually
 from tests.support.outbox_producer import until
 

@@ -10,9 +10,8 @@ from functools import partial
 from tempfile import TemporaryDirectory
 
 from kvstore import Store
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_dtmcli import coordinator_on
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.real import coordinator_on
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 
 
 @contextmanager

@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 
 from kvstore import Store
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_dtmcli import coordinator_on
 from tests.support import ROOT
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.real import coordinator_on
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.outbox_producer import until
 
 KILLS = 12

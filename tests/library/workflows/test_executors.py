@@ -12,7 +12,7 @@ import pytest
 
 from quorumlog import Refused, RolledBack, Run
 from quorumlog.workflows import execution
-from tests.library.workflows.test_timeouts_in_threads import BRIEF_S, ONCE, with_threads
+from tests.library.workflows.threads import BRIEF_S, ONCE, with_threads
 from tests.library.workflows.world import until
 
 

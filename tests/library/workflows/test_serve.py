@@ -11,9 +11,8 @@ import pytest
 
 from kvstore import Store
 from quorumlog import WorkflowClient
-from tests.coordinator.api.conftest import SETTINGS
-from tests.coordinator.api.test_dtmcli import coordinator_on
-from tests.support.coordinator.serving import ApiServer
+from tests.support.coordinator.real import coordinator_on
+from tests.support.coordinator.serving import SETTINGS, ApiServer
 
 STEP = """
 import asyncio, os, signal, sys, time, quorumlog

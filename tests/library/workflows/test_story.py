@@ -14,18 +14,11 @@ from coordinator.storage import failures
 from quorumlog import NeedsAttention, Refused, Retry, Run, Workflows
 from quorumlog_cli.tx.story import describe, retry_warning
 from quorumlog_cli.tx.workflow_story import as_in_a_call
+from tests.library.workflows.stories import get, story
 from tests.library.workflows.world import PATIENCE_S, Process, World, outcome, running, virtually
 from tests.support.coordinator.guarded import Api
 
 SECRET = "confidential"
-
-
-async def get(world: World, path: str):
-    return await Api(world.cluster).ok("unbound read", f"GET {path}")
-
-
-async def story(world: World, query: str = "", gid: str = "1") -> dict:
-    return await get(world, f"/v1/transactions/{gid}/story{query}")
 
 
 async def shown(world: World, query: str = "") -> str:

@@ -5,36 +5,16 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from quorumlog import Retry, RolledBack, Run, StepFailed, Workflows
+from quorumlog import Retry, RolledBack, Run, StepFailed
 from quorumlog.workflows import attempts, execution, steps
-from quorumlog.workflows.world import RealWorld
 from tests.library.workflows.diary import Diary
-from tests.library.workflows.world import Process, World, outcome, until
-
-ONCE = Retry(attempts=1)
-BRIEF_S = 0.01
-
-
-@asynccontextmanager
-async def with_threads(world: World, function: Callable) -> AsyncIterator:
-    """Start the workflow "1" in a worker that has real threads, and yield its function's `Workflow`."""
-    flows, real = Workflows("shop"), RealWorld(None)
-    workflow, real.close = flows.workflow(function), Process(world, flows).close
-    await world.start()
-    await flows.open(Process(world, flows), real)
-    try:
-        async with asyncio.timeout(60):
-            await workflow.start("1")
-            yield workflow
-    finally:
-        await flows.close()
-        await world.cluster.__aexit__()
+from tests.library.workflows.threads import BRIEF_S, ONCE, with_threads
+from tests.library.workflows.world import World, outcome, until
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ from contextlib import closing
 from pathlib import Path
 
 from quorumlog import Run, Workflows, testing
-from tests.library.test_values_of_releases import Account
-from tests.library.workflows.test_story import story
+from tests.library.value_types import Account
+from tests.library.workflows.stories import story
 from tests.library.workflows.world import Process, World, outcome, virtually
 
 

@@ -33,13 +33,9 @@ from raft.storage.log_store import LogStore
 from raft.transport.memory_network import DROP
 from tests.raft.runtime.workers import HeldWorker
 from tests.support.raft.cluster import Cluster, until
-from tests.support.raft.machines import DictMachine, Refused
+from tests.support.raft.machines import DictMachine, Refused, add
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
-
-
-async def add(node: Node, name: str = "x", amount: int = 1, timeout_s: float = 10.0) -> object:
-    return await node.propose(f"add {name} {amount}".encode(), timeout_s=timeout_s)
 
 
 # The ordinary course --------------------------------------------------------------------------------

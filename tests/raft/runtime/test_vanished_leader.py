@@ -13,8 +13,8 @@ from raft import NodeId, Role
 from raft.core import messages as m
 from raft.core.types import NO_NODE
 from raft.transport.memory_network import DROP
-from tests.raft.runtime.test_node import add
 from tests.support.raft.cluster import Cluster, until
+from tests.support.raft.machines import add
 
 ELECTION_TICKS = 10_000
 

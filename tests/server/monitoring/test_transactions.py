@@ -8,13 +8,13 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coordinator.storage import keys, workflows
+from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result
-from coordinator.workflows import Start, Worker
 from quorumlog_server.monitoring import workflows as workflow_metrics
 from quorumlog_server.monitoring.metrics import as_text
 from quorumlog_server.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
+from tests.support.coordinator.queues import queue
 from tests.support.coordinator.world import World, message, saga, saga_at, tcc, virtually
 
 ROOT = Path(__file__).parents[3]
@@ -31,14 +31,6 @@ async def samples(node) -> dict[tuple[str, ...], float]:
         for metric in text_string_to_metric_families(text)
         for sample in metric.samples
     }
-
-
-async def queue(world: World, function: str, number: int) -> None:
-    """Start workflows of the shop as a client."""
-    for each in range(number):
-        transaction = workflows.new(f"{function}-{each}", "shop", function, "[[], {}]")
-        start = Start(transaction, workflows.Run("", 0, function=function))
-        await world.client.workflows.start(Worker("shop", "client"), start)
 
 
 @virtually

@@ -33,3 +33,11 @@ class ApiServer(BaseTestServer):
 
     async def _make_runner(self, **_: Any) -> BaseRunner:
         raise NotImplementedError("aiohttp does not run this server")
+
+
+def check_url(url: str) -> None:
+    if "forbidden" in url:
+        raise ValueError("forbidden.example:80 is not allowed")
+
+
+SETTINGS = Settings(check_url=check_url, version="1.2.3")

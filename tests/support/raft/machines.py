@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from raft import Command, LogIndex
+from raft import Command, LogIndex, Node
 from raft.runtime.state_machine import SnapshotChunk, SnapshotSink
 
 
@@ -169,3 +169,7 @@ class ShelfMachine(DictMachine):
         self.sums = dict(sums)
         self.is_lost = False
         self.restores.append(index)
+
+
+async def add(node: Node, name: str = "x", amount: int = 1, timeout_s: float = 10.0) -> object:
+    return await node.propose(f"add {name} {amount}".encode(), timeout_s=timeout_s)

@@ -16,7 +16,7 @@ from kvstore.snapshots.etcd import export as exporting
 from kvstore.snapshots.etcd.bolt_reader import BoltReader
 from kvstore.snapshots.etcd.export import Exported, export
 from kvstore.store import Store
-from tests.kvstore.snapshots.test_backup import taken
+from tests.kvstore.snapshots.backups import taken
 from tests.support.kvstore.etcd_files import lease, put, read, sample, snapshot, user
 from tests.support.kvstore.helpers import compact_request, fill, sweep_all
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.library.outbox.test_random_deaths import ending, node, subscribe
+from tests.library.outbox.processes import ending, node, subscribe
 from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.servers import Postgres

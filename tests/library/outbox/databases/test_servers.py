@@ -12,9 +12,9 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.databases import base
+from tests.library.outbox.competing_relays import deliver_with_four_relays
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.network import Endpoints
-from tests.library.outbox.test_relay import deliver_with_four_relays
 from tests.support.outbox_producer import Producer, until
 from tests.support.servers import Mariadb, Mysql, Postgres
 

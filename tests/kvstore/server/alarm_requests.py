@@ -1,0 +1,12 @@
+"""Raises, lists and disarms alarms."""
+
+from __future__ import annotations
+
+from kvstore import ApiContext, build_methods
+from kvstore.server import answer
+from tests.support.kvstore.replicas import LocalCall
+
+
+async def ask(context: ApiContext, method: str, request) -> bytes:
+    call = LocalCall(request.SerializeToString())
+    return await answer(build_methods(context)[f"/etcdserverpb.{method}"], call)

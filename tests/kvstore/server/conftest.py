@@ -1,0 +1,25 @@
+"""Servers that the tests of one module share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.kvstore.server.pair import Pair
+from tests.support.etcd import running_etcd
+from tests.support.kvstore.replicas import LocalServer
+from tests.support.kvstore.rpc import Client
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
+    directory: Path = tmp_path_factory.mktemp("twin")
+    with running_etcd(directory / "etcd") as etcd:
+        server = LocalServer(str(directory / "state"))
+        pair = Pair(Client(server.port), Client(etcd.client_port))
+        yield pair
+        pair.ours.close()
+        pair.theirs.close()
+        server.stop()

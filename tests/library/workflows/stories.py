@@ -1,0 +1,14 @@
+"""Asks a coordinator for the story of a workflow."""
+
+from __future__ import annotations
+
+from tests.library.workflows.world import World
+from tests.support.coordinator.guarded import Api
+
+
+async def get(world: World, path: str):
+    return await Api(world.cluster).ok("unbound read", f"GET {path}")
+
+
+async def story(world: World, query: str = "", gid: str = "1") -> dict:
+    return await get(world, f"/v1/transactions/{gid}/story{query}")

@@ -1,0 +1,16 @@
+"""Calls a server, and checks that it answers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import ngrpc
+
+
+async def echoed(request: bytes, context: Any) -> bytes:
+    return request
+
+
+def caller(port: int | str, path: str = "/a") -> tuple[ngrpc.Channel, Any]:
+    channel = ngrpc.insecure_channel(port if isinstance(port, str) else f"127.0.0.1:{port}")
+    return channel, channel.unary_unary(path)

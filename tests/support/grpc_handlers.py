@@ -1,0 +1,17 @@
+"""Serves gRPC methods without generated code."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import ngrpc
+
+
+class Paths(ngrpc.GenericRpcHandler):
+    """Finds handlers by path."""
+
+    def __init__(self, handlers: dict[str, Any]) -> None:
+        self._handlers = handlers
+
+    def service(self, handler_call_details: Any) -> Any:
+        return self._handlers.get(handler_call_details.method)
