@@ -73,10 +73,12 @@ from raft.runtime.state_machine import (
     StateMachine,
 )
 from raft.runtime.stats import NodeStats
+from raft.storage.append_limit import machine_s
 from raft.storage.directory import DataDirectory, InitialMember, members_at
 from raft.storage.durations import BOUNDS_S, Durations
 from raft.storage.errors import DataDirectoryLocked, WrongIdentity
 from raft.storage.inspection import Inspection, Verdict, inspect_directory
+from raft.storage.sync import sync_file, sync_path
 from raft.transport.address import address_of, check_can_listen
 from raft.transport.describe import describe_cluster
 from raft.transport.faulty_transport import Direction, FaultyTransport, Link, LinkFaultStats, LinkRule
@@ -197,8 +199,11 @@ __all__ = [
     "logged_commands",
     "logged_members",
     "logged_membership",
+    "machine_s",
     "members_at",
     "replay_log",
+    "sync_file",
+    "sync_path",
 ]
 
 # A library is silent unless its user asks: without a handler, warnings would go to standard error.

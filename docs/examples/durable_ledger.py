@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -149,7 +148,7 @@ class LedgerSink:
 
     def commit(self) -> None:
         self._incoming.replace(self._path)
-        sync_directory(self._path.parent)
+        raft.sync_path(self._path.parent)
 
     def discard(self) -> None:
         self._incoming.unlink(missing_ok=True)
@@ -167,23 +166,14 @@ def write_state(path: Path, state: State) -> None:
     written = path.with_suffix(".new")
     write_file(written, state)
     written.replace(path)
-    sync_directory(path.parent)
+    raft.sync_path(path.parent)
 
 
 def write_file(path: Path, state: State) -> None:
     with path.open("w") as file:
         json.dump(state, file)
         file.flush()
-        os.fsync(file.fileno())
-
-
-def sync_directory(path: Path) -> None:
-    """Make new names in the directory durable."""
-    number = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(number)
-    finally:
-        os.close(number)
+        raft.sync_file(file.fileno())
 
 
 class Member:

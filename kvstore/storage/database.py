@@ -36,6 +36,7 @@ from kvstore.mvcc.view import SnapshotView
 from kvstore.storage import leveldb, plyvel, repair, slots
 from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, state_failed
 from kvstore.storage.repair import Progress, never
+from raft import sync_path
 
 logger = logging.getLogger(__name__)
 
@@ -196,7 +197,7 @@ def _create_state(path: str) -> Database:
         repair.note_repaired(slot)
         slots.sync_slot(slot)
         slots.activate(slot)
-        slots.sync_path(os.path.dirname(os.path.abspath(path)))
+        sync_path(os.path.dirname(os.path.abspath(path)))
     except OSError:
         database.close()
         raise

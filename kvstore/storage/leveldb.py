@@ -30,7 +30,7 @@ from typing import Any
 from kvstore.mvcc.keys import META_END
 from kvstore.storage import plyvel, slots
 from kvstore.storage.errors import StateCorrupt, state_failed
-from kvstore.storage.slots import sync_path
+from raft import sync_file, sync_path
 
 logger = logging.getLogger(__name__)
 
@@ -183,7 +183,7 @@ def mark_corrupt(slot: str, reason: str) -> None:
         descriptor = os.open(os.path.join(slot, CORRUPT_MARKER), os.O_WRONLY | os.O_CREAT, 0o600)
         try:
             os.write(descriptor, reason.encode(errors="replace") + b"\n")
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
         sync_path(slot)

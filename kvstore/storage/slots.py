@@ -40,6 +40,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.storage.errors import StateCorrupt, StateFailed
+from raft import sync_file, sync_path
 
 logger = logging.getLogger(__name__)
 
@@ -108,7 +109,7 @@ def activate(slot: str, renaming: Callable[[], None] = lambda: None) -> None:
     with open(new, "wb") as file:
         file.write(name.encode() + b"\n")
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     sync_path(path)  # the slot's directory entry must be durable before `active` refers to it
     renaming()
     os.rename(new, os.path.join(path, ACTIVE_NAME))
@@ -179,12 +180,3 @@ def remove_slot(slot: str, should_stop: Callable[[], bool] = lambda: False) -> N
                 return
             os.unlink(os.path.join(slot, name))
         os.rmdir(slot)
-
-
-def sync_path(path: str) -> None:
-    """Sync one file or directory. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

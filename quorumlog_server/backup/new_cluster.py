@@ -29,10 +29,9 @@ from quorumlog_server.backup.report import Survivor
 from quorumlog_server.backup.restore import LOST_AND_FOUND, NEW_NAMES, build, give_to_owner, move_in
 from quorumlog_server.backup.stopped_member import Stopped
 from quorumlog_server.files.interrupted import IDENTITY, KEPT_PREFIX, NEW
-from quorumlog_server.files.part_file import sync_directory
 from quorumlog_server.files.restored_note import read_recovery
 from quorumlog_server.ids import NO_TOKEN, member_id
-from raft import InitialMember, StorageError, logged_members, logged_membership
+from raft import InitialMember, StorageError, logged_members, logged_membership, sync_path
 
 WORK_PREFIX: Final = "new-cluster-"
 _LOG: Final = "log"
@@ -98,7 +97,7 @@ def prepare(stopped: Stopped, bump_revision: int) -> tuple[str, SnapshotSummary]
     shutil.rmtree(os.path.join(kept, NEW), ignore_errors=True)  # left by an earlier attempt
     os.makedirs(kept, 0o700, exist_ok=True)
     give_to_owner(os.path.join(directory.path, IDENTITY), kept, new)
-    sync_directory(new)
+    sync_path(new)
     _move(NEW, stopped.work, kept)
     return kept, summary
 
@@ -123,5 +122,5 @@ def _stays(name: str) -> bool:
 
 def _move(name: str, source: str, target: str) -> None:
     os.rename(os.path.join(source, name), os.path.join(target, name))
-    sync_directory(target)
-    sync_directory(source)
+    sync_path(target)
+    sync_path(source)

@@ -28,10 +28,9 @@ from kvstore.snapshots.restore import Base, restore_state
 from quorumlog_server.backup.report import Survivor, backup_recovery
 from quorumlog_server.files.etcd_data import has_etcd_data
 from quorumlog_server.files.etcd_marker import MARKER_NAME, mark
-from quorumlog_server.files.part_file import sync_directory
 from quorumlog_server.files.restored_note import RESTORED_NAME, write_note
 from quorumlog_server.ids import cluster_id
-from raft import DataDirectory, InitialMember, NodeId
+from raft import DataDirectory, InitialMember, NodeId, sync_path
 
 NEW_NAMES: Final = ("state", RESTORED_NAME, MARKER_NAME, "identity.json")
 """Everything that a new member begins with. Only the last one makes it a member."""
@@ -97,7 +96,7 @@ def restore(
             with suppress(OSError):
                 os.rmdir(target)
         raise
-    sync_directory(os.path.dirname(target))
+    sync_path(os.path.dirname(target))
     return summary
 
 
@@ -119,7 +118,7 @@ def move_in(work: str, target: str) -> None:
     for name in NEW_NAMES:
         with suppress(FileNotFoundError):  # it was moved before a crash
             os.rename(os.path.join(work, name), os.path.join(target, name))
-            sync_directory(target)
+            sync_path(target)
 
 
 def build(
@@ -149,7 +148,7 @@ def build(
         on_progress=on_progress,
     )
     base = Base(summary.digest, bump_revision)
-    sync_directory(state_path)
+    sync_path(state_path)
     directory = DataDirectory.open(
         work,
         cluster_id=cluster_id(list(members), base.packed()),

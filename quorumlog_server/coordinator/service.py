@@ -38,7 +38,7 @@ from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.release import release
 from quorumlog_server.settings.addresses import is_https
 from quorumlog_server.settings.flags import CoordinatorConfig
-from raft import ConfigError, address_of
+from raft import ConfigError, address_of, machine_s
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -99,7 +99,7 @@ async def coordinating(
     await participants.start()
     tools = Tools(
         kv=backend.kv,
-        clock=Clock(partial(time.clock_gettime, time.CLOCK_BOOTTIME)),  # also counts a suspension
+        clock=Clock(machine_s),  # also counts a suspension
         participants=participants,
         admission=Admission(),
         random=random.Random(),

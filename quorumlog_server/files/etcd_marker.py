@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog_server.files.interrupted import unfinished
-from quorumlog_server.files.part_file import sync_directory
-from raft import DataDirectory
+from raft import DataDirectory, sync_path
 
 MARKER_NAME: Final = "reads-etcd-variables"
 
@@ -21,7 +20,7 @@ MARKER_NAME: Final = "reads-etcd-variables"
 def mark(data_dir: str) -> None:
     """Create the file in a directory that is about to get its identity. Raises OSError."""
     Path(data_dir, MARKER_NAME).touch(0o600)
-    sync_directory(data_dir)
+    sync_path(data_dir)
 
 
 def has_member(data_dir: str) -> bool:

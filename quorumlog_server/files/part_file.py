@@ -12,6 +12,8 @@ import os
 from types import TracebackType
 from typing import BinaryIO
 
+from raft import sync_file, sync_path
+
 SUFFIX = ".part"
 
 
@@ -61,21 +63,12 @@ class PartFile:
         """Make the content durable, and then the name. Raises FileExistsError if the file exists, unless
         `replaces`."""
         self.file.flush()
-        os.fsync(self.file.fileno())
+        sync_file(self.file.fileno())
         if not replaces and os.path.lexists(self.path):
             raise FileExistsError(f"{self.path} is there already")
         os.rename(self.part_path, self.path)
         self._is_committed = True
-        sync_directory(os.path.dirname(os.path.abspath(self.path)))
-
-
-def sync_directory(path: str) -> None:
-    """Make the file names in a directory durable. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        sync_path(os.path.dirname(os.path.abspath(self.path)))
 
 
 def _is_same(path: str, descriptor: int) -> bool:

@@ -1,7 +1,7 @@
 """The append limit: a promise on disk that this process appends nothing to its log after a certain time. The
 next process on the machine reads it to tell how long the log has been quiet (raft/runtime/quiet_time.py).
 
-    append-limit    the boot id, the member's start id, and a deadline in CLOCK_BOOTTIME seconds
+    append-limit    the boot id, the member's start id, and a deadline in seconds since the boot
 
 No entry reaches the log after that time, unless a later time is written first (LogStore.write). So the next
 process knows by when everything in its log had arrived.
@@ -14,8 +14,8 @@ which ignore this file.
 from __future__ import annotations
 
 import os
+import time
 from struct import Struct
-from time import CLOCK_BOOTTIME, clock_gettime
 from typing import Final
 
 from raft.storage.disk import Disk
@@ -24,6 +24,8 @@ from raft.storage.starts import Starts
 APPEND_LIMIT_NAME: Final = "append-limit"
 _BOOT_ID_PATH: Final = "/proc/sys/kernel/random/boot_id"
 _LIMIT: Final = Struct("<36sQd")
+_BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""macOS has no CLOCK_BOOTTIME, but its CLOCK_MONOTONIC keeps running during sleep."""
 
 AHEAD_S: Final = 0.25
 """How far ahead the deadline is set, so that not every log write needs a write to this file. After a restart,
@@ -32,12 +34,12 @@ entries appear more recent than they are by up to this much."""
 
 def machine_s() -> float:
     """Return the time since the machine's boot. It includes time spent suspended."""
-    return clock_gettime(CLOCK_BOOTTIME)
+    return time.clock_gettime(_BOOT_CLOCK)
 
 
 def _boot_id() -> bytes:
-    """Return 36 bytes that differ for each boot. Without /proc, which a service or a chroot may lack, they
-    differ for each call."""
+    """Return 36 bytes that differ for each boot. Without /proc, as on macOS or in a chroot, they differ
+    for each call, so every start counts as the first since the boot."""
     try:
         with open(_BOOT_ID_PATH, "rb") as file:
             return file.read(36)

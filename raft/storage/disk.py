@@ -12,6 +12,8 @@ import errno
 import os
 from typing import Protocol
 
+from raft.storage.sync import sync_file, sync_path
+
 
 class File(Protocol):
     """An open file. Offsets are explicit, so that threads share no cursor."""
@@ -118,7 +120,7 @@ class OsFile:
         os.ftruncate(self._descriptor, size)
 
     def sync_data(self) -> None:
-        os.fdatasync(self._descriptor)
+        sync_file(self._descriptor, data_only=True)
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -163,8 +165,4 @@ class OsDisk:
         return found.f_bavail * found.f_frsize
 
     def sync_directory(self, path: str) -> None:
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_path(path)

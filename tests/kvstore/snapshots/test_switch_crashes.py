@@ -26,7 +26,7 @@ class Crashes:
     changes something. That is what a killed process leaves. Since data that was not synced may be there or
     not, it is also what a power cut leaves."""
 
-    CHANGING = frozenset({"rename", "unlink", "rmdir", "mkdir", "fsync"})
+    CHANGING = frozenset({"rename", "unlink", "rmdir", "mkdir"})
 
     def __init__(self, path: str, copies: Path) -> None:
         self._path = path
@@ -35,9 +35,14 @@ class Crashes:
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(os, name)
-        if name not in self.CHANGING:
-            return value
+        return self._with_copies(name, value) if name in self.CHANGING else value
 
+    def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(slots, "os", self)
+        for name in ("sync_file", "sync_path"):
+            monkeypatch.setattr(slots, name, self._with_copies("fsync", getattr(slots, name)))
+
+    def _with_copies(self, name: str, value: Any) -> Any:
         def step(*arguments: Any) -> Any:
             self.copy(f"before {name}")
             result = value(*arguments)
@@ -83,7 +88,7 @@ def test_at_each_step_of_a_switch(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     store, sender = two_states(tmp_path)
     old, new = (1, records(store)), (50, records(sender))
     crashes = Crashes(store._path, tmp_path / "crashes")
-    monkeypatch.setattr(slots, "os", crashes)
+    crashes.install(monkeypatch)
     sink = written(store, taken(sender))
     crashes.copy("written")
     sink.finish()
@@ -116,7 +121,7 @@ def test_at_each_step_of_the_first_start(tmp_path: Path, monkeypatch: pytest.Mon
     path = tmp_path / "state"
     path.mkdir()
     crashes = Crashes(str(path), tmp_path / "crashes")
-    monkeypatch.setattr(slots, "os", crashes)
+    crashes.install(monkeypatch)
     store = Store(str(path))
     monkeypatch.undo()
     assert len(crashes.steps) > 10
@@ -132,7 +137,7 @@ def test_at_each_step_of_a_wipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     store.close()
     os.unlink(tables(path)[0])
     crashes = Crashes(path, tmp_path / "crashes")
-    monkeypatch.setattr(slots, "os", crashes)
+    crashes.install(monkeypatch)
     store = open_or_rebuild(path)
     assert store.applied_index == 0
     store.close()
@@ -149,7 +154,7 @@ def test_at_each_step_into_a_state_that_was_lost(tmp_path: Path, monkeypatch: py
     path = str(tmp_path / "state")
     store = Store(path, base=b"base")
     crashes = Crashes(path, tmp_path / "crashes")
-    monkeypatch.setattr(slots, "os", crashes)
+    crashes.install(monkeypatch)
     store.restore(committed(store, taken(sender)), 1)
     store.close()
     monkeypatch.undo()
@@ -214,7 +219,7 @@ def test_a_state_of_the_old_layout_is_left_alone(tmp_path: Path) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("step", ["rename", "fsync"])
+@pytest.mark.parametrize("step", ["rename", "sync_file"])
 def test_a_switch_that_fails_before_its_step_changes_nothing_and_after_it_ends_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -234,6 +239,8 @@ def test_a_switch_that_fails_before_its_step_changes_nothing_and_after_it_ends_t
             raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(slots, "os", Failing())
+    if step == "sync_file":
+        monkeypatch.setattr(slots, step, Failing().fail)
     with pytest.raises(OSError):
         sink.commit()
     monkeypatch.undo()
