@@ -8,7 +8,8 @@ export QUORUMLOG_CLUSTER_DIR=${QUORUMLOG_CLUSTER_DIR:-$top/.cluster}
 
 case ${1:-help} in
     start | restore | restart | add | replace | demo | bench) "$top/setup.sh" ;; # they start nodes, which need the current packages
-    *) [[ -x $top/.venv/bin/python ]] || "$top/setup.sh" ;;
+    # The others work without a network, even after an update. They find the nodes with psutil.
+    *) [[ -x $top/.venv/bin/python ]] && compgen -G "$top/.venv/lib/*/site-packages/psutil" >/dev/null || "$top/setup.sh" ;;
 esac
 # -P: a directory called quorumlog, where the user is, is not this program.
 exec "$top/.venv/bin/python" -P -m quorumlog_cli.cluster_sh "$@"

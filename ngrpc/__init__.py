@@ -30,6 +30,7 @@ From top to bottom:
     restrictions, revocation    TLS versions, cipher suites, allowed names; certificate revocation lists
     status, metadata, compression, addresses   conversions
     grpcio, relay               the fallback, without the compiled extension
+    local_sockets               what connects these two
 """
 
 from __future__ import annotations

@@ -33,7 +33,15 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, strlen
 
 
-cdef extern from "malloc.h":
+cdef extern from *:
+    """
+    #ifdef __APPLE__
+    #include <malloc/malloc.h>
+    #define malloc_usable_size malloc_size
+    #else
+    #include <malloc.h>
+    #endif
+    """
     size_t malloc_usable_size(void*) noexcept
 
 

@@ -1,16 +1,15 @@
 """Lets grpcio share a port with HTTP/1.1, although it insists on accepting its connections itself.
 
 This process listens, does the TLS handshake, and detects the protocol. It relays each HTTP/2 connection to
-grpcio, which listens on an abstract UNIX socket. Our end of that connection has a random address, by which a
-call finds its real client and that client's certificate. Any local process can connect to an abstract socket,
-so calls from all other addresses are refused.
+grpcio, which listens on a UNIX socket. Our end of that connection has a random address, by which a call finds
+its real client and that client's certificate. Other local processes may be able to connect to that socket, so
+calls from all other addresses are refused.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import secrets
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
@@ -21,11 +20,11 @@ import grpc
 import grpc.aio
 
 from ngrpc.http1 import ProtocolDetector
+from ngrpc.local_sockets import local_sockets
 from ngrpc.options import Settings
 from ngrpc.peer import Identities, address_of, auth_context_of
 from ngrpc.ports import Ports
 
-_ABSTRACT: Final = "unix-abstract:"
 _FLUSH_S: Final = 1.0
 """How long a stopping server waits for clients to take what grpcio has sent last."""
 _BEHAVIOURS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
@@ -43,11 +42,11 @@ class RelayServer:
         self.connections: set[_Client] = set()
         self.clients: dict[str, _Client] = {}
         """Those that are connected to grpcio, by the address from which it sees their calls."""
-        self.name = _random_name()
+        self.sockets = local_sockets()
         self._ports = Ports(settings, lambda: ProtocolDetector(self, lambda: _Client(self), http1))
         self._is_stopping = False
         self._server = make_server(interceptors=[_Identifier(self.clients)])
-        self._server.add_insecure_port(_ABSTRACT + self.name)
+        self._server.add_insecure_port(self.sockets.target)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._server, name)
@@ -78,6 +77,7 @@ class RelayServer:
         finally:
             for client in list(self.connections):
                 client.transport.abort()
+            self.sockets.close()
         await self._wait_closed(_FLUSH_S)
 
     async def _wait_closed(self, timeout_s: float) -> None:
@@ -90,10 +90,6 @@ class RelayServer:
             transport.abort()
             return False
         return True
-
-
-def _random_name() -> str:
-    return f"ngrpc-{secrets.token_hex(16)}"
 
 
 class _End(asyncio.Protocol):
@@ -121,7 +117,8 @@ class _Client(_End):
     def __init__(self, server: RelayServer) -> None:
         self._server = server
         self._loop = asyncio.get_running_loop()
-        self._name = _random_name()
+        self._peer = ""
+        """The address from which grpcio sees the calls."""
         self._early: list[bytes] | None = []
         """What has arrived before the connection to grpcio was made; None from then on."""
         self._stalled: asyncio.TimerHandle | None = None
@@ -139,8 +136,7 @@ class _Client(_End):
         try:
             own = socket.socket(socket.AF_UNIX)
             own.setblocking(False)
-            own.bind(f"\0{self._name}")
-            own.connect(f"\0{self._server.name}")  # this never waits
+            self._peer = self._server.sockets.connect(own)
             await self._loop.connect_accepted_socket(lambda: _Backend(self), own)
         except OSError:  # no descriptor is left, or grpcio's backlog is full
             if own is not None:
@@ -152,13 +148,13 @@ class _Client(_End):
         if self.closed.done():
             backend.transport.abort()
             return
-        self._server.clients[_ABSTRACT + self._name] = self
+        self._server.clients[self._peer] = self
         self.transport.resume_reading()
         self.data_received(b"".join(early))
 
     def backend_lost(self) -> None:
         """Called while the backend's socket is still open, so that nobody else can have its address yet."""
-        self._server.clients.pop(_ABSTRACT + self._name, None)
+        self._server.clients.pop(self._peer, None)
         if not self.closed.done():
             self.transport.close()
             self._stalled = self._loop.call_later(self._server.settings.stalled_write_s, self.transport.abort)

@@ -333,8 +333,9 @@ class _Connection(asyncio.Protocol):
             self._fail(NotHttp("this is not HTTP: its headers do not end"))
             return
         # Simple servers send the headers first, and the body only once the headers are acknowledged (Nagle's
-        # algorithm). A delayed ACK would add 40 ms.
-        self._transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        # algorithm). A delayed ACK would add 40 ms. Only Linux lets us avoid that.
+        if hasattr(socket, "TCP_QUICKACK"):
+            self._transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
     def eof_received(self) -> None:
         """The server has closed its side. If a body has no length, only this says that it is complete."""

@@ -18,8 +18,12 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.cluster.settings import SOURCE_TREE
+from quorumlog_cli.cluster.temporary import usable_cpus
+from raft import sync_file
 
 PROBE_SYNCS = 100
 PROBE_BYTES = 4096
@@ -43,8 +47,8 @@ class Conditions:
             "elapsed_s": round(time.monotonic() - self._begun_s, 1),
             "kernel": f"{platform.system()} {platform.release()} {platform.machine()}",
             "cpu": _cpu_model(),
-            "cores": len(os.sched_getaffinity(0)),
-            "memory_mib": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // (1 << 20),
+            "cores": usable_cpus(),
+            "memory_mib": psutil.virtual_memory().total // (1 << 20),
             "load_before": [round(value, 2) for value in self._load_before],
             "load_after": [round(value, 2) for value in os.getloadavg()],
             "disk": self._disk,
@@ -132,26 +136,20 @@ def mount_of(directory: Path) -> tuple[str, str]:
     """Return the type and options of a directory's file system. Of stacked mounts, the last one counts."""
     best, found = -1, ("unknown", "")
     path = directory.resolve()
-    try:
-        lines = Path("/proc/self/mounts").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return found
-    for line in lines:
-        _, mounted, kind, options = line.split()[:4]
-        mounted = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), mounted)
-        if path.is_relative_to(mounted) and len(mounted) >= best:
-            best, found = len(mounted), (kind, options)
+    for mount in psutil.disk_partitions(all=True):
+        if path.is_relative_to(mount.mountpoint) and len(mount.mountpoint) >= best:
+            best, found = len(mount.mountpoint), (mount.fstype, mount.opts)
     return found
 
 
 def _probe(directory: Path) -> Histogram:
-    """Time appends of 4 KiB, each with fdatasync. A single put waits for such writes."""
+    """Time appends of 4 KiB, each synced like the log. A single put waits for such writes."""
     histogram = Histogram()
     page = os.urandom(PROBE_BYTES)
     with tempfile.NamedTemporaryFile(dir=directory, prefix="sync-probe-", buffering=0) as file:
         for _ in range(PROBE_SYNCS):
             begun_ns = time.perf_counter_ns()
             file.write(page)
-            os.fdatasync(file.fileno())
+            sync_file(file.fileno(), data_only=True)
             histogram.record((time.perf_counter_ns() - begun_ns) // 1000)
     return histogram

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
+import psutil
 
 
 class MemberDied(Exception):
@@ -12,10 +11,9 @@ class MemberDied(Exception):
 
 def cpu_s(pid: int, *, with_ended_children: bool = False) -> float:
     """Return the user and system time of all threads of a process, in seconds. Raises MemberDied."""
-    # Count the fields after the name in parentheses, which may contain spaces. utime and stime are 14 and 15,
-    # and 16 and 17 are those of its children that have ended.
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
+        times = psutil.Process(pid).cpu_times()
+    except psutil.NoSuchProcess:
         raise MemberDied(f"process {pid} ended") from None
-    return sum(map(int, fields[11 : 15 if with_ended_children else 13])) / os.sysconf("SC_CLK_TCK")
+    children_s = times.children_user + times.children_system if with_ended_children else 0.0
+    return float(times.user + times.system + children_s)

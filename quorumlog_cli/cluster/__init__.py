@@ -12,6 +12,7 @@ of the nodes.
     record       the file `cluster`: ports, and which nodes there are
     node         one node: its files, its addresses and its process
     ports        who holds a port, and which are free
+    listening    whether a port is taken
     names        resolves the node names that users type
     launch       starts a node
     child        starts processes that do not outlive this one, for temporary clusters and tests

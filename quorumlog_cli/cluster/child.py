@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -24,10 +25,9 @@ def start_child(
 
     `is_piped`: its standard input and output are pipes to the caller, and only its errors go to the file.
 
-    Returns once the parent-death signal is set, after about 20 ms, so the caller may stop the process
-    (SIGSTOP) at once."""
+    Returns once the process is guarded, after about 20 ms, so the caller may stop it (SIGSTOP) at once."""
     ready, ready_child = os.pipe()
-    guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid()), str(ready_child)]
+    guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid()), str(_lifeline()), str(ready_child)]
     try:
         with log_path.open("ab") as log:
             process = subprocess.Popen(
@@ -37,7 +37,7 @@ def start_child(
                 stderr=log,
                 env=environment,
                 start_new_session=has_session,
-                pass_fds=(ready_child,),
+                pass_fds=(_lifeline(), ready_child),
             )
         os.close(ready_child)
         ready_child = -1
@@ -47,3 +47,9 @@ def start_child(
         if ready_child >= 0:
             os.close(ready_child)
     return process
+
+
+@cache
+def _lifeline() -> int:
+    """Return the reading end of a pipe whose other end stays open until this process ends."""
+    return os.pipe()[0]

@@ -66,10 +66,10 @@ class Node:
             pid, started = map(int, self.pid_file.read_text().split())
         except (OSError, ValueError):  # never started, or the disk was full
             return 0, "stopped"
-        letter, now = process_state(pid)
-        if now != started or letter in "ZX":
+        state, now = process_state(pid)
+        if now != started or state == "stopped":
             return 0, "stopped"
-        return pid, "paused" if letter == "T" else "running"
+        return pid, state
 
     def write_pid(self, pid: int) -> None:
         """Write the pid file. If the process has already exited, its start time is 0."""
@@ -99,17 +99,20 @@ class Node:
         return True
 
 
-def process_state(pid: int) -> tuple[str, int]:
-    """Return the letter of a process's state and its start time; ("X", 0) if there is no such process.
+def process_state(pid: int) -> tuple[State, int]:
+    """Return the state of a process, and its start time, which is 0 if there is no such process.
 
     A process becomes a zombie as soon as its first thread ends, while its other threads may still hold its
-    files and its lock. Until they have ended, it counts as alive (D)."""
+    files and its lock. Until they have ended, it counts as running."""
+    import psutil  # imported late: most commands look at no process
+
     try:
-        # The fields follow the command's name, which may contain spaces and parentheses.
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
-        letter = fields[0].decode()
-        if letter == "Z" and len(os.listdir(f"/proc/{pid}/task")) > 1:
-            letter = "D"
-    except OSError:
-        return "X", 0
-    return letter, int(fields[19])
+        process = psutil.Process(pid)
+        status = process.status()
+        has_ended = status in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) and process.num_threads() <= 1
+        # Setting the clock must not change it. Linux records it relative to the boot, and macOS as a date.
+        started_s = process.create_time() - (psutil.boot_time() if psutil.LINUX else 0)
+    except (psutil.Error, ValueError, OverflowError):  # it is gone or another user's, or the id is invalid
+        return "stopped", 0
+    started = round(started_s * os.sysconf("SC_CLK_TCK"))
+    return "stopped" if has_ended else "paused" if status == psutil.STATUS_STOPPED else "running", started

@@ -24,6 +24,11 @@ from quorumlog_server.environment import ENV_PREFIX, without_etcd_variables
 POLL_S: Final = 0.02
 
 
+def usable_cpus() -> int:
+    """Return the number of CPUs that the nodes share with this process."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
 async def wait_until(condition: Callable[[], Awaitable[bool]], what: str, timeout_s: float) -> None:
     """Poll `condition` until it is true. Raises ClusterError."""
     deadline = time.monotonic() + timeout_s

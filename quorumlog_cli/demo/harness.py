@@ -13,7 +13,6 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from os import sched_getaffinity
 
 import grpc.aio
 
@@ -23,7 +22,7 @@ from kvstore.checking.revision_checker import Undecided, Violation, check_revisi
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.scratch import scratch_directory
-from quorumlog_cli.cluster.temporary import Nodes, wait_until
+from quorumlog_cli.cluster.temporary import Nodes, usable_cpus, wait_until
 from quorumlog_cli.demo.clients import KEYS, Clients, is_told_applied
 from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
 from quorumlog_cli.demo.screen import Screen
@@ -138,7 +137,7 @@ def conditions() -> str:
     date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     return (
         f"{date}; Python {platform.python_version()}, {platform.system()} {platform.release()}, "
-        f"{len(sched_getaffinity(0))} CPU(s); all nodes and clients share them."
+        f"{usable_cpus()} CPU(s); all nodes and clients share them."
     )
 
 

@@ -17,6 +17,7 @@ from kvstore.text.durations import duration_s
 from kvstore.text.words import plain
 
 SOCKET_NAME: Final = "faults.sock"
+_DESCRIPTORS: Final = "/proc/self/fd"
 
 LINE_BYTES_MAX: Final = 64 * 1024
 """Size limit of a request. The largest useful one names every member twice."""
@@ -59,13 +60,20 @@ def loss_percent(text: str) -> float:
 
 @contextmanager
 def socket_path(data_dir: str) -> Iterator[str]:
-    """Yield a path of the socket that is short enough. The system allows 107 bytes, and data directories
-    are often deeper. Raises OSError if the directory does not exist."""
-    directory = os.open(data_dir, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{directory}/{SOCKET_NAME}"
-    finally:
-        os.close(directory)
+    """Yield a path of the socket that is short enough. Systems allow about 100 bytes, and data directories
+    are often deeper. Raises OSError, for example if the directory does not exist."""
+    if os.path.isdir(_DESCRIPTORS):  # this way needs no writable directory
+        directory = os.open(data_dir, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield f"{_DESCRIPTORS}/{directory}/{SOCKET_NAME}"
+        finally:
+            os.close(directory)
+    else:
+        from tempfile import TemporaryDirectory
+
+        with TemporaryDirectory() as private:
+            os.symlink(os.path.realpath(data_dir, strict=True), f"{private}/data")
+            yield f"{private}/data/{SOCKET_NAME}"
 
 
 class PendingRequest:

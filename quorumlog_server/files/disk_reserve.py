@@ -20,6 +20,7 @@ logger = logging.getLogger("quorumlog.serve")
 FILE_NAME: Final = "reserve"
 _SEPARATE: Final = ("log", "state")
 """Parts of a data directory that may be on disks of their own."""
+_WRITE_BYTES_MAX: Final = 1 << 20
 
 
 class DiskReserve:
@@ -72,7 +73,7 @@ class DiskReserve:
     def _hold(self) -> None:
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(descriptor, 0, self._file_bytes)
+            _allocate(descriptor, self._file_bytes)
         except OSError:
             os.unlink(self._path)
             raise
@@ -82,6 +83,15 @@ class DiskReserve:
     def _give_back(self) -> None:
         logger.info("removing %s: its space is needed", self._path)
         os.unlink(self._path)
+
+
+def _allocate(descriptor: int, size_bytes: int) -> None:
+    """Make an empty file occupy this much of its disk. Raises OSError."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, 0, size_bytes)
+    else:
+        while size_bytes:
+            size_bytes -= os.write(descriptor, bytes(min(size_bytes, _WRITE_BYTES_MAX)))
 
 
 def free_bytes(path: str) -> int:

@@ -32,6 +32,7 @@ from quorumlog_server.ids import cluster_id
 from quorumlog_server.settings.flags import add_options, load
 from raft import DataDirectory
 from tests.cli.backups import snapshot_file
+from tests.support.cluster.script import started_at
 
 SETTINGS = Settings(Path("/nowhere"))
 OLD_FILE = "size=3\nport=2379\ntoken=0123456789abcdef\n"
@@ -259,10 +260,10 @@ def test_a_restore_that_is_refused_writes_nothing(
     assert [path.name for path in directory.iterdir()] == ["cluster"]
 
 
-def test_a_missing_process() -> None:
-    letter, started = process_state(os.getpid())
-    assert letter in "RS" and started > 0
-    assert process_state(2**22 + 1) == ("X", 0)
+def test_the_state_of_a_process() -> None:
+    assert process_state(os.getpid()) == ("running", started_at(os.getpid()))  # as 0.4.0 wrote it
+    for pid in (2**22 + 1, -1, 10**30):
+        assert process_state(pid) == ("stopped", 0)
 
 
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:

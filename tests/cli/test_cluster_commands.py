@@ -179,7 +179,7 @@ def test_a_node_lives_until_its_last_thread_is_over(script: Script) -> None:
                 assert time.monotonic() < deadline, "its first thread goes on"
                 time.sleep(0.01)
             script.pretend(process.pid, started_at(process.pid))
-            assert process_state(process.pid)[0] == "D"
+            assert process_state(process.pid)[0] == "running"
             assert script.ok("kill", "1") == "n1 is stopped\n"
         finally:
             process.kill()

@@ -12,9 +12,10 @@ import aiohttp
 import grpc
 import pytest
 
-from ngrpc import grpcio
+from ngrpc import grpcio, relay
 from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
+from ngrpc.local_sockets import SocketFiles, local_sockets
 from ngrpc.relay import RelayServer
 from tests.ngrpc.conftest import until
 from tests.support.certificates import make_authority, make_certificate
@@ -29,6 +30,11 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name, authority in (("server", "ca"), ("ada", "ca"), ("bob", "ca"), ("eve", "other")):
         make_certificate(directory, name, authority)
     return directory
+
+
+@pytest.fixture(autouse=True, params=[local_sockets, SocketFiles], ids=["abstract", "files"])
+def kind_of_sockets(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay, "local_sockets", request.param)
 
 
 async def who(request: bytes, context) -> bytes:
@@ -103,7 +109,7 @@ async def test_a_client_without_a_trusted_certificate_is_refused(keys: Path, nam
 async def test_a_call_that_bypasses_the_ports_is_refused(keys: Path) -> None:
     async with (
         serving(keys) as (server, _, _),
-        grpcio.insecure_channel(f"unix-abstract:{server.name}") as own,
+        grpcio.insecure_channel(server.sockets.target) as own,
     ):
         for call in (own.unary_unary("/who")(b""), own.stream_stream("/echo")([b""])):
             assert await call.details() == "this connection did not come through a port"

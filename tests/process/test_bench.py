@@ -94,7 +94,7 @@ async def test_an_interrupted_command_leaves_nothing_behind(number: int, tmp_pat
         _, err = await process.communicate()
     assert process.returncode == 130
     assert err == b"quorumlog bench: interrupted; the temporary cluster and its data are removed\n"
-    assert process_state(node)[0] == "X"
+    assert process_state(node) == ("stopped", 0)
     assert not list(tmp_path.iterdir())
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -74,3 +75,10 @@ def test_a_second_state_is_taken_only_where_writes_go_on_beside_it(disk: Disk) -
 def test_a_reserve_of_nothing_holds_nothing(disk: Disk) -> None:
     reserve = DiskReserve(str(disk.path), 0)
     assert held_after(disk, reserve, 0) == 0 and reserve.has_more()
+
+
+def test_without_fallocate_the_file_is_written(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "posix_fallocate")
+    monkeypatch.setattr(disk_reserve, "_WRITE_BYTES_MAX", HELD // 3 + 1)
+    assert held_after(disk, DiskReserve(str(disk.path), RESERVE), 3 * RESERVE) == HELD
+    assert (disk.path / disk_reserve.FILE_NAME).stat().st_blocks * 512 >= HELD, "it is not sparse"

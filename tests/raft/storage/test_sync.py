@@ -55,9 +55,7 @@ def test_macos_flushes_the_drive(tmp_path: Path, calls: list[str], monkeypatch: 
     assert calls == ["full", "full"]
 
 
-def test_a_share_gets_fsync(
-    tmp_path: Path, calls: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_share_gets_fsync(tmp_path: Path, calls: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     as_on_macos(monkeypatch, calls, errno.ENOTSUP)
     sync_a_new_file(tmp_path)
     assert calls == ["full", "fsync", "full", "fsync"]

@@ -1,0 +1,65 @@
+"""The UNIX sockets between the relay and grpcio.
+
+Abstract sockets need no writable directory, and leave nothing behind, but only Linux has them. Other systems
+get socket files in a private directory.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+from tempfile import TemporaryDirectory
+
+
+class AbstractSockets:
+    def __init__(self) -> None:
+        self._name = _random_name()
+        self.target = f"unix-abstract:{self._name}"
+        """Where grpcio is to listen."""
+
+    def connect(self, own: socket.socket) -> str:
+        """Connect to grpcio from a random address, and return that as grpcio writes it. This never waits.
+        Raises OSError."""
+        name = _random_name()
+        own.bind(f"\0{name}")
+        own.connect(f"\0{self._name}")
+        return f"unix-abstract:{name}"
+
+    def close(self) -> None:
+        pass
+
+
+class SocketFiles:
+    """Like `AbstractSockets`."""
+
+    def __init__(self) -> None:
+        self._directory = TemporaryDirectory(prefix="ngrpc-")
+        self._path = f"{self._directory.name}/grpcio"
+        self.target = f"unix:{self._path}"
+
+    def connect(self, own: socket.socket) -> str:
+        path = f"{self._directory.name}/{secrets.token_hex(8)}"  # macOS allows 103 bytes in all
+        own.bind(path)
+        try:
+            own.connect(self._path)
+        finally:
+            os.unlink(path)  # the socket keeps its address
+        return f"unix:{path}"
+
+    def close(self) -> None:
+        self._directory.cleanup()
+
+
+def local_sockets() -> AbstractSockets | SocketFiles:
+    """Return the best kind that this system has."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        try:
+            probe.bind(f"\0{_random_name()}")
+        except OSError:
+            return SocketFiles()
+    return AbstractSockets()
+
+
+def _random_name() -> str:
+    return f"ngrpc-{secrets.token_hex(16)}"
