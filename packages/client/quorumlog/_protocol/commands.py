@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from .entries import DELIVERED_KINDS, OWNER_FIELDS, OWNER_KINDS, REQUIRED_FIELDS, Entry
 from .errors import BadRequest
@@ -140,8 +140,8 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
     if len(entries) > ENTRIES_MAX:
         raise BadRequest(f"a command may have {ENTRIES_MAX} entries")
     status, text = read_end(fields) if fields.text("status") else (None, "")
-    restart, progress = None, fields.text("progress")
-    if "restart" in fields.names:
+    restart, progress, names = None, fields.text("progress"), fields.names
+    if "restart" in names:
         dropped = Fields(fields.mapping("restart"), "restart")
         restart = Restart(*(dropped.number(name, TIME_MAX) for name in ("entries", "messages", "bytes")))
         text = fields.text("data")
@@ -162,15 +162,15 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
         entries=journaled,
         dropped_timers=fields.texts("dropped_timers"),
         is_healthy=fields.flag("healthy"),
-        attention=fields.text("attention")[:REASON_CHARACTERS_MAX] if "attention" in fields.names else None,
+        attention=fields.text("attention")[:REASON_CHARACTERS_MAX] if "attention" in names else None,
         halt=read_halt(fields, "halt"),
         status=status,
         text=text,
-        suspend=read_ids(fields, "suspend") if "suspend" in fields.names else None,
+        suspend=read_ids(fields, "suspend") if "suspend" in names else None,
         restart=restart,
         is_stopped=fields.flag("stopped"),
         is_compensated=fields.flag("rewound"),
-        awaited=_read_awaited(fields) if "awaited" in fields.names else None,
+        awaited=_read_awaited(fields) if "awaited" in names else None,
     )
     return request, progress, errors
 
@@ -195,12 +195,7 @@ def _read_entries(values: Iterable[object]) -> tuple[list[Entry], list[Entry]]:
 
 
 def _read_entry(value: object) -> Entry:
-    fields = Fields(value, "entry")
-    known: dict[str, Any] = {
-        name: fields.text(name) if OWNER_FIELDS[name] is str else fields.number(name, TIME_MAX)
-        for name in fields.names
-        if name in OWNER_FIELDS
-    }
+    known = Fields(value, "entry").select(OWNER_FIELDS, TIME_MAX)
     if known.get("kind") not in _SENT_KINDS or "id" not in known:
         raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_SENT_KINDS))}")
     entry = Entry(**known)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import compress
+from operator import attrgetter
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 
 OwnerKind: TypeAlias = Literal[
@@ -84,6 +85,11 @@ class Entry(NamedTuple):
     start: int = 0
     """In a claim: its number. In `converted`: how many workers have had the workflow before."""
 
+    @property
+    def characters(self) -> int:
+        """The length of all its texts."""
+        return sum(map(len, _texts_of(self)))
+
     def to_request(self) -> dict[str, Any]:
         """Return the entry as an owner sends it."""
         return {"id": self.id} | dict(compress(zip(OWNER_FIELDS, self, strict=False), self))
@@ -110,6 +116,7 @@ FIELDS: Final[Mapping[str, type]] = {"kind": str} | {
 """The type of each field in JSON."""
 OWNER_FIELDS: Final = {name: kind for name, kind in FIELDS.items() if name not in ("at", "worker", "start")}
 """Those that an owner may set. They are the first fields of `Entry`."""
+_texts_of = attrgetter(*(name for name, kind in FIELDS.items() if kind is str))
 
 ELSEWHERE: Final = "~"
 """In `Entry.patches`, marks a patch whose new path only other branches have taken."""

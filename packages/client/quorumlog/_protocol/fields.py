@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
-from typing import Final
+from typing import Any, Final
 
 from . import strict_json
 from .errors import BadRequest
@@ -83,6 +84,16 @@ class Fields:
         if type(value) is not int or not 0 <= value <= largest:
             raise self._wrong(name, f"a whole number from 0 to {largest}", value)
         return value
+
+    def select(self, types: Mapping[str, type], largest: int) -> dict[str, Any]:
+        """Return the fields that `types` names. Each is a `str`, or an `int` up to `largest`."""
+        selected: dict[str, Any] = {}
+        for name, value in self._values.items():
+            if (kind := types.get(name)) is str:
+                selected[name] = value if type(value) is str else self.text(name)
+            elif kind is int:
+                selected[name] = self.number(name, largest)
+        return selected
 
     def items(self, name: str) -> list[object]:
         value = self._values.get(name)

@@ -314,7 +314,7 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     """Append the owner's entries, start and drop its timers, and queue it for its lock."""
     timers, size, had_locks = dict(run.timers), run.size, bool(run.locks)
     for entry in request.entries:
-        size += _ENTRY_BYTES + sum(len(field) for field in filter(None, entry) if isinstance(field, str))
+        size += _ENTRY_BYTES + entry.characters
         if entry.kind == "timer":
             after_ms = entry.deadline - now.unix_ms if entry.deadline else entry.after_ms
             timers[entry.id] = now.steady_ms + after_ms

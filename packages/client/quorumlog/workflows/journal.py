@@ -10,11 +10,10 @@ from collections.abc import Mapping, Sequence
 from contextvars import Context
 from itertools import islice
 from math import inf
-from operator import attrgetter
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from .._protocol.backoff import backoff_s
-from .._protocol.entries import FIELDS, FORMAT_CALLS, Entry
+from .._protocol.entries import FORMAT_CALLS, Entry
 from .._protocol.limits import AWAITED_MAX, FAILURES_MAX
 from ..errors import TransactionError
 from . import legacy
@@ -29,8 +28,6 @@ BYTES_MAX: Final = 400_000
 """The most in one command, unless a single entry has more. Escaping may double it."""
 TIMER_S_MAX: Final = 3_600
 """A long timer is checked this often, since this machine's clock may drift from the coordinator's."""
-
-_texts_of = attrgetter(*(name for name, kind in FIELDS.items() if kind is str))
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -305,5 +302,5 @@ class Journal:
 def _size_of(entry: Entry) -> int:
     """Return at least half of an entry's size in a request. A result is ASCII, and other text may be any."""
     result = len(entry.data) if entry.kind == "done" else 0
-    size = 200 + result + 6 * (sum(map(len, _texts_of(entry))) - result)
+    size = 200 + result + 6 * (entry.characters - result)
     return max(size, BYTES_MAX // FAILURES_MAX) if entry.kind == "error" else size
