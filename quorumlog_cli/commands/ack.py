@@ -65,8 +65,9 @@ _SET_HELP = """\
 Change the semi-sync ack policy of the whole cluster. Settings that you leave out stay as they are. The
 cluster refuses a policy that its members and their labels cannot meet.
 
-A new cluster requires only a majority, and its other settings are: --stage persisted --wait-point after_apply
---wait-timeout 3s --on-timeout fail --wait-no-replica --recover-hold 5s --no-count-learners
+A new cluster requires only a majority, and its other settings are:
+  --stage persisted --wait-point after_apply --wait-timeout 3s --on-timeout fail
+  --wait-no-replica --recover-hold 5s --no-count-learners
 
 After force-new-cluster or a restore, `doctor` reports that the policy is off until you set one, or run this
 with --off.

@@ -52,7 +52,7 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument("--short", action="store_true", help="shorten every phase, for tests")
     of_patterns = parser.add_argument_group(
-        "options of patterns", "With -o json, this demo prints what happens as JSON."
+        "options of patterns", "With `-o json`, this demo prints what happens as JSON."
     )
     what = of_patterns.add_mutually_exclusive_group()
     for name, does in (("--kill", "kill"), ("--cut", "cut off from the network")):

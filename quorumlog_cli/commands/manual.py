@@ -75,7 +75,7 @@ def add_arguments(subparsers: Any) -> None:
     parser = add_command(
         subparsers, "manual", run_manual, "print a page of the manual", _HELP, _EXAMPLES, asks_endpoints=False
     )
-    parser.add_argument("page", metavar="PAGE", nargs="?")
+    parser.add_argument("page", metavar="PAGE", nargs="?", help="a page or a file, as the list names it")
 
 
 def run_manual(args: argparse.Namespace) -> Exit:

@@ -26,6 +26,7 @@ TLS_OPTIONS: Final = {
 }
 DEFAULT_TIMEOUT_S: Final = 5.0
 TIMEOUT_S_MAX: Final = 86_400.0
+GLOBAL_OPTIONS_TITLE: Final = "cluster and output (before or after the command)"
 
 INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for one value or one transaction. Servers accept 1.5 MiB by default; this limit keeps `put k <
@@ -185,7 +186,7 @@ def add_global_options(
     def default(value: object) -> object:
         return value if with_defaults else argparse.SUPPRESS
 
-    group = parser.add_argument_group("cluster and output (before or after the command)")
+    group = parser.add_argument_group(GLOBAL_OPTIONS_TITLE)
     group.add_argument(
         "--endpoints",
         metavar="HOST:PORT,...",

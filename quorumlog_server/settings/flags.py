@@ -72,7 +72,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "PATH",
             is_verbatim=True,
         ),
-        Option("log-level", "info", "one of " + ", ".join(LOG_LEVELS), "LEVEL"),
+        Option("log-level", "info", "least severe messages to log: " + ", ".join(LOG_LEVELS), "LEVEL"),
     ),
     "clients": (
         Option(

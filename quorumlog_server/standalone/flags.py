@@ -45,7 +45,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         _path("store-key", "private key of --store-cert"),
         Option("store-user", "", "user to log in to etcd as", "NAME", is_verbatim=True),
         _path(
-            "store-password-file", f"file with the password of --store-user (default: ${PASSWORD_VARIABLE})"
+            "store-password-file",
+            f"file with the password of --store-user (default: the password in {PASSWORD_VARIABLE})",
         ),
     ),
     "distributed transactions (see `quorumlog manual sagas`)": (

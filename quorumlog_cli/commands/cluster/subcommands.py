@@ -264,7 +264,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     ),
 }
 
-_HELP: Final = """\
+HELP: Final = """\
 usage: {program} COMMAND
 
 Start, stop and break a cluster of nodes on this machine.
@@ -294,7 +294,7 @@ By default, n1 serves clients at 127.0.0.1:2379, peers at port 2380, and distrib
 Transactions may call services anywhere on loopback.
 
 environment:
-  QUORUMLOG_CLUSTER_DIR       the directory for data and logs; currently {directory}
+  QUORUMLOG_CLUSTER_DIR       the directory for data and logs{currently}
   QUORUMLOG_CLUSTER_PORT      the first client port (default: 2379). Set both to run several clusters
   QUORUMLOG_COORDINATOR_PORT  the first port for distributed transactions
   QUORUMLOG_CLUSTER_LABELS    labels of the nodes for `start`, one word per node: "zone=a zone=b,rack=2"
@@ -398,4 +398,5 @@ def _help(settings: Settings, about: Sequence[str]) -> str:
         )
         for usage, text in texts.items()
     ]
-    return _HELP.format(program=program, directory=settings.directory, commands="\n".join(lines)).rstrip()
+    currently = f"; currently {settings.directory}"
+    return HELP.format(program=program, currently=currently, commands="\n".join(lines)).rstrip()

@@ -299,16 +299,7 @@ def add_arguments(subparsers: Any) -> None:
     lint = _command(commands, "lint", run_lint, "check requests for mistakes", _LINT_HELP, _LINT_EXAMPLES)
     lint.add_argument("files", metavar="FILE", nargs="+", help="a request as JSON, or - for standard input")
 
-    for name, summary, description, examples in (
-        ("retry", "retry failed calls now", _RETRY_HELP, _RETRY_EXAMPLES),
-        ("rollback", "roll back, and compensate what was done", _ROLLBACK_HELP, _ROLLBACK_EXAMPLES),
-        ("stop", "end as failed, without compensation", _STOP_HELP, _STOP_EXAMPLES),
-    ):
-        parser = _command(commands, name, run_intervention, summary, description, examples)
-        add_filters(parser)
-        action_options.add_confirmation(parser)
-        parser.add_argument("--reason", metavar="TEXT", default="", help="why; recorded in the timeline")
-
+    _add_interventions(commands)
     _add_repairs(commands)
     _add_actions(commands)
 
@@ -317,7 +308,9 @@ def add_arguments(subparsers: Any) -> None:
     )
     resume.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
-    export = _command(commands, "export", run_export, "write JSON lines", _EXPORT_HELP, _EXPORT_EXAMPLES)
+    export = _command(
+        commands, "export", run_export, "write transactions as JSON lines", _EXPORT_HELP, _EXPORT_EXAMPLES
+    )
     add_filters(export)
     export.add_argument(
         "--as-test", action="store_true", help="write a single transaction as a test in Python"
@@ -339,6 +332,18 @@ def add_arguments(subparsers: Any) -> None:
         default=2.0,
         help="time between two updates (default: 2 s)",
     )
+
+
+def _add_interventions(commands: Any) -> None:
+    for name, summary, description, examples in (
+        ("retry", "retry failed calls now", _RETRY_HELP, _RETRY_EXAMPLES),
+        ("rollback", "roll back, and compensate what was done", _ROLLBACK_HELP, _ROLLBACK_EXAMPLES),
+        ("stop", "end as failed, without compensation", _STOP_HELP, _STOP_EXAMPLES),
+    ):
+        parser = _command(commands, name, run_intervention, summary, description, examples)
+        add_filters(parser)
+        action_options.add_confirmation(parser)
+        parser.add_argument("--reason", metavar="TEXT", default="", help="why; recorded in the timeline")
 
 
 def _add_repairs(commands: Any) -> None:

@@ -1,0 +1,77 @@
+"""The references of commands and settings agree with the parsers, and leave nothing out."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from docs.reference import generate
+from quorumlog_cli.main import build_parser
+
+DIRECTORY = Path(generate.__file__).parent
+
+
+def test_the_pages_are_up_to_date() -> None:
+    assert generate.main(["--check"]) == 0, "run .venv/bin/python docs/reference/generate.py"
+
+
+def test_a_stale_page_is_reported_and_rewritten(tmp_path: Path) -> None:
+    shutil.copy(DIRECTORY / "commands.md", tmp_path)
+    stale = f"# Introduction\n{generate.MARKER}\n`--removed-flag`\n"
+    page = tmp_path / "settings.md"
+    page.write_text(stale)
+
+    assert generate.main(["--check"], tmp_path) == 1
+    assert page.read_text() == stale
+    assert generate.main([], tmp_path) == 0
+    text = page.read_text()
+    assert text.startswith("# Introduction\n") and "--data-dir" in text and "--removed-flag" not in text
+
+
+def commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    yield parser
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for each in action.choices.values():
+                yield from commands(each)
+
+
+def test_every_command_and_option_is_named() -> None:
+    text = "".join((DIRECTORY / name).read_text("utf-8") for name in generate.PAGES)
+    parsers = list(commands(build_parser(with_server=True)))
+    shown = [action for parser in parsers for action in parser._actions if action.help != argparse.SUPPRESS]
+    options = {option for action in shown for option in action.option_strings} - {"-h", "--help"}
+
+    assert options <= set(re.findall(r"-[\w-]+", text))
+    assert not [parser.prog for parser in parsers if f"\n{parser.prog}" not in text]
+    assert "`cluster partition GROUPS`" in text and "quorumlog outbox drop SOURCE ID..." in text
+
+
+def test_an_argument_without_help_is_refused() -> None:
+    parser = argparse.ArgumentParser(prog="quorumlog new")
+    parser.add_argument("--size")
+    with pytest.raises(ValueError, match="quorumlog new: --size SIZE has no help"):
+        generate.read_command("new", "", parser)
+
+
+@pytest.mark.slow
+def test_the_environment_does_not_change_the_pages(tmp_path: Path) -> None:
+    variables = {
+        "COLUMNS": "30",
+        "FORCE_COLOR": "1",
+        "LC_ALL": "C",
+        "HOME": str(tmp_path),
+        "QUORUMLOG_CLUSTER_DIR": str(tmp_path),
+        "QUORUMLOG_CLUSTER_PORT": "3379",
+        "QUORUMLOG_ENDPOINTS": "127.0.0.1:1",
+    }
+    command = [sys.executable, generate.__file__, "--check"]
+    subprocess.run(command, env=os.environ | variables, cwd=tmp_path, check=True)
