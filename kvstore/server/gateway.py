@@ -293,5 +293,7 @@ def _reply_type(path: str) -> type[Message]:
 
 
 async def _each(requests: Sequence[bytes]) -> AsyncGenerator[bytes, None]:
+    """Yield the requests of a stream, and let other tasks run between them. A body may have thousands."""
     for request in requests:
         yield request
+        await asyncio.sleep(0)

@@ -14,7 +14,6 @@ from binascii import a2b_base64
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, partial
-from itertools import count
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -24,8 +23,6 @@ from kvstore.errors import ApiError, Code
 
 ITEMS_MAX: Final = 50_000
 """The most objects, lists and fields in a body. It bounds the time and the memory that parsing takes."""
-REQUESTS_MAX: Final = 1_000
-"""In the body of a stream. Each costs as much as a call, however short it is."""
 DEPTH_MAX: Final = 100
 """Of nested messages, as in protobuf's own parsers."""
 NUMBER_CHARACTERS_MAX: Final = 40
@@ -68,12 +65,10 @@ def parse(body: bytes, request_type: type[Message]) -> list[bytes]:
 
 def _values(text: str) -> Iterator[object]:
     position = 0
-    for number in count():
+    while True:
         space = _SPACE.match(text, position)
         if space is None or space.end() == len(text):
             return
-        if number == REQUESTS_MAX:
-            raise ValueError(f"it has more than {REQUESTS_MAX} requests")
         value, position = _DECODER.raw_decode(text, space.end())
         yield value
 

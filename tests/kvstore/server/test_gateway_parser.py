@@ -20,7 +20,7 @@ from kvstore.pb.rpc_pb2 import (
     WatchCreateRequest,
     WatchRequest,
 )
-from kvstore.server.gateway_parser import REQUESTS_MAX, parse
+from kvstore.server.gateway_parser import ITEMS_MAX, parse
 
 NESTED = TxnRequest(
     compare=[Compare(key=b"\xfb\xff", result=Compare.LESS, target=Compare.MOD, mod_revision=0)],
@@ -71,13 +71,18 @@ def test_both_alphabets_of_base64() -> None:
         (TxnRequest, '{"compare":[{"version":1,"lease":1}]}', "version and lease exclude each other"),
         (TxnRequest, '{"success":[{"request_txn":' * 50 + "{}" + "}]}" * 50, "nested too deeply"),
         (TxnRequest, '{"x":[' + ",".join(["[" * 100 + "]" * 100] * 600) + "]}", "more than 50000 objects"),
-        (WatchRequest, "{}" * (REQUESTS_MAX + 1), "more than 1000 requests"),
+        (WatchRequest, "{}" * (ITEMS_MAX + 1), "more than 50000 objects"),
     ],
     ids=lambda value: value[:30] if isinstance(value, str) else "",
 )
 def test_what_is_refused(request_type, body: str, reason: str) -> None:
     with pytest.raises(ApiError, match=reason):
         parse(body.encode(), request_type)
+
+
+def test_a_stream_may_begin_with_thousands_of_watches() -> None:
+    """A JSON client cannot add any once it has sent the body."""
+    assert len(parse(b'{"create_request":{"key":"YQ=="}}' * 5_000, WatchRequest)) == 5_000
 
 
 def test_a_wrong_value_is_not_copied_at_each_level() -> None:
