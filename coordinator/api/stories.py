@@ -1,4 +1,4 @@
-"""The endpoint for a workflow's story (`coordinator.workflows.story`). See docs/operations/stories.md."""
+"""The endpoint for a workflow's story (`coordinator.workflows.story`). See docs/reference/http-api.md."""
 
 from __future__ import annotations
 

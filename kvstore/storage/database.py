@@ -180,7 +180,7 @@ def open_state(path: str, should_stop: Callable[[], bool] = never) -> Database:
             if is_repaired:
                 repair.note_repaired(slot)
             else:
-                logger.info("checking the state in %s for damage left by release c576c7b", slot)
+                logger.info("checking the state in %s for damage left by release 0.1.0", slot)
                 database.repair_state(should_stop)
         except BaseException:
             database.close()

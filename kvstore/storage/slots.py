@@ -63,7 +63,7 @@ def active_slot(path: str) -> str | None:
     if os.path.exists(os.path.join(path, LEVEL_DB_CURRENT)):
         raise StateFailed(
             path,
-            "a build before release c576c7b made it, and kept its files directly there. What to do: make "
+            "a build before release 0.1.0 made it, and kept its files directly there. What to do: make "
             "the directory slot-000001 in it, move all its files in there, and write the line slot-000001 "
             "into a file named active beside it",
         )

@@ -63,6 +63,7 @@ _FORMER_NAMES: Final = {
     "plants": "internals/planted-bugs",
     "proof": "internals/long-runs",
     "services": "transactions/python-library",
+    "stories": "operations/stuck-transactions",
     "store": "store/etcd-compatibility",
     "transactions": "transactions/sagas",
     "workflows": "workflows/writing",

@@ -12,7 +12,7 @@ class Section(Enum):
 
     SLOW = "operations/disks.md", "Writes are slow"
     CONNECTIONS = "operations/deploy.md", "Connections and open files"
-    TRANSACTIONS = "transactions/sagas.md", "When a transaction needs attention"
+    TRANSACTIONS = "operations/stuck-transactions.md", "When a transaction needs attention"
     WORKERS = "workflows/workers.md", "See workers and queues"
     RECORDS = "operations/records.md", "Repair a record"
     GROWING = "operations/members.md", "Add a member"
@@ -36,7 +36,7 @@ class Section(Enum):
     CERTIFICATES = "operations/tls.md", "New certificates"
     FAULTS = "raft/partition-tests.md", "A single member"
     ADDRESS = "operations/members.md", "Change an address"
-    UPGRADE = "operations/deploy.md", "Restart or upgrade"
+    UPGRADE = "operations/upgrading.md", "Upgrade a cluster"
 
     @property
     def page(self) -> str:

@@ -197,7 +197,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "upgrade-finished",
             "false",
             "declare that this member will not be downgraded to the previous release; see `quorumlog manual "
-            "deploy`",
+            "upgrading`",
             is_switch=True,
         ),
     ),
@@ -327,7 +327,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "MS",
         ),
     ),
-    "distributed transactions (see `quorumlog manual sagas`)": (
+    "distributed transactions (see `quorumlog manual coordinator`)": (
         Option(
             "listen-coordinator-urls",
             "",

@@ -1,4 +1,4 @@
-"""The headline figures of both READMEs and of the page on sizing are those of docs/benchmarks.md, rounded."""
+"""The headline figures of both READMEs are those of docs/benchmarks.md, rounded."""
 
 from __future__ import annotations
 
@@ -39,12 +39,6 @@ def test_the_headlines(page: str, heading: str) -> None:
     for result, figures in zip(results, measured, strict=True):
         for text, figure in zip(re.findall(r"\d+\.\d+", result), figures, strict=True):
             assert is_rounded(text, figure), f"{text}, but docs/benchmarks.md has {figure}"
-
-
-def test_the_rates_for_sizing() -> None:
-    text = " ".join((ROOT / "docs/operations/sizing.md").read_text().split())
-    [(puts, sagas)] = re.findall(r"they reach (\S+) puts or (\S+) sagas a second, with 256 in flight", text)
-    assert is_rounded(puts, cells("put | 256")[0]) and is_rounded(sagas, cells("saga | 256")[0])
 
 
 def is_rounded(text: str, figure: str) -> bool:

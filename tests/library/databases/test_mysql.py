@@ -1,4 +1,4 @@
-"""Each feature with each driver on MySQL 8, with exactly the privileges of docs/transactions/mysql.md."""
+"""Each feature with each driver on MySQL 8, with exactly the privileges that the manual lists."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ from tests.support.servers import Mysql
 
 pytestmark = pytest.mark.slow
 
-GRANTS, RECOVER, DECISIONS = (
+_, TABLE_GRANTS, XA_GRANTS, RECOVER, DECISIONS = (
     [line.removesuffix(";") for line in block.splitlines()]
-    for block in re.findall(r"```sql\n(.*?)```", (ROOT / "docs/transactions/mysql.md").read_text(), re.DOTALL)
+    for page in ("docs/transactions/tables.md", "docs/transactions/mysql.md")
+    for block in re.findall(r"```sql\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 )
 GIVE = "UPDATE account SET balance = balance + 30"
 
@@ -41,7 +42,9 @@ def server(servers: Any) -> Iterator[Mysql]:
         *tables.ddl("mysql"),
         "CREATE TABLE account (balance INTEGER NOT NULL)",
         "CREATE TABLE shelf (item VARCHAR(20) PRIMARY KEY, free INTEGER NOT NULL)",
-        *GRANTS,
+        "CREATE USER shop IDENTIFIED BY 'change-me'",
+        *TABLE_GRANTS,
+        *XA_GRANTS,
         "GRANT SELECT, UPDATE ON account TO shop",
         "GRANT SELECT, UPDATE ON shelf TO shop",
     ):

@@ -1,0 +1,34 @@
+"""The manual as a whole: its index is complete, and it names only real messages and versions."""
+
+from __future__ import annotations
+
+import re
+
+from tests.style.rules import read_tree
+from tests.support import ROOT
+
+DOCS = ROOT / "docs"
+
+
+def test_the_index_lists_every_page_once() -> None:
+    rows = re.findall(r"^\| \[.*?\|", (DOCS / "README.md").read_text("utf-8"), re.MULTILINE)
+    listed = re.findall(r"\]\((.+?)\)", "".join(rows))
+    pages = {path.relative_to(DOCS) for pattern in ("*.md", "*.json") for path in DOCS.rglob(pattern)}
+    for_users = {page.as_posix() for page in pages if page.parts[0] not in ("internals", "README.md")}
+    assert sorted(listed) == sorted(for_users)
+
+
+def test_the_error_messages_are_those_of_the_source() -> None:
+    page = (DOCS / "operations/troubleshooting.md").read_text()
+    cells = re.findall(r"^\| (`[^`]+`(?:, `[^`]+`)*) \|", page, re.MULTILINE)
+    messages = re.findall(r"`(.+?)`", "".join(cells))
+    code = "".join(each.text for each in read_tree() if each.is_python and not each.path.startswith("tests/"))
+    assert messages
+    assert [message for message in messages if message not in code] == []
+
+
+def test_releases_are_named_by_version() -> None:
+    """A commit's hash belongs only to the method of a measurement."""
+    pages = [ROOT / "CHANGELOG.md", *ROOT.glob("README*.md"), *DOCS.rglob("*.md"), *DOCS.rglob("*.json")]
+    by_hash = re.compile(r"\b[Rr]eleases?\s+(?=\w*\d)[0-9a-f]{7,}\b")
+    assert [page for page in pages if by_hash.search(page.read_text("utf-8"))] == []
