@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.cli.helpers import quorumlog
 from tests.support.ports import port_block
 
 ROOT = Path(__file__).parents[2]
@@ -73,9 +74,9 @@ def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
     finally:
         run(program, "cluster", "wipe", **there)
     assert "revision 2" in run(program, "snapshot", "restore", "backup.snap", **there)
-    assert run(program, "manual", "install", **there) == (ROOT / "docs/install.md").read_text()
-    for name, source in ("saga/order.py", "examples"), ("shop.py", "examples"), ("compose.yaml", "deploy"):
-        assert run(program, "manual", name, **there) == (ROOT / source / name).read_text()
+    assert run(program, "manual", **there) == quorumlog("manual").text
+    for path in "docs/operations/members.md", "docs/examples/job_queue.py", "examples/saga/order.py":
+        assert run(program, "manual", path, **there) == (ROOT / path).read_text()
 
 
 @pytest.mark.slow
