@@ -11,15 +11,15 @@ from tests.support import ROOT
 BENCH = (ROOT / "docs" / "benchmarks.md").read_text()
 
 
-def cells(row: str, after: str = "") -> list[str]:
-    """Return the figures in the first row that begins like this `after` some text, without their ranges."""
-    found = re.search(rf"^\| {re.escape(row)} \| (\d[^|]* \| .*) \|$", BENCH[BENCH.index(after) :], re.M)
+def cells(row: str) -> list[str]:
+    """Return the figures in the first row that begins like this, without their ranges."""
+    found = re.search(rf"^\| {re.escape(row)} \| (\d[^|]* \| .*) \|$", BENCH, re.M)
     assert found, row
     return [cell.partition(" (")[0] for cell in found[1].split(" | ")]
 
 
-def ratios(kind: str, in_flight: int, after: str = "") -> list[str]:
-    return [cells(f"{kind} | {each}", after)[2] for each in (in_flight, 1)]
+def ratios(kind: str, in_flight: int) -> list[str]:
+    return [cells(f"{kind} | {each}")[2] for each in (in_flight, 1)]
 
 
 @pytest.mark.parametrize(("page", "heading"), [("README.md", "Speed"), ("README.zh.md", "性能")])
@@ -28,8 +28,8 @@ def test_the_headlines(page: str, heading: str) -> None:
     results = re.findall(r"^\|.* \| (.*) \|$", section, re.M)[1:]
     measured = [
         cells("all 27"),
-        ratios("put", 256, after="### Compared with etcd 3.5.16"),
-        ratios("get", 256, after="### Compared with etcd 3.5.16"),
+        ratios("put", 256),
+        ratios("get", 256),
         [cells("resident")[2], cells("without mapped files")[2]],
         [cells("quorumlog")[0], cells("etcd")[0]],
         ratios("durable function", 32),
