@@ -113,6 +113,7 @@ class Node:
     """One member of a Raft group. Create it with `Node.start`, and call all methods on the event loop's
     thread."""
 
+    config: NodeConfig
     node_id: NodeId
     cluster_id: int
 

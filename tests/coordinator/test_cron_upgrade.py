@@ -1,4 +1,4 @@
-"""Nodes of release 7a785aa and of this one agree on when a stored schedule is due."""
+"""Nodes of release 0.3.0 and of this one agree on when a stored schedule is due."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from datetime import datetime
 import pytest
 
 from coordinator import cron
-from tests.support.releases import BEFORE_JOURNALS, unpack
+from tests.support.releases import BEFORE_JOURNALS
 
 CLOCK_CHANGES = {
     "UTC": ["2028-02-29T00:00Z", "2027-01-01T00:00Z"],
@@ -30,7 +30,7 @@ VALUES = [
 
 @pytest.fixture
 def released(tmp_path, monkeypatch):
-    unpack(BEFORE_JOURNALS, tmp_path, "coordinator/cron.py")
+    BEFORE_JOURNALS.unpack(tmp_path)
     spec = importlib.util.spec_from_file_location("released_cron", tmp_path / "coordinator/cron.py")
     module = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, spec.name, module)
@@ -61,8 +61,9 @@ def parsed(module, line: str, zone: str):
         return str(error)
 
 
-@pytest.mark.parametrize("count", [60, pytest.param(3_000, marks=pytest.mark.slow)])
-def test_random_expressions(released, count: int) -> None:
+@pytest.mark.slow
+def test_random_expressions(released) -> None:
+    count = 3_000
     dice, compared = random.Random(count), 0
     nicknames = ["@hourly", "@DAILY", "@midnight", "@weekly", "@monthly", "@yearly", "@annually", "@every 7m"]
     for line in (*nicknames, *(expression(dice) for _ in range(count))):

@@ -11,10 +11,11 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied, raw
+from tests.support import ROOT
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.later_release import METHOD
-from tests.support.releases import FIRST, ROOT, python_arguments, unpack
+from tests.support.releases import FIRST, python_arguments
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
@@ -28,7 +29,7 @@ SERVE = {
 def first_release(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """Return the arguments with which Python runs the first release."""
     source = tmp_path_factory.mktemp("first")
-    unpack(FIRST, source, "raft", "kvstore", "quorumlog")
+    FIRST.unpack(source)
     return python_arguments(source, "quorumlog")
 
 

@@ -1,26 +1,68 @@
-"""The sources of earlier releases, from the history of the project."""
+"""The table of releases, and their sources from the history of the project."""
 
 from __future__ import annotations
 
 import subprocess
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-FIRST = "c576c7b"
-BEFORE_JOURNALS = "7a785aa"
+from tests.support import ROOT
+
+
+class Formats(NamedTuple):
+    """The newest version of each stored format that a release can read."""
+
+    log: int
+    """Records of the Raft log: raft/storage/record.py."""
+    store: int
+    """The state of the store, and its backups: kvstore/mvcc/keys.py."""
+    transactions: int | None
+    """The coordinator's records: coordinator/storage/encoding.py."""
+
+
+class Release(NamedTuple):
+    version: str
+    commit: str
+    formats: Formats
+
+    def __str__(self) -> str:
+        return self.version
+
+    def unpack(self, directory: Path) -> None:
+        """Write its Python packages into a directory. Skips the test if the history is missing."""
+        self._extract(directory, self.commit, ":!tests", ":!docs", ":!bench", ":!packages")
+        if not (directory / "quorumlog").exists():  # since 0.4.0
+            self._extract(directory, f"{self.commit}:packages/client", "quorumlog")
+
+    @staticmethod
+    def _extract(directory: Path, tree: str, *paths: str) -> None:
+        archive = subprocess.run(["git", "-C", ROOT, "archive", tree, *paths], capture_output=True)
+        if archive.returncode:
+            pytest.skip("the history of the project is not here")
+        directory.mkdir(exist_ok=True)
+        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+
+
+RELEASES = (
+    Release("0.1.0", "c576c7b", Formats(log=2, store=2, transactions=None)),
+    Release("0.2.0", "c5f6273", Formats(log=3, store=3, transactions=1)),
+    Release("0.3.0", "7a785aa", Formats(log=3, store=3, transactions=4)),
+    Release("0.4.0", "9eb008a", Formats(log=3, store=4, transactions=5)),
+)
+
+
+def since(version: str) -> tuple[Release, ...]:
+    """Return this release and all later ones."""
+    return RELEASES[[each.version for each in RELEASES].index(version) :]
+
+
+FIRST = RELEASES[0]
+BEFORE_JOURNALS = since("0.3.0")[0]
 """The last release whose workflows have no journal."""
-BEFORE_CALLS = "9eb008a"
-"""Release 0.4.0, whose journals have no calls between workflows."""
-
-
-def unpack(commit: str, directory: Path, *paths: str) -> None:
-    """Write these paths of a commit into a directory. Skips the test if the history is missing."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip("the history of the project is not here")
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+BEFORE_CALLS = since("0.4.0")[0]
+"""The last release whose journals have no calls between workflows."""
 
 
 def python_arguments(source: Path, module: str) -> list[str]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.coordinator.conversion.programs import SCRIPTS, Programs
 from tests.coordinator.conversion.stage import GID, Stage, Surroundings, now_ms, staged
-from tests.support.releases import BEFORE_JOURNALS, unpack
+from tests.support.releases import BEFORE_JOURNALS
 from tests.support.virtual_loop import run_virtually
 
 RECORDED = Path(__file__).with_name("recorded.jsonl")
@@ -70,7 +70,7 @@ async def record(library, name: str) -> list[list]:
 def main() -> None:
     logging.disable()
     with tempfile.TemporaryDirectory() as directory:
-        unpack(BEFORE_JOURNALS, Path(directory), "coordinator/client")
+        BEFORE_JOURNALS.unpack(Path(directory))
         spec = importlib.util.spec_from_file_location(
             "released", f"{directory}/coordinator/client/__init__.py"
         )

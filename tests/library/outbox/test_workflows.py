@@ -23,7 +23,7 @@ from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.coordinator.world import World
 from tests.support.outbox_producer import Producer, until
 from tests.support.ports import free_port
-from tests.support.releases import BEFORE_JOURNALS, python_arguments, unpack
+from tests.support.releases import BEFORE_JOURNALS, python_arguments
 
 SHOP = SyncWorkflowClient("shop", "http://127.0.0.1:1")
 """Its address is never used."""
@@ -227,7 +227,7 @@ async def test_the_largest_requests_are_delivered(producer, database, url, text:
 async def test_a_relay_of_the_last_release_leaves_the_row(producer, database, tmp_path: Path, url) -> None:
     SHOP.start_in_transaction(database, order, "o", CART)
     database.commit()
-    unpack(BEFORE_JOURNALS, tmp_path, "raft", "kvstore", "ngrpc", "coordinator", "quorumlog")
+    BEFORE_JOURNALS.unpack(tmp_path)
     (tmp_path / "shop.py").write_text("import sqlite3\ndef connect(): return sqlite3.connect('producer.db')")
     relay = await asyncio.create_subprocess_exec(
         *(sys.executable, *python_arguments(tmp_path, "quorumlog"), "outbox", "relay", "shop:connect"),

@@ -16,7 +16,7 @@ from tests.library.tracing.conftest import OTHER, PARENT, TRACE_ID, traceparent
 from tests.library.tracing.sagas import post, saga_of
 from tests.support.coordinator import world as cluster
 from tests.support.outbox_producer import largest_payload, until
-from tests.support.releases import BEFORE_JOURNALS, python_arguments, unpack
+from tests.support.releases import BEFORE_JOURNALS, python_arguments
 
 __all__ = ["broker"]
 
@@ -129,7 +129,7 @@ async def test_a_relay_of_the_last_release_ignores_it(participant, producer, sdk
     with sdk.span("request"):
         producer.add(f"{base}/plain", [1])
         producer.add(f"{base}/fail", [1], reverse=f"{base}/undo", check_back=f"{base}/refuse", failures_max=1)
-    unpack(BEFORE_JOURNALS, tmp_path, "raft", "kvstore", "ngrpc", "coordinator", "quorumlog")
+    BEFORE_JOURNALS.unpack(tmp_path)
     (tmp_path / "shop.py").write_text("import sqlite3\ndef connect(): return sqlite3.connect('producer.db')")
     command = (*python_arguments(tmp_path, "quorumlog"), "outbox", "relay", "shop:connect")
     relay = await asyncio.create_subprocess_exec(sys.executable, *command, cwd=tmp_path)

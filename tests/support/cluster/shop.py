@@ -16,9 +16,10 @@ import aiohttp
 from coordinator.storage import encoding
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
+from tests.support import ROOT
 from tests.support.cluster.cluster import wait_until
 from tests.support.cluster.coordinators import Coordinators
-from tests.support.releases import BEFORE_JOURNALS, ROOT, python_arguments, unpack
+from tests.support.releases import Release, python_arguments
 
 KINDS = ("plain", "refused", "event", "cancel", "parent", "limited")
 """The kinds of workflows that the workers start by default."""
@@ -35,7 +36,7 @@ _EFFECTS = {
 class Shop(Coordinators):
     """Nodes that begin with the old release, their workers, and the database of these."""
 
-    def __init__(self, directory: Path, old_release: str, kinds: Sequence[str] = KINDS) -> None:
+    def __init__(self, directory: Path, old_release: Release, kinds: Sequence[str] = KINDS) -> None:
         super().__init__(directory)
         self._kinds = kinds
         self.releases = ["old"] * len(self.members)
@@ -46,13 +47,7 @@ class Shop(Coordinators):
         for source in self._sources.values():
             source.mkdir()
             shutil.copy(ROOT / "tests" / "support" / "cluster" / "shop_worker.py", source)
-        old = self._sources["old"]
-        unpack(old_release, old, "raft", "kvstore", "ngrpc", "coordinator")
-        if old_release == BEFORE_JOURNALS:
-            unpack(old_release, old, "quorumlog")
-        else:
-            unpack(old_release, old, "quorumlog_cli")
-            unpack(f"{old_release}:packages/client", old, "quorumlog")
+        old_release.unpack(self._sources["old"])
         for statement in ("PRAGMA journal_mode = WAL", "CREATE TABLE effect (gid, name, release)"):
             self.query(statement)
         self.query("CREATE TABLE started (gid)")

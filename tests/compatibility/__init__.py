@@ -1,0 +1,16 @@
+"""What each release offered and what it stored must work with the current code.
+
+    surface/       describes the public Python names, the gRPC API and the command line
+    scenarios/     create data of each kind, and archive it
+    programs/      services as they were written for a release. Never adapt them to a later one
+    nodes.py       runs nodes on the archived data
+    archives.py    packs and unpacks that data
+    record.py      writes the surface and the archives of a new release
+    data/VERSION/  what `record.py` wrote. Never edit it: a test that fails has found a breaking change
+
+tests/support/releases.py has the table of releases.
+"""
+
+from pathlib import Path
+
+DATA = Path(__file__).with_name("data")

@@ -1,0 +1,35 @@
+"""Each scenario fills a directory with stored data, and returns the answers that later releases must give."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.compatibility import DATA, archives
+from tests.compatibility.scenarios import services, store, transactions, users
+from tests.support.releases import Release, since
+
+
+class Scenario(NamedTuple):
+    name: str
+    create: Callable[[Path], Awaitable[Any]]
+    releases: tuple[Release, ...]
+    """The releases that have recorded it."""
+
+    def archive(self, data: Path) -> Path:
+        return data / f"{self.name}.tar.xz"
+
+    def unpack(self, release: Release, directory: Path) -> Any:
+        """Extract what a release stored, and return its answers."""
+        return archives.unpack(self.archive(DATA / release.version), directory)
+
+
+STORE = Scenario("store", store.create, since("0.1.0"))
+TRANSACTIONS = Scenario("transactions", transactions.create, since("0.2.0"))
+SHOP = Scenario("shop", partial(services.create, "shop"), since("0.3.0"))
+BANK = Scenario("bank", partial(services.create, "bank"), since("0.4.0"))
+USERS = Scenario("users", users.create, since("0.4.0"))
+
+SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS)

@@ -1,0 +1,146 @@
+"""The current code opens what each release stored, finds everything, and lets unfinished work end."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client, RequestRefused
+from quorumlog_cli.main import main
+from tests.compatibility import DATA
+from tests.compatibility.archives import like
+from tests.compatibility.nodes import Nodes, quorumlog
+from tests.compatibility.scenarios import (
+    BANK,
+    SCENARIOS,
+    SHOP,
+    STORE,
+    TRANSACTIONS,
+    USERS,
+    Scenario,
+    store,
+    transactions,
+)
+from tests.compatibility.scenarios.services import run_service
+from tests.support.cluster.cluster import wait_until
+from tests.support.releases import RELEASES, Release
+from tests.support.users import APP
+
+
+def recordings(*scenarios: Scenario) -> list:
+    return [
+        pytest.param(scenario, release, id=f"{scenario.name}-{release}")
+        for scenario in scenarios
+        for release in scenario.releases
+    ]
+
+
+def test_everything_recorded_is_tested() -> None:
+    tested = {each.archive(DATA / release.version) for each in SCENARIOS for release in each.releases}
+    assert set(DATA.glob("*/*.tar.xz")) == tested
+    assert {path.name for path in DATA.iterdir()} == {release.version for release in RELEASES}
+
+
+@pytest.mark.parametrize(("scenario", "release"), recordings(*SCENARIOS))
+def test_the_log_is_valid(scenario: Scenario, release: Release, tmp_path: Path) -> None:
+    scenario.unpack(release, tmp_path)
+    assert main(["wal", "verify", str(tmp_path / "n1")]) == 0
+
+
+@pytest.mark.parametrize("release", STORE.releases, ids=str)
+def test_the_backup_is_valid(release: Release, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    expected = STORE.unpack(release, tmp_path)
+    assert main(["snapshot", "status", str(tmp_path / store.BACKUP), "-o", "json"]) == 0
+    assert json.loads(capsys.readouterr().out)["revision"] == expected["keys"]["revision"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", STORE.releases, ids=str)
+async def test_a_cluster_resumes(release: Release, tmp_path: Path) -> None:
+    expected = STORE.unpack(release, tmp_path)
+    with Nodes(tmp_path, size=3) as nodes:
+        await nodes.serve()
+        assert like(await store.cluster(nodes), expected["cluster"]) == expected["cluster"]
+        await verify_keys(nodes, expected)
+        await nodes.shut_down()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", STORE.releases, ids=str)
+async def test_a_backup_is_restored(release: Release, tmp_path: Path) -> None:
+    expected = STORE.unpack(release, tmp_path)
+    with Nodes(tmp_path / "restored") as nodes:
+        [member] = nodes.members
+        await quorumlog(
+            *("snapshot", "restore", str(tmp_path / store.BACKUP), "--data-dir", str(member.data_dir)),
+            *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
+            *("--initial-cluster-token", nodes.token),
+        )
+        await nodes.serve()
+        await verify_keys(nodes, expected)
+
+
+async def verify_keys(nodes: Nodes, expected: dict) -> None:
+    assert like(await store.keys(nodes, expected["compacted"]), expected["keys"]) == expected["keys"]
+    async with Client(nodes.endpoints) as client:
+        with pytest.raises(RequestRefused, match="has been compacted"):
+            await client.get("count", revision=expected["compacted"] - 1)
+        assert (await client.put("new", "yes")).header.revision == expected["keys"]["revision"] + 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", TRANSACTIONS.releases, ids=str)
+async def test_transactions_end(release: Release, tmp_path: Path) -> None:
+    expected = TRANSACTIONS.unpack(release, tmp_path)
+    with Nodes(tmp_path, has_coordinator=True) as nodes:
+        async with transactions.participant({}) as calls:
+            await nodes.serve()
+            assert like(await transactions.finished(nodes), expected["finished"]) == expected["finished"]
+            await transactions.dtm(nodes, "submit", gid="tcc-open", trans_type="tcc")
+            message = {"steps": [{"action": "topic://orders"}], "payloads": ["4"]}
+            await transactions.dtm(nodes, "submit", gid="to-a-topic", trans_type="msg", **message)
+            for gid in ("saga-open", "tcc-open", "to-a-topic"):
+                await transactions.wait_for_status(nodes, gid, "succeed")
+        assert set(calls) == {"/late 2", "/confirm 3", "/subscriber 4"}
+        async with Client(nodes.endpoints) as client:
+            await client.lease_revoke(expected["lease"])
+        assert await nodes.ctl("get", "leased") == ""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("library", ["current", "released"])
+@pytest.mark.parametrize(("scenario", "release"), recordings(SHOP, BANK))
+async def test_a_service_finishes_its_work(
+    scenario: Scenario, release: Release, library: str, tmp_path: Path
+) -> None:
+    """The node is upgraded. The service is upgraded too, or keeps the library of its release."""
+    scenario.unpack(release, tmp_path)
+    source = tmp_path / "source" if library == "released" else None
+    if source:
+        release.unpack(source)
+    await run_service(scenario.name, "finish", tmp_path, source)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", USERS.releases, ids=str)
+async def test_users_keep_their_permissions(release: Release, tmp_path: Path) -> None:
+    USERS.unpack(release, tmp_path)
+    with Nodes(tmp_path) as nodes:
+        nodes.start()
+
+        async def is_ready() -> bool:  # `serve` would need a login
+            return "ready to serve" in nodes.members[0].log_tail()
+
+        await wait_until(is_ready, "the member is ready")
+        assert await nodes.ctl("--user", APP, "get", "app/colour") == "app/colour\nblue\n"
+        with pytest.raises(AssertionError, match="permission denied"):
+            await nodes.ctl("--user", APP, "put", "other", "red")
+        with pytest.raises(AssertionError, match="user name is empty"):
+            await nodes.ctl("get", "app/colour")
