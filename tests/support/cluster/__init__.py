@@ -1,7 +1,7 @@
 """A cluster of real processes for tests, long runs and measurements. Its modules, by what they do:
 
 start    cluster; with special members: coordinators (of transactions), changing_members, failpoint_deaths,
-         low_limits, later_release; script: by cluster.sh
+         low_limits; script: by cluster.sh
 use      workload: clients whose calls are recorded; ack_client: with the metadata of the answers
 break    faults: kill, pause, cut off and restart a member; failpoints: kill it at a step; bad_disk
 cut      links: the members drop messages; peer_proxy: a proxy delays them or resets connections;

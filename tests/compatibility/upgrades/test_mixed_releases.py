@@ -11,17 +11,17 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied, raw
+from tests.compatibility.upgrades.later_release import METHOD
 from tests.support import ROOT
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.judge import verify_equal_members
-from tests.support.cluster.later_release import METHOD
 from tests.support.releases import FIRST, python_arguments
 
-pytestmark = [pytest.mark.ours, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 SERVE = {
     "today": ["-m", "quorumlog"],
-    "later": [str(ROOT / "tests" / "support" / "cluster" / "later_release.py")],
+    "later": [str(ROOT / "tests" / "compatibility" / "upgrades" / "later_release.py")],
 }
 
 

@@ -11,11 +11,11 @@ import pytest
 from coordinator.storage import encoding, workflows
 from quorumlog._protocol.entries import CALL_KINDS, FORMAT_CALLS
 from quorumlog._protocol.state import Run
+from tests.compatibility.upgrades.shop import KINDS, Shop
 from tests.support.cluster.cluster import wait_until
-from tests.support.cluster.shop import KINDS, Shop
 from tests.support.releases import BEFORE_CALLS
 
-pytestmark = [pytest.mark.ours, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -46,7 +46,7 @@ class Shop(Coordinators):
         self._sources = {"old": directory / "old", "new": directory / "new"}
         for source in self._sources.values():
             source.mkdir()
-            shutil.copy(ROOT / "tests" / "support" / "cluster" / "shop_worker.py", source)
+            shutil.copy(ROOT / "tests" / "compatibility" / "upgrades" / "shop_worker.py", source)
         old_release.unpack(self._sources["old"])
         for statement in ("PRAGMA journal_mode = WAL", "CREATE TABLE effect (gid, name, release)"):
             self.query(statement)

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from quorumlog import Unavailable, Workflows
+from tests.compatibility.upgrades.shop import Shop
 from tests.support.cluster.cluster import run, wait_until
-from tests.support.cluster.shop import Shop
 from tests.support.releases import BEFORE_JOURNALS
 
-pytestmark = [pytest.mark.ours, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
