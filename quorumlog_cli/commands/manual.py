@@ -35,9 +35,10 @@ _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
 _FILES: Final = _PACKAGE if os.path.isdir(os.path.join(_PACKAGE, "docs")) else os.path.dirname(_PACKAGE)
 """Where docs/, deploy/ and examples/ are: in this package once it is installed, beside it in a clone."""
 
+_FOLDERS: Final = ("raft", "store", "transactions", "workflows", "operations", "reference", "internals")
 _PATTERNS: Final = (
     ("docs", "*.md"),
-    ("docs", "*/*.md"),
+    *(("docs", f"{folder}/*.md") for folder in _FOLDERS),
     ("docs", "*/*.json"),
     ("deploy", "*"),
     ("docs/examples", "*.py"),
