@@ -6,7 +6,8 @@ set -euo pipefail
 top=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd -P)
 export QUORUMLOG_CLUSTER_DIR=${QUORUMLOG_CLUSTER_DIR:-$top/.cluster}
 
-case ${1:-help} in
+[[ $# -gt 0 ]] || set -- help
+case $1 in
     start | restore | restart | add | replace | demo | bench) "$top/setup.sh" ;; # they start nodes, which need the current packages
     # The others work without a network, even after an update. They find the nodes with psutil.
     *) [[ -x $top/.venv/bin/python ]] && compgen -G "$top/.venv/lib/*/site-packages/psutil" >/dev/null || "$top/setup.sh" ;;

@@ -1,0 +1,1 @@
+"""Tests of installing: setup.sh, and the versions that pyproject.toml allows."""

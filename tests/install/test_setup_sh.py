@@ -1,0 +1,133 @@
+"""What setup.sh decides to install. Its pip only pretends, and it has no tools that macOS lacks."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+
+pytestmark = pytest.mark.slow
+
+TOOLS = ("bash", "cat", "dirname", "grep", "rm")
+PIP = """
+import os, pathlib, re, sys, sysconfig
+packages = pathlib.Path(sysconfig.get_path("purelib"))
+names = re.findall(r"^[\\w-]+", sys.stdin.read(), re.MULTILINE) if "/dev/stdin" in sys.argv else []
+if "-e" in sys.argv:
+    names.append("quorumlog")
+    with open("builds", "a") as builds:
+        builds.write("+")
+    if os.environ.get("CC") != "false":
+        pathlib.Path("raft/_flat" + sysconfig.get_config_var("EXT_SUFFIX")).touch()
+for name in names:
+    (packages / f"{name}-1.dist-info").mkdir(exist_ok=True)
+"""
+
+
+class Tree:
+    """As much of the source tree as setup.sh reads, with an environment."""
+
+    def __init__(self, top: Path) -> None:
+        self.top = top
+        for name in ("setup.sh", "setup.py", "pyproject.toml", "constraints.txt", "raft/_flat.pyx"):
+            (top / name).parent.mkdir(exist_ok=True)
+            shutil.copy(ROOT / name, top / name)
+        (top / "tools").mkdir()
+        for tool in TOOLS:
+            (top / "tools" / tool).symlink_to(shutil.which(tool))
+        self.add_program("tools/uname", 'if [ "$1" = -s ]; then echo Linux; else echo x86_64; fi')
+        venv.create(top / ".venv", symlinks=True)
+        self.packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(top / ".venv")}))
+        (self.packages / "pip.py").write_text(PIP)
+        self.add_program(".venv/bin/pip", "")
+
+    def add_program(self, path: str, text: str) -> None:
+        (self.top / path).parent.mkdir(exist_ok=True)
+        (self.top / path).write_text(f"#!/bin/sh\n{text}\n")
+        (self.top / path).chmod(0o755)
+
+    def append(self, name: str, text: str) -> None:
+        (self.top / name).write_text((self.top / name).read_text() + text)
+
+    def run(self, *arguments: str, status: int = 0, **variables: str) -> str:
+        environment = {"PATH": str(self.top / "tools"), "BASH_COMPAT": "32"} | variables
+        options = {"cwd": self.top, "env": environment, "capture_output": True, "text": True}
+        done = subprocess.run(["./setup.sh", *arguments], stdin=subprocess.DEVNULL, **options)
+        assert done.returncode == status and "not found" not in done.stderr, done.stderr
+        return done.stderr
+
+    @property
+    def builds(self) -> int:
+        return len((self.top / "builds").read_text())
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Tree:
+    return Tree(tmp_path.resolve())
+
+
+def test_it_compiles_only_when_the_build_has_changed(tree: Tree) -> None:
+    assert "installing quorumlog (runtime)" in tree.run()
+    tree.append("pyproject.toml", "[tool.other]\nsetting = 1\n")
+    (tree.packages / "users_own-1.dist-info").mkdir()
+    assert tree.run() == ""
+    tree.append("constraints.txt", "new==1\n")
+    assert "installing" in tree.run()
+    assert "installing quorumlog (dev)" in tree.run("dev")
+    assert tree.run() == "" and tree.builds == 1
+
+    tree.append("raft/_flat.pyx", "# changed\n")
+    tree.run()
+    tree.append("pyproject.toml", "[tool.setuptools.dynamic]\n")
+    tree.run()
+    next(tree.top.glob("raft/*.so")).unlink()
+    tree.run()
+    assert tree.builds == 4
+
+
+def test_what_uv_sync_removes_comes_back(tree: Tree) -> None:
+    tree.run("dev")
+    (tree.packages / "pytest-1.dist-info").rmdir()
+    tree.run("dev")
+    assert (tree.packages / "pytest-1.dist-info").exists() and tree.builds == 1
+
+
+def test_an_environment_without_pip_gets_one(tree: Tree) -> None:
+    (tree.top / ".venv/bin/pip").unlink()
+    (tree.packages / "pip.py").unlink()
+    assert "pip could not install" in tree.run(status=1, PIP_NO_INDEX="1", PIP_CONFIG_FILE="/dev/null")
+    assert (tree.top / ".venv/bin/pip").exists()
+
+
+def test_it_says_what_was_not_compiled_and_retries_with_another_compiler(tree: Tree) -> None:
+    assert "many times slower" in tree.run(CC="false")
+    assert tree.run(CC="false") == ""
+    assert "many times slower" not in tree.run()
+    assert tree.run(CC="false") == "" and tree.builds == 2
+
+
+def test_it_prefers_the_users_python(tree: Tree) -> None:
+    shutil.rmtree(tree.top / ".venv")
+    tree.add_program("tools/python3", f'[ "$2" != venv ] && exec {sys.executable} "$@"')
+    assert f"from {tree.top}/tools/python3; PYTHON=" in tree.run(status=1)
+    assert "3.11 to 3.14 is needed, and python2 is not" in tree.run(status=1, PYTHON="python2")
+
+
+def test_it_says_that_an_environment_keeps_its_python(tree: Tree) -> None:
+    tree.add_program("tools/other", "echo Python 3.99")
+    assert "PYTHON has no effect" in tree.run(PYTHON="other")
+
+
+def test_on_a_mac(tree: Tree) -> None:
+    tree.add_program("tools/uname", 'if [ "$1" = -s ]; then echo Darwin; else echo arm64; fi')
+    if sys.version_info < (3, 12):
+        assert "on macOS, Python 3.12 or newer is needed" in tree.run(status=1)
+    else:
+        assert "brew install libnghttp2" in tree.run(CC="false")
