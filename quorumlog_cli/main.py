@@ -13,6 +13,7 @@ from importlib import import_module
 from itertools import chain, takewhile
 from typing import Any, Final
 
+from quorumlog_cli.cluster.defaults import default_endpoints
 from quorumlog_cli.console.arguments import CommandParser, Parser, add_global_options
 from quorumlog_cli.console.exits import EXIT_STATUS_HELP, Exit, UsageError, complain, drop_output
 from quorumlog_cli.console.login import LOGIN_OPTIONS
@@ -164,6 +165,7 @@ def build_parser(command: str | None = None, *, with_server: bool = False) -> ar
     parser = Parser(prog="quorumlog", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("--version", action=_VersionAction)
     add_global_options(parser, with_defaults=True)
+    parser.set_defaults(default_endpoints=default_endpoints)
     subparsers = parser.add_subparsers(
         title="commands",
         dest="command",

@@ -9,10 +9,13 @@ running nodes by their pid files, and the members by their peer URLs. Injected f
 of the nodes.
 
     settings     where a cluster is, from the environment
+    numbering    which ports its nodes have
     record       the file `cluster`: ports, and which nodes there are
     node         one node: its files, its addresses and its process
     ports        who holds a port, and which are free
     listening    whether a port is taken
+    discovery    finds the running nodes, for commands that were not told of them
+    defaults     where commands send their requests unless they are told
     names        resolves the node names that users type
     launch       starts a node
     child        starts processes that do not outlive this one, for temporary clusters and tests

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeAlias
 from kvstore.text.words import split_list
 from quorumlog_cli.cluster.names import no_such_node, node_called
 from quorumlog_cli.cluster.node import Node
+from quorumlog_cli.cluster.numbering import SIZE_MAX
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.cluster.settings import SIZE_MAX
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output, OutputError
 from quorumlog_cli.console.runner import report_output_failure

@@ -6,17 +6,20 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
+from kvstore.printable import printable
 from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.launch import last_log_lines, launch
 from quorumlog_cli.cluster.node import ClusterError, Node, State
+from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT, PORT_VARIABLE, SIZE_MAX
 from quorumlog_cli.cluster.ports import check_ports
-from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT, Cluster, check_unused
-from quorumlog_cli.cluster.settings import SIZE_MAX
+from quorumlog_cli.cluster.record import Cluster, check_unused
 from quorumlog_cli.console.exits import UsageError, complain
 from quorumlog_cli.console.output import Output
+from quorumlog_server.compiled import CONSEQUENCE, REMEDY
 
 START_S: Final = 60.0
 """Enough to replay a long log. If a node dies, the wait ends at once."""
@@ -47,8 +50,10 @@ def start(cluster: Cluster, output: Output, size: int | None = None) -> None:
             _say(output, f"resuming {node.name}")
     wait_until_serving(cluster, cluster.nodes, linearizable=read_is_linearizable)
     status(cluster, output)
-    if is_new and sys.stderr is not None and sys.stderr.isatty():
-        print(f"\n{_next_steps(cluster)}", file=sys.stderr)
+    if sys.stderr is not None:  # standard output has only the table, for programs
+        with suppress(OSError):  # the cluster runs, even if nobody reads this
+            print("", *map(printable, _next_steps(cluster, is_new)), sep="\n", file=sys.stderr)
+    _warn_if_slow(cluster)
 
 
 def _how_to_resize(cluster: Cluster, size: int) -> str:
@@ -61,11 +66,23 @@ def _how_to_resize(cluster: Cluster, size: int) -> str:
     )
 
 
-def _next_steps(cluster: Cluster) -> str:
-    text = f"The data is in {cluster.directory}. Try: {_client(cluster)} put greeting hello"
+def _next_steps(cluster: Cluster, is_new: bool) -> Iterator[str]:
+    url = cluster.nodes[0].coordinator_url
+    yield f"The web page is at {url}/"
+    if cluster.port != FIRST_PORT:
+        yield f"Commands need {PORT_VARIABLE}={cluster.port} in their environment"
     if cluster.coordinator_port != FIRST_COORDINATOR_PORT:
-        text += f"\nYour services need QUORUMLOG_COORDINATOR={cluster.nodes[0].coordinator_url}"
-    return text
+        yield f"Your services need QUORUMLOG_COORDINATOR={url}"
+    if is_new:
+        yield f"The data is in {cluster.directory}. Try: {_client(cluster)} put greeting hello"
+
+
+def _warn_if_slow(cluster: Cluster) -> None:
+    from quorumlog_cli.cluster.probe import lacks_compiled_modules
+
+    if slow := [node.name for node in cluster.nodes if lacks_compiled_modules(node)]:
+        advice = f"{REMEDY} See `quorumlog manual install`."
+        complain(cluster.name, f"warning: on {', '.join(slow)}, {CONSEQUENCE}. {advice}")
 
 
 def _client(cluster: Cluster) -> str:

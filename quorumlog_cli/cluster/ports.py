@@ -19,7 +19,7 @@ from typing import Final
 
 from quorumlog_cli.cluster.listening import is_listening
 from quorumlog_cli.cluster.node import ClusterError, Node
-from quorumlog_cli.cluster.settings import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE
+from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE
 
 COMMAND_CHARACTERS_MAX: Final = 150
 

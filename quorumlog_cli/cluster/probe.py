@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from kvstore.client import AuthenticationFailed, Client, ClientError
 from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_server.compiled import MISSING_METRIC
 
 ATTEMPT_S_MAX: Final = 2.0
 """A starting node may drop a call, and answer the next one."""
@@ -87,6 +88,14 @@ def _ask_without_login(node: Node, linearizable: bool) -> Serving | NotServing:
     return Serving(
         role, int(metrics["quorumlog_raft_term"]), int(metrics["etcd_server_proposals_applied_total"])
     )
+
+
+def lacks_compiled_modules(node: Node) -> bool:
+    """Return whether a node reports that. No answer counts as no."""
+    try:
+        return bool(_metrics(node).get(MISSING_METRIC))
+    except (OSError, HTTPException):
+        return False
 
 
 def _metrics(node: Node) -> dict[str, float]:

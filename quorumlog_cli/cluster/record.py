@@ -16,11 +16,10 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog_cli.cluster.node import POLL_S, ClusterError, Node
-from quorumlog_cli.cluster.settings import PORTS_PER_NODE, Settings
+from quorumlog_cli.cluster.numbering import FIRST_PORT, PORTS_PER_NODE, usual_coordinator_port
+from quorumlog_cli.cluster.settings import Settings
 from quorumlog_cli.console.login import Credentials
 
-FIRST_PORT: Final = 2379
-FIRST_COORDINATOR_PORT: Final = 36789
 LOCK_S: Final = 120
 
 
@@ -100,7 +99,7 @@ def load(settings: Settings) -> Cluster:
         text = path.read_text(errors="replace")
     except FileNotFoundError:
         port = settings.port or FIRST_PORT
-        coordinator_port = settings.coordinator_port or _coordinator_port(port)
+        coordinator_port = settings.coordinator_port or usual_coordinator_port(port)
         return Cluster(settings.directory, settings.program, port, coordinator_port)
     return parse(text, settings)
 
@@ -118,7 +117,7 @@ def parse(text: str, settings: Settings) -> Cluster:
             "choose another directory"
         )
     lists = [found.get(name, "") for name in ("nodes", "joined", "gone")]
-    made = found.get("coordinator_port") or _coordinator_port(int(port))
+    made = found.get("coordinator_port") or usual_coordinator_port(int(port))
     if not re.fullmatch("[1-9 ]*", "".join(lists)) or not re.fullmatch("[0-9]{1,5}", str(made)):
         raise ClusterError(f"{path} is damaged: the number of a node or a port is invalid")
     numbers, joined, gone = (list(map(int, one.split())) for one in lists)
@@ -180,10 +179,6 @@ def check_unused(node: Node) -> None:
     raise ClusterError(
         f"the data of {node.name} is in use by pid {holder}, which was not started here: end it first"
     )
-
-
-def _coordinator_port(port: int) -> int:
-    return FIRST_COORDINATOR_PORT if port == FIRST_PORT else port + 2
 
 
 def _words(numbers: Iterable[int]) -> str:

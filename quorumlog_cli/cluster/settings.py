@@ -3,21 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE, chosen_port
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_server.environment import given, plain_setting
-
-SIZE_MAX: Final = 9
-"""The most nodes that a local cluster can have: node numbers are single digits."""
-
-PORTS_PER_NODE: Final = 10
-
-PORT_VARIABLE: Final = "QUORUMLOG_CLUSTER_PORT"
-COORDINATOR_PORT_VARIABLE: Final = "QUORUMLOG_COORDINATOR_PORT"
 
 _ABOVE: Final = Path(__file__).parents[2]
 SOURCE_TREE: Final = _ABOVE if (_ABOVE / "cluster.sh").exists() else None
@@ -41,8 +33,8 @@ def settings_of(environ: Mapping[str, str], program: str) -> Settings:
     directory = plain_setting(environ, "QUORUMLOG_CLUSTER_DIR")
     return Settings(
         Path(os.path.abspath(directory)) if directory else default_directory(environ),
-        _port(environ, PORT_VARIABLE),
-        _port(environ, COORDINATOR_PORT_VARIABLE),
+        chosen_port(environ, PORT_VARIABLE),
+        chosen_port(environ, COORDINATOR_PORT_VARIABLE),
         program,
     )
 
@@ -58,13 +50,3 @@ def default_directory(environ: Mapping[str, str], source_tree: Path | None = SOU
     if not os.path.isabs(state):
         raise UsageError("there is no home directory: choose a directory with QUORUMLOG_CLUSTER_DIR")
     return Path(state, "quorumlog", "cluster")
-
-
-def _port(environ: Mapping[str, str], name: str) -> int | None:
-    text = plain_setting(environ, name)
-    if text is None:
-        return None
-    above = PORTS_PER_NODE * SIZE_MAX
-    if not re.fullmatch(r"[1-9][0-9]{0,4}", text, re.ASCII) or int(text) + above > 65535:
-        raise UsageError(f"{name} is not a port with {above} more above it: {text}")
-    return int(text)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog_cli.cluster.settings import SIZE_MAX
+from quorumlog_cli.cluster.numbering import SIZE_MAX
 from quorumlog_cli.console.arguments import add_command, count, duration_s
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.output import Output

@@ -62,8 +62,8 @@ def _directory(args: argparse.Namespace) -> Exit:
 
 def _cluster(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
+        from quorumlog_cli.cluster.discovery import other_local_nodes
         from quorumlog_cli.doctor.cluster import diagnose
-        from quorumlog_cli.doctor.discovery import other_local_nodes
         from quorumlog_cli.doctor.examination import examine
 
         tls = tls_context(args)

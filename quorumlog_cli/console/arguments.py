@@ -17,7 +17,6 @@ from quorumlog_cli.console.login import add_login_options
 from quorumlog_cli.console.typos import did_you_mean
 from quorumlog_server.environment import ENV_PREFIX, plain_setting
 
-DEFAULT_ENDPOINTS: Final = "127.0.0.1:2379"
 ENDPOINTS_VARIABLE: Final = "QUORUMLOG_ENDPOINTS"
 TLS_OPTIONS: Final = {
     "cacert": "CA certificate (PEM) for verifying the members, if the system does not trust their CA",
@@ -192,7 +191,7 @@ def add_global_options(
         metavar="HOST:PORT,...",
         default=default(None),
         help=f"members to contact, tried in this order (environment: {ENDPOINTS_VARIABLE}; default: "
-        f"{DEFAULT_ENDPOINTS})"
+        "127.0.0.1:2379, or the port in QUORUMLOG_CLUSTER_PORT)"
         if asks_endpoints
         else argparse.SUPPRESS,
     )
@@ -240,9 +239,11 @@ def add_global_options(
 
 
 def endpoints_text(args: argparse.Namespace) -> str:
-    """Return the endpoints as given, from the option, the environment, or the default."""
+    """Return the endpoints as given, from the option, the environment, or the default. Raises UsageError."""
     text: str | None = args.endpoints
-    return text if text is not None else plain_setting(os.environ, ENDPOINTS_VARIABLE) or DEFAULT_ENDPOINTS
+    if text is not None:
+        return text
+    return plain_setting(os.environ, ENDPOINTS_VARIABLE) or ",".join(args.default_endpoints(os.environ))
 
 
 def tls_files(args: argparse.Namespace) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
 from quorumlog_cli.doctor.records import diagnose_records
 from quorumlog_cli.doctor.transactions import diagnose_transactions
+from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, REMEDY
 
 LAG_ENTRIES: int = 10_000
 """A member that is this far behind does not keep up. Under load, some hundred entries are normal."""
@@ -145,6 +146,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_learners(facts),
         *_lagging(facts),
         *_descriptors(facts),
+        *_uncompiled(facts),
         *_certificates(facts),
         *_clocks_and_versions(facts),
         *diagnose_transactions(facts),
@@ -479,6 +481,11 @@ def _descriptors(facts: Facts) -> Iterator[Finding]:
                 "Find out who holds so many connections (ss -tnp), or raise the hard limit of open files.",
                 Section.CONNECTIONS,
             )
+
+
+def _uncompiled(facts: Facts) -> Iterator[Finding]:
+    if slow := [_name(facts, seen) for seen, _ in _answered(facts) if seen.metrics.get(MISSING_METRIC)]:
+        yield Finding(", ".join(slow), CONSEQUENCE, REMEDY, Section.COMPILED, is_urgent=False)
 
 
 def _certificates(facts: Facts) -> Iterator[Finding]:

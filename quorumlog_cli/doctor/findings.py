@@ -11,6 +11,7 @@ class Section(Enum):
     """The part of the manual that explains a state: a page below docs/, and a heading in it."""
 
     SLOW = "operations/disks.md", "Writes are slow"
+    COMPILED = "install.md", "Compiled modules"
     CONNECTIONS = "operations/deploy.md", "Connections and open files"
     TRANSACTIONS = "operations/stuck-transactions.md", "When a transaction needs attention"
     WORKERS = "workflows/workers.md", "See workers and queues"

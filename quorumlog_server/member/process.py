@@ -62,6 +62,7 @@ from kvstore.server import AnyMethod
 from kvstore.server.client_port import ClientPort
 from kvstore.server.http import Handler, StoreHttpServer
 from ngrpc.tls import server_credentials
+from quorumlog_server.compiled import CONSEQUENCE, REMEDY, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.faults.client import SOCKET_NAME
 from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName
@@ -335,12 +336,11 @@ class Member:
 
     def _log_addresses(self, directory: DataDirectory) -> None:
         config = self._config
-        if ngrpc.WHY_GRPCIO is not None:
+        if missing := missing_modules():
+            reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
+            fallback = "serving with grpcio instead of ngrpc: " if ngrpc.WHY_GRPCIO else ""
             logger.warning(
-                "serving with grpcio instead of ngrpc, which costs many times the CPU time per request (%s). "
-                "Install nghttp2's headers (Debian: libnghttp2-dev) and a C compiler, then reinstall from "
-                "the clone of the source: see `quorumlog manual install`",
-                ngrpc.WHY_GRPCIO,
+                "%s%s (%s). %s See `quorumlog manual install`", fallback, CONSEQUENCE, reasons, REMEDY
             )
         logger.info(
             "member %x (%s) of cluster %x listens for clients on %s, for members on %s",

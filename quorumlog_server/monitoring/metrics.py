@@ -21,6 +21,7 @@ from kvstore import ApiContext, GrpcServer, Store
 from kvstore.errors import Code
 from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
 from kvstore.server.version import etcd_version
+from quorumlog_server.compiled import MISSING_METRIC, missing_modules
 from raft import BOUNDS_S, Durations, Node, PeerTls
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class Metrics:
             ),
             gauge("etcd_server_health_failures", "Number of failed /health checks.", self._health.failures),
             *_health_checks(self._health, checked),
+            gauge(MISSING_METRIC, "Compiled modules that this member runs without.", len(missing_modules())),
             *self._process.collect(),
         ]
 

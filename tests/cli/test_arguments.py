@@ -31,6 +31,7 @@ def parse(*arguments: str) -> argparse.Namespace:
 
 
 def test_an_empty_variable_names_no_endpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog_cli.cluster.defaults.is_listening", lambda _: True)
     for nothing in ("", "\r"):
         monkeypatch.setenv(ENDPOINTS_VARIABLE, nothing)
         assert endpoints_text(parse("get", "k")) == "127.0.0.1:2379"

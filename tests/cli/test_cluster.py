@@ -24,7 +24,6 @@ from quorumlog_cli.cluster.record import Cluster, parse
 from quorumlog_cli.cluster.restore import restore_nodes
 from quorumlog_cli.cluster.settings import Settings, default_directory, settings_of
 from quorumlog_cli.commands.cluster.subcommands import COMMANDS
-from quorumlog_cli.commands.tx import options
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import main
 from quorumlog_server.files.restored_note import read_base
@@ -81,7 +80,6 @@ def test_settings() -> None:
 def test_services_find_a_local_cluster_by_default() -> None:
     """So do those who look at transactions."""
     assert [node.coordinator_url for node in cluster_of(1, 2, 3).nodes] == DEFAULT_URLS.split(",")
-    assert options.DEFAULT_URLS == DEFAULT_URLS
 
 
 def test_the_file_of_a_cluster_keeps_its_form() -> None:

@@ -48,6 +48,13 @@ async def start_and_stop(config: ServeConfig) -> None:
         await served(client)
 
 
+def test_members_without_compiled_modules() -> None:
+    slow, fast = ({"quorumlog_compiled_modules_missing": count} for count in (3, 0))
+    [found] = diagnose(Facts([seen(1, metrics=slow), seen(2, metrics=fast), seen(3, metrics=slow)], MEMBERS))
+    assert (found.where, found.section, found.is_urgent) == ("n1, n3", Section.COMPILED, False)
+    assert "libnghttp2-dev" in found.advice
+
+
 def test_nothing_is_wrong() -> None:
     assert diagnose(WELL) == []
 

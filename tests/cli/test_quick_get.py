@@ -37,12 +37,13 @@ def test_it_answers_without_asyncio_and_the_client(etcd: str) -> None:
         "import sys\n"
         "from quorumlog_cli.main import main\n"
         "status = main(sys.argv[1:])\n"
-        "loaded = {'asyncio', 'kvstore.client', 'dataclasses'} & set(sys.modules)\n"
+        "loaded = {'asyncio', 'kvstore.client', 'dataclasses', 'pathlib', 'psutil'} & set(sys.modules)\n"
         "sys.exit(f'loaded: {loaded}' if loaded else status)\n"
     )
-    command = [sys.executable, "-c", script, "get", "quick", "--endpoints", etcd]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "quick\nv\n", "")
+    command = [sys.executable, "-c", script, "get", "quick"]
+    for variable in ({"QUORUMLOG_ENDPOINTS": etcd}, {"QUORUMLOG_CLUSTER_PORT": etcd.rpartition(":")[2]}):
+        done = subprocess.run(command, env=variable, capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stdout, done.stderr) == (0, "quick\nv\n", "")
 
 
 def test_everything_else_is_left_to_the_client(etcd: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,6 @@ from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx import top
 from quorumlog_cli.commands.tx.options import (
     COORDINATOR_VARIABLE,
-    DEFAULT_URLS,
     TOKEN_VARIABLE,
     coordinator_urls,
 )
@@ -412,10 +411,11 @@ def test_the_token_may_be_the_password_of_the_url(run: Run) -> None:
 def test_where_it_asks_unless_told(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(COORDINATOR_VARIABLE, fake.url)
     assert ok(run("list")) == "No transaction matches.\n"
+    monkeypatch.setenv("QUORUMLOG_CLUSTER_PORT", "5000")
     args = cli.build_parser().parse_args(["tx", "list"])
     for nothing in ("", "\r"):
         monkeypatch.setenv(COORDINATOR_VARIABLE, nothing)
-        assert coordinator_urls(args) == DEFAULT_URLS
+        assert coordinator_urls(args) == "http://127.0.0.1:5002"
 
 
 def test_timeline(run: Run, fake: FakeCoordinator) -> None:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 import socket
 
+from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT, PORTS_PER_NODE, SIZE_MAX
 from quorumlog_cli.cluster.ports import BLOCK_PORTS
-from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT
-from quorumlog_cli.cluster.settings import PORTS_PER_NODE, SIZE_MAX
 from tests.support.ports import free_port, port_block
 
 _PORT = re.compile(r"(127\.0\.0\.1:|localhost:|\bport[= ]|_PORT=)(\d{4,5})\b(?!-\d)")

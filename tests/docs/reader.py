@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from quorumlog.initiator import DEFAULT_URLS
-from quorumlog_cli.cluster.record import FIRST_COORDINATOR_PORT, FIRST_PORT
+from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT
 from tests.docs.environment import Environment
 from tests.docs.output import is_as_shown
 from tests.docs.pages import EXAMPLES, Command, File, Program, Step

@@ -14,8 +14,9 @@ from typing import Any, Final, NamedTuple
 from quorumlog_cli.cluster import faults, operations
 from quorumlog_cli.cluster.names import node_called, numbers
 from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.numbering import SIZE_MAX
 from quorumlog_cli.cluster.record import Cluster, load, locked, name_of
-from quorumlog_cli.cluster.settings import SIZE_MAX, Settings, settings_of
+from quorumlog_cli.cluster.settings import Settings, settings_of
 from quorumlog_cli.commands.demo import DEMOS
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.login import add_login_options, credentials
@@ -295,7 +296,8 @@ Transactions may call services anywhere on loopback.
 
 environment:
   QUORUMLOG_CLUSTER_DIR       the directory for data and logs{currently}
-  QUORUMLOG_CLUSTER_PORT      the first client port (default: 2379). Set both to run several clusters
+  QUORUMLOG_CLUSTER_PORT      the first client port (default: 2379), also for all other commands. Set both
+                              to run several clusters
   QUORUMLOG_COORDINATOR_PORT  the first port for distributed transactions
   QUORUMLOG_CLUSTER_LABELS    labels of the nodes for `start`, one word per node: "zone=a zone=b,rack=2"
   QUORUMLOG_USER              the user to log in as, with QUORUMLOG_PASSWORD or QUORUMLOG_PASSWORD_FILE

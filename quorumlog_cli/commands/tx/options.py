@@ -11,12 +11,11 @@ from typing import Final
 from kvstore.text.durations import duration_s
 from kvstore.text.files import utf8
 from kvstore.text.words import plain
+from quorumlog_cli.cluster.defaults import default_coordinator_urls
 from quorumlog_cli.console.arguments import word
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_server.environment import plain_setting
 
-DEFAULT_URLS: Final = "http://127.0.0.1:36789,http://127.0.0.1:36799,http://127.0.0.1:36809"
-"""The nodes of `quorumlog cluster start`."""
 COORDINATOR_VARIABLE: Final = "QUORUMLOG_COORDINATOR"
 TOKEN_VARIABLE: Final = "QUORUMLOG_COORDINATOR_TOKEN"  # noqa: S105 - the name of the variable
 
@@ -36,7 +35,8 @@ def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--coordinator",
         metavar="URL,...",
-        help=f"nodes to ask, in this order (environment: {COORDINATOR_VARIABLE}; default: {DEFAULT_URLS})",
+        help=f"nodes to ask, in this order (environment: {COORDINATOR_VARIABLE}; default: those of the local "
+        "cluster, which follow QUORUMLOG_CLUSTER_PORT and usually begin at http://127.0.0.1:36789)",
     )
     group.add_argument(
         "--token-file",
@@ -46,8 +46,9 @@ def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
 
 
 def coordinator_urls(args: argparse.Namespace) -> str:
-    """Return the addresses as given, from the option, the environment, or the default."""
-    return args.coordinator or plain_setting(os.environ, COORDINATOR_VARIABLE) or DEFAULT_URLS
+    """Return the addresses as given, from the option, the environment, or the default. Raises UsageError."""
+    given = args.coordinator or plain_setting(os.environ, COORDINATOR_VARIABLE)
+    return given or ",".join(default_coordinator_urls(os.environ))
 
 
 def token(args: argparse.Namespace) -> str:

@@ -1,0 +1,43 @@
+"""Where a command sends its requests if the user names no address.
+
+It goes to the first port of the local cluster, whoever listens there. The other nodes are added only if
+nobody does: a client would also fail over from a node that answers, and so hide what a partition does to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from quorumlog_cli.cluster.listening import is_listening
+from quorumlog_cli.cluster.numbering import (
+    COORDINATOR_PORT_VARIABLE,
+    FIRST_COORDINATOR_PORT,
+    FIRST_PORT,
+    PORT_VARIABLE,
+    PORTS_PER_NODE,
+    chosen_port,
+    usual_coordinator_port,
+)
+
+
+def default_endpoints(environ: Mapping[str, str]) -> list[str]:
+    """Return the endpoints for requests to the store. Raises UsageError."""
+    port = chosen_port(environ, PORT_VARIABLE) or FIRST_PORT
+    first = f"127.0.0.1:{port}"
+    if is_listening(port):
+        return [first]
+    from quorumlog_cli.cluster.discovery import other_local_nodes  # imported late: `get` must start quickly
+
+    return [first, *other_local_nodes([first], environ)]
+
+
+def default_coordinator_urls(environ: Mapping[str, str]) -> list[str]:
+    """Return the URLs for requests about distributed transactions. Raises UsageError."""
+    from quorumlog_cli.cluster.discovery import cluster_at
+
+    port = chosen_port(environ, PORT_VARIABLE) or FIRST_PORT
+    if cluster := cluster_at([f"127.0.0.1:{port}"], environ):
+        return [node.coordinator_url for node in cluster.nodes]
+    first = chosen_port(environ, COORDINATOR_PORT_VARIABLE) or usual_coordinator_port(port)
+    count = 3 if first == FIRST_COORDINATOR_PORT else 1  # the library's default, which compose.yaml serves
+    return [f"http://127.0.0.1:{first + PORTS_PER_NODE * index}" for index in range(count)]

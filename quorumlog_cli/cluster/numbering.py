@@ -1,0 +1,36 @@
+"""Which ports the nodes of a local cluster have. It imports little, since `quorumlog get` needs it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_server.environment import plain_setting
+
+SIZE_MAX: Final = 9
+"""The most nodes that a local cluster can have: node numbers are single digits."""
+
+FIRST_PORT: Final = 2379
+FIRST_COORDINATOR_PORT: Final = 36789
+PORTS_PER_NODE: Final = 10
+
+PORT_VARIABLE: Final = "QUORUMLOG_CLUSTER_PORT"
+COORDINATOR_PORT_VARIABLE: Final = "QUORUMLOG_COORDINATOR_PORT"
+
+
+def chosen_port(environ: Mapping[str, str], name: str) -> int | None:
+    """Return the first port that this variable chooses, if it does. Raises UsageError."""
+    text = plain_setting(environ, name)
+    if text is None or text.startswith("tcp://"):  # Kubernetes sets that for a service of the same name
+        return None
+    above = PORTS_PER_NODE * SIZE_MAX
+    if not re.fullmatch(r"[1-9][0-9]{0,4}", text, re.ASCII) or int(text) + above > 65535:
+        raise UsageError(f"{name} is not a port with {above} more above it: {text}")
+    return int(text)
+
+
+def usual_coordinator_port(client_port: int) -> int:
+    """Return the first port for distributed transactions, for a user who has chosen none."""
+    return FIRST_COORDINATOR_PORT if client_port == FIRST_PORT else client_port + 2
