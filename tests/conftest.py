@@ -53,7 +53,8 @@ class OneClusterAtATime(LoadScopeScheduling):
         directories = nodeid.split("::")[0].split("/")
         if "databases" in directories:  # one worker starts the servers for all of them
             return "databases"
-        return "processes" if {"process", "compatibility", "lab", "soak"} & set(directories) else nodeid
+        has_processes = {"process", "compatibility", "release", "lab", "soak"} & set(directories)
+        return "processes" if has_processes else nodeid
 
     def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:
         """Also forget the test. Otherwise, xdist searches all earlier tests of the worker each time."""

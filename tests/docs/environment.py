@@ -40,7 +40,8 @@ class Environment:
         self._packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(self.directory)}))
         (self._packages / "sources.pth").write_text("\n".join(str(clone / d) for d in SOURCE_DIRECTORIES))
         self._installed: set[str] = set()
-        self._link_distribution(PROJECT["name"], only=".dist-info")
+        # Of an editable installation this leaves the metadata, and of a wheel everything.
+        self._link_distribution(PROJECT["name"], without=(".pth",))
         for name, target in PROJECT["scripts"].items():
             self._add_script(name, *target.split(":"))
         self.install(RUNTIME)
@@ -53,10 +54,10 @@ class Environment:
             for script in metadata.distribution(name).entry_points.select(group="console_scripts"):
                 self._add_script(script.name, script.module, script.attr)
 
-    def _link_distribution(self, name: str, only: str = "") -> None:
+    def _link_distribution(self, name: str, without: tuple[str, ...] = ()) -> None:
         source = Path(sysconfig.get_path("purelib"))
         for path in _own_paths(name):
-            if path.name.endswith(only):
+            if path.suffix not in without:
                 (self._packages / path).parent.mkdir(exist_ok=True)
                 (self._packages / path).symlink_to(source / path)
 

@@ -1,4 +1,4 @@
-"""`quorumlog` is an ordinary package. tests/process/test_installed.py installs it beside the server."""
+"""`quorumlog` is an ordinary package. tests/release/test_installed.py installs it beside the server."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ from quorumlog import errors, outbox, reservations, testing
 from tests.support import ROOT
 
 PROJECT = ROOT / "packages/client"
+PACKAGE = Path(quorumlog.__file__).parent
+"""In PROJECT, unless the release command tests an installed wheel."""
 
 USE = """
 import sqlite3
@@ -59,9 +61,10 @@ def output_of(*command, cwd, **options):
 @pytest.fixture
 def python_without_server(tmp_path):
     """Run Python in a service's directory, with only the library and its dependency on the path."""
-    (tmp_path / "dependencies").mkdir()
-    (tmp_path / "dependencies/h11").symlink_to(Path(h11.__file__).parent)
-    environment = os.environ | {"PYTHONPATH": f"{PROJECT}:{tmp_path / 'dependencies'}"}
+    (tmp_path / "packages").mkdir()
+    for package in (PACKAGE, Path(h11.__file__).parent):
+        (tmp_path / "packages" / package.name).symlink_to(package)
+    environment = os.environ | {"PYTHONPATH": str(tmp_path / "packages")}
     return lambda *arguments: run(sys.executable, "-S", *arguments, cwd=tmp_path, env=environment)
 
 
@@ -80,7 +83,7 @@ def test_no_distribution_needs_symbolic_links():
     sources = [
         path for name in ("packages", "quorumlog_cli", "coordinator") for path in (ROOT / name).rglob("*")
     ]
-    assert PROJECT / "quorumlog/__init__.py" in sources
+    assert PROJECT / "pyproject.toml" in sources
     assert not [path for path in sources if path.is_symlink()]
 
 
@@ -106,7 +109,7 @@ def test_without_the_server_it_has_two_commands(python_without_server):
 @pytest.mark.parametrize("name", PUBLIC)
 def test_tools_find_the_source_and_the_documentation(name):
     public = PUBLIC[name]
-    assert Path(inspect.getsourcefile(public)).is_relative_to(PROJECT)
+    assert Path(inspect.getsourcefile(public)).is_relative_to(PACKAGE)
     assert public.__doc__ and public.__doc__.splitlines()[0].strip() in inspect.getsource(public)
 
 

@@ -12,11 +12,10 @@ from typing import Any
 
 import pytest
 
+from release import LIBRARY, build
 from tests.cli.helpers import quorumlog
+from tests.support import ROOT
 from tests.support.ports import port_block
-
-ROOT = Path(__file__).parents[2]
-NOT_SOURCES = shutil.ignore_patterns(".*", "build", "*.egg-info", "*.so", "__pycache__")
 
 
 def run(*command: str | Path, **options: Any) -> str:
@@ -27,33 +26,27 @@ def run(*command: str | Path, **options: Any) -> str:
 
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The wheels of the server and of the library. Their sources are deleted."""
+    """The wheels of the server and of the library: those that the release command has built, or new ones."""
+    if given := os.environ.get("QUORUMLOG_TEST_WHEELS"):
+        server, library = map(Path, given.split(os.pathsep))
+        return server, library
     directory = tmp_path_factory.mktemp("wheels")
-    sources = directory / "sources"
-    shutil.copytree(ROOT, sources, ignore=NOT_SOURCES)
-    run(
-        sys.executable,
-        "-m",
-        "pip",
-        "wheel",
-        "--no-deps",
-        "-w",
-        directory,
-        sources,
-        sources / "packages/client",
-    )
+    sources = build.copy_sources(directory / "sources")
+    sdists = [build.sdist(project, directory) for project in (sources, sources / LIBRARY)]
     shutil.rmtree(sources)
-    [server], [library] = directory.glob("quorumlog-*.whl"), directory.glob("quorumlog_client-*-none-any.whl")
-    return server, library
+    return build.wheel(sdists[0], directory), build.wheel(sdists[1], directory)
 
 
-@pytest.fixture
-def environment(tmp_path: Path, wheels: tuple[Path, Path]) -> Path:
-    """A new virtual environment with the server's wheel."""
-    environment = tmp_path / "environment"
+def install(wheel: Path, environment: Path) -> Path:
+    """Create a virtual environment with only this wheel and its dependencies."""
     run(sys.executable, "-m", "venv", environment)
-    run(environment / "bin/pip", "install", "-c", ROOT / "constraints.txt", wheels[0])
+    run(environment / "bin/pip", "install", "--no-compile", "-c", ROOT / "constraints.txt", wheel)
     return environment
+
+
+@pytest.fixture(scope="module")
+def environment(tmp_path_factory: pytest.TempPathFactory, wheels: tuple[Path, Path]) -> Path:
+    return install(wheels[0], tmp_path_factory.mktemp("environment"))
 
 
 @pytest.mark.slow
@@ -88,6 +81,15 @@ def test_both_wheels_have_the_same_library(wheels: tuple[Path, Path]) -> None:
     server, library = map(library_in, wheels)
     assert {"quorumlog/py.typed", "quorumlog/testing/__init__.py"} <= library.keys()
     assert server == library
+
+
+@pytest.mark.slow
+def test_the_wheel_of_the_library_works_alone(tmp_path: Path, wheels: tuple[Path, Path]) -> None:
+    python = install(wheels[1], tmp_path / "environment") / "bin/python"
+    program = "from quorumlog import *; from quorumlog import outbox, testing; from importlib import util; "
+    program += "assert not util.find_spec('coordinator')"
+    run(python, "-c", program, cwd=tmp_path)
+    assert "CREATE TABLE" in run(python, "-m", "quorumlog", "tables", "sqlite", cwd=tmp_path)
 
 
 @pytest.mark.slow
