@@ -9,7 +9,7 @@
     record.py      writes the surface and the archives of a new release
     data/VERSION/  what `record.py` wrote. Never edit it: a test that fails has found a breaking change
 
-tests/support/releases.py has the table of releases.
+The table of releases is in tests/support/releases.py. docs/internals/releasing.md says how to add one.
 """
 
 from pathlib import Path

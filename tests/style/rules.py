@@ -55,7 +55,7 @@ Rule: TypeAlias = Callable[[Source], Iterator[str]]
 Node = TypeVar("Node", bound=ast.AST)
 
 _SKIPPED_DIRECTORIES = {"__pycache__", "build", "dist", "node_modules"}
-_HIDDEN_AND_OURS = {".ci", ".gitignore"}
+_HIDDEN_AND_OURS = {".ci", ".github", ".gitignore"}
 
 
 def read_tree(root: Path = ROOT) -> list[Source]:

@@ -1,0 +1,36 @@
+# Builds and tests the files of a release, and attaches them to the run. It publishes nothing.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  release:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: |
+            3.11
+            3.14
+      - run: sudo apt-get update && sudo apt-get install --yes libleveldb-dev libnghttp2-dev
+      - run: ./release.sh --python python3.11 --python python3.14
+        env:
+          PYTHON: python3.11
+      - name: Check that the tag names the version
+        if: github.ref_type == 'tag'
+        run: ls "dist/quorumlog-${GITHUB_REF_NAME#v}.tar.gz"
+      - uses: actions/upload-artifact@v5
+        with:
+          name: dist
+          path: dist/
+          if-no-files-found: error

@@ -1,0 +1,34 @@
+name: tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: tests-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  tests:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    # As root on Debian, setup.sh installs the programs that the tests need.
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      # Tests create network namespaces, and wait for the processes that they orphan to disappear.
+      options: --privileged --init --shm-size 4g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: ./tests/run
+        env:
+          PYTHON: python${{ matrix.python }}
