@@ -19,7 +19,7 @@ EXTRAS = PROJECT["optional-dependencies"]
 REQUIREMENTS = [Requirement(text) for text in PROJECT["dependencies"] + EXTRAS["kafka"] + EXTRAS["rabbitmq"]]
 
 TESTS = {
-    "aio-pika": "tests/library/outbox/databases/test_rabbitmq.py",
+    "aio-pika": "tests/library/outbox/databases/test_rabbitmq.py::test_the_trace_context_is_in_the_headers",
     "aiohappyeyeballs": "tests/coordinator/participants/test_connections.py",
     "aiohttp": "tests/server/test_notices.py",
     "bcrypt": "tests/kvstore/auth/test_parts.py",
@@ -36,7 +36,7 @@ TESTS = {
     "pydantic": "tests/library/test_values.py",
     "pyyaml": "tests/server/test_etcd_settings.py",
     "shtab": "tests/cli/test_completion.py",
-    "uvloop": "tests/process/test_cluster_sh.py::test_a_day_in_the_life",
+    "uvloop": "tests/process/test_without_extensions.py",
 }
 """Tests that make much use of each dependency."""
 
