@@ -25,13 +25,8 @@ _NAMES = {
 _fsync, _fcntl, _stat = os.fsync, fcntl.fcntl, os.stat
 
 
-def _is_of_linux(path):
-    is_temporary = path.startswith(os.environ.get("TMPDIR") or "/tmp")  # tests/run puts that into /dev/shm
-    return path.startswith(("/proc/", "/sys/", "/dev/shm")) and not is_temporary
-
-
 def _hide(path):
-    if not isinstance(path, int) and _is_of_linux(os.fsdecode(path)):
+    if not isinstance(path, int) and os.fsdecode(path).startswith(("/proc/", "/sys/")):
         caller = sys._getframe()
         while caller is not None and not caller.f_globals.get("__name__", "").startswith("psutil"):
             caller = caller.f_back
