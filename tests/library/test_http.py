@@ -6,7 +6,7 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -36,7 +36,8 @@ class Server:
     @asynccontextmanager
     async def running(self, tls: ssl.SSLContext | None = None) -> AsyncIterator[str]:
         port = free_port()
-        async with await asyncio.start_server(self._serve, "127.0.0.1", port, ssl=tls):
+        # From Python 3.12 on, `async with` would wait for the connections that the client keeps open.
+        with closing(await asyncio.start_server(self._serve, "127.0.0.1", port, ssl=tls)):
             yield f"{'https' if tls else 'http'}://127.0.0.1:{port}"
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

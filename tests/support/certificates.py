@@ -10,7 +10,8 @@ def make_authority(directory: Path, name: str = "ca", issuer: str = "") -> None:
     """Write NAME.crt and NAME.key. With `issuer`, it is an intermediate CA."""
     signed_by = ("-CA", f"{issuer}.crt", "-CAkey", f"{issuer}.key") if issuer else ()
     written = ("-out", f"{name}.crt", "-subj", f"/CN={name}")
-    _openssl(directory, "req", "-x509", *_new_key(name), *written, *signed_by)
+    usage = ("-addext", "keyUsage=digitalSignature,keyCertSign,cRLSign")  # required from Python 3.13 on
+    _openssl(directory, "req", "-x509", *_new_key(name), *written, *usage, *signed_by)
 
 
 def make_crl(directory: Path, name: str, *revoked: str, authority: str = "ca") -> None:
