@@ -76,7 +76,8 @@ def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
 def test_both_wheels_have_the_same_library(wheels: tuple[Path, Path]) -> None:
     def library_in(wheel: Path) -> dict[str, bytes]:
         with zipfile.ZipFile(wheel) as archive:
-            return {name: archive.read(name) for name in archive.namelist() if name.startswith("quorumlog/")}
+            files = (each.filename for each in archive.infolist() if not each.is_dir())
+            return {name: archive.read(name) for name in files if name.startswith("quorumlog/")}
 
     server, library = map(library_in, wheels)
     assert {"quorumlog/py.typed", "quorumlog/testing/__init__.py"} <= library.keys()
