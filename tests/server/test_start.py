@@ -16,7 +16,6 @@ from urllib.request import urlopen
 
 import pytest
 
-import ngrpc
 from kvstore import ApiContext
 from kvstore.client import Client, RequestRefused
 from kvstore.mvcc.keys import INDEX
@@ -180,11 +179,12 @@ def test_members_flush_their_states_at_different_times(tmp_path: Path) -> None:
     assert limits == [900, 1000, 800]
 
 
-async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_clone(
+async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The project is on no package index, where its name could belong to anybody."""
-    monkeypatch.setattr(ngrpc, "WHY_GRPCIO", "it was installed without its compiled part")
+    missing = {"ngrpc._http2": "it was not compiled"}
+    monkeypatch.setattr("quorumlog_server.member.process.missing_modules", lambda: missing)
     caplog.set_level("INFO", "quorumlog.serve")
 
     async def has_started() -> bool:
@@ -192,4 +192,4 @@ async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_clone(
 
     async with running(config_for(tmp_path)):
         await wait_until(has_started, "the member has logged its addresses", 20)
-    assert "reinstall from the clone" in caplog.text and "install quorumlog" not in caplog.text
+    assert "reinstall quorumlog from its source" in caplog.text and "pip install" not in caplog.text
