@@ -46,6 +46,7 @@ async def test_every_second_is_noted_once(tmp_path: Path) -> None:
                 process.kill()
                 await process.wait()
                 processes.append(await start())
+            await until(lambda: len(noted()) > KILLS / 2)
             last = int((await coordinator.workflows.schedules.all())["tick"].due)
             # Those before it may come later: their processes have died.
             await until(lambda: last in (found := noted()) and {*range(found[0], last)} <= {*found})
@@ -57,4 +58,3 @@ async def test_every_second_is_noted_once(tmp_path: Path) -> None:
     seconds = noted()
     assert [second for second in seconds if second <= last] == [*range(seconds[0], last + 1)]
     assert len(seconds) == len({*seconds})
-    assert len(seconds) > KILLS / 2
