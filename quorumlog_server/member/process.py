@@ -58,6 +58,7 @@ from kvstore import (
     publish_member,
     shown_with_tls,
 )
+from kvstore.errors import SERVER_STOPPED, ApiError
 from kvstore.server import AnyMethod
 from kvstore.server.client_port import ClientPort
 from kvstore.server.http import Handler, StoreHttpServer
@@ -140,6 +141,11 @@ class _EndedEarly(Exception):
     """The process should end before its start is done."""
 
 
+def _is_from_closed_store(error: BaseException) -> bool:
+    """A node that fails closes the store before it reports why, so others may notice that first."""
+    return isinstance(error, ApiError) and error.message == SERVER_STOPPED.message
+
+
 class Member:
     """One member, for the life of the process."""
 
@@ -216,6 +222,8 @@ class Member:
                 await self._start(stack)
             await self._ended.wait()
         except Exception as error:
+            if _is_from_closed_store(error):
+                await self._ended.wait()  # for the node's own error
             if self._fatal is None:  # else the start failed because the node had ended
                 if not isinstance(error, (RaftError, StateError, OSError)):
                     raise
@@ -398,7 +406,12 @@ class Member:
         self, stack: AsyncExitStack, faults: FaultyTransport, node: Node, store: Store
     ) -> None:
         def members() -> Iterator[MemberName]:
-            published = store.published_members()
+            try:
+                published = store.published_members()
+            except ApiError as error:
+                if not _is_from_closed_store(error):
+                    raise
+                published = {}  # the members are then shown by their ids
             for node_id, member in node.members.items():
                 name = published[node_id].name if node_id in published else ""
                 yield MemberName(node_id, name, tuple(map(self._shown_url, member.peer_urls)))
@@ -592,8 +605,8 @@ class Member:
             await asyncio.sleep(PUT_BATCHES_POLL_S)
 
     def _run_in_background(self, stack: AsyncExitStack, work: Any, name: str) -> None:
-        """Run `work` in the background. If it fails, its error ends the process, except for Stopping: the end
-        of the node has a reason of its own."""
+        """Run `work` in the background. If it fails, its error ends the process, unless it only shows
+        that the node has ended: that has a reason of its own."""
         task = asyncio.ensure_future(work)
         task.set_name(f"serve {name}")
 
@@ -603,7 +616,7 @@ class Member:
 
         def ended(done: asyncio.Task[None]) -> None:
             error = None if done.cancelled() else done.exception()
-            if error is not None and not isinstance(error, Stopping):
+            if error is not None and not (isinstance(error, Stopping) or _is_from_closed_store(error)):
                 self._fail(error)
 
         task.add_done_callback(ended)

@@ -18,13 +18,14 @@ import pytest
 
 from kvstore import ApiContext
 from kvstore.client import Client, RequestRefused
+from kvstore.errors import SERVER_STOPPED
 from kvstore.mvcc.keys import INDEX
 from kvstore.storage import repair
 from kvstore.storage.leveldb import mark_corrupt
 from quorumlog_cli.commands import serve
 from quorumlog_server.member import process as member_module
 from quorumlog_server.release import release
-from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved
+from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved, RaftError
 from raft.storage.errors import CorruptLog
 from tests.support.cluster.cluster import wait_until
 from tests.support.kvstore.files import active_slot
@@ -193,3 +194,20 @@ async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_source(
     async with running(config_for(tmp_path)):
         await wait_until(has_started, "the member has logged its addresses", 20)
     assert "reinstall quorumlog from its source" in caplog.text and "pip install" not in caplog.text
+
+
+@pytest.mark.parametrize("reader", ["_catch_up", "_publish"], ids=["the start", "a background task"])
+async def test_a_node_that_ends_during_the_start_gives_the_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reader: str
+) -> None:
+    """It closes the store before it reports why, so others may notice that first."""
+    member = member_module.Member(config_for(tmp_path))
+
+    async def read_closed_store(*_: object) -> None:
+        loop = asyncio.get_running_loop()  # two iterations, since a task's callback runs in the next
+        loop.call_soon(loop.call_soon, member._fail, RaftError("n1 refuses this member"))
+        raise SERVER_STOPPED.error()
+
+    monkeypatch.setattr(member, reader, read_closed_store)
+    with pytest.raises(RaftError, match="refuses this member"):
+        await member.run()
