@@ -111,7 +111,8 @@ async def test_a_call_that_bypasses_the_ports_is_refused(keys: Path) -> None:
         serving(keys) as (server, _, _),
         grpcio.insecure_channel(server.sockets.target) as own,
     ):
-        for call in (own.unary_unary("/who")(b""), own.stream_stream("/echo")([b""])):
+        # The stream sends nothing: if a write meets the refusal, grpcio loses the status.
+        for call in (own.unary_unary("/who")(b""), own.stream_stream("/echo")()):
             assert await call.details() == "this connection did not come through a port"
 
 
