@@ -156,7 +156,7 @@ def test_a_recycled_pid_is_never_signalled(script: Script, sleeper: subprocess.P
     script.ok("stop")
     script.ok("wipe")
     assert sleeper.poll() is None
-    assert Path(f"/proc/{sleeper.pid}/stat").read_text().rpartition(") ")[2][0] in "RS"
+    assert Path(f"/proc/{sleeper.pid}/stat").read_text().rpartition(") ")[2][0] != "T", "it was paused"
 
 
 def test_signals(script: Script, sleeper: subprocess.Popen[bytes]) -> None:

@@ -62,14 +62,15 @@ def test_a_socket_that_nobody_listens_on_is_replaced(tmp_path: Path) -> None:
         listening_sockets(f"unix:{path}", reuses_port=False)
 
 
-def test_a_file_is_not_taken_for_a_socket(tmp_path: Path) -> None:
-    path = tmp_path / "notes"
+def test_a_file_is_not_taken_for_a_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # the path of a socket must be short
+    path = Path("notes")
     path.write_text("mine")
     with pytest.raises(OSError, match="in use"):
         listening_sockets(f"unix:{path}", reuses_port=False)
     assert path.read_text() == "mine"
     with pytest.raises(FileNotFoundError):
-        listening_sockets(f"unix:{tmp_path / 'no' / 'socket'}", reuses_port=False)
+        listening_sockets("unix:no/socket", reuses_port=False)
     assert socket.AF_UNIX
 
 

@@ -115,7 +115,8 @@ async def test_the_error_names_who_is_missing(tmp_path: Path) -> None:
         await until(lambda: not cluster.nodes[1].status().connected, "alone")
         with pytest.raises(NoQuorum, match=r"Not connected to member 2, 3$"):
             await cluster.nodes[1].read_barrier(timeout_s=0.1)
-    node = await start(tmp_path / "new", node_id=1, members=members_at("127.0.0.1:1", "127.0.0.1:2"))
+    members = members_at(f"127.0.0.1:{free_ports(1)[0]}", "127.0.0.1:2")
+    node = await start(tmp_path / "new", node_id=1, members=members)
     await until(lambda: node.status().unreached, "tried")
     with pytest.raises(
         NotLeader, match=r"when all its members have met\. .* member 2 \(127.0.0.1:2: .* refused"
