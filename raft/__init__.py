@@ -73,11 +73,11 @@ from raft.runtime.state_machine import (
     StateMachine,
 )
 from raft.runtime.stats import NodeStats
-from raft.storage.append_limit import machine_s
 from raft.storage.directory import DataDirectory, InitialMember, members_at
 from raft.storage.durations import BOUNDS_S, Durations
 from raft.storage.errors import DataDirectoryLocked, WrongIdentity
 from raft.storage.inspection import Inspection, Verdict, inspect_directory
+from raft.storage.last_append import machine_s
 from raft.storage.sync import sync_file, sync_path
 from raft.transport.address import address_of, check_can_listen
 from raft.transport.describe import describe_cluster

@@ -101,7 +101,13 @@ class Driver:
         self._rounds = SharedRounds(self.wake)
         self.reads = self._make_reads()
         self.writer = LogWriter(
-            log, parts.log_worker, stats, self._on_written, self._on_compacted, self._fail
+            log,
+            parts.log_worker,
+            parts.high_water_worker,
+            stats,
+            self._on_written,
+            self._on_compacted,
+            self._fail,
         )
         self.quiet_time = parts.quiet_time
         self.stall_detector = self._make_stall_detector()

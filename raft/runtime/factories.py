@@ -17,8 +17,8 @@ from raft.core.config import Config
 from raft.core.raft import Raft
 from raft.core.types import HardState, LogIndex, Membership
 from raft.runtime.acks.tracker import AckTracker
-from raft.storage.append_limit import machine_s
 from raft.storage.disk import Disk
+from raft.storage.last_append import machine_s
 from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.record import Identity
 from raft.storage.recovery import open_log

@@ -7,6 +7,8 @@ accumulates while the last one syncs. After an error it stays busy forever.
 The event loop's own thread never writes, even when it is idle. That would save up to a quarter of the CPU
 time of a single write, but a disk that hangs would then also stop heartbeats and reads.
 
+The high-water mark has a worker of its own. On a slow disk, its sync would double the latency of a write.
+
 An append that replaces the log with a snapshot, and all that follow it, are held back until `release`: the
 log may start after the snapshot only once the state itself is durable (trap 19).
 """
@@ -25,11 +27,13 @@ from raft.runtime.worker import Job, Worker
 
 
 class WritableLog(Protocol):
-    """What the writer's thread needs of raft.storage.log_store.LogStore."""
+    """What the workers need of raft.storage.log_store.LogStore."""
 
     def write(self, appends: Sequence[StorageAppend]) -> None: ...
 
     def note_high_water(self) -> None: ...
+
+    def prepare_segment(self) -> None: ...
 
     def compactable_index(self, flushed_index: LogIndex, log_bytes_max: int) -> LogIndex: ...
 
@@ -45,6 +49,7 @@ class LogWriter:
         self,
         log: WritableLog,
         worker: Worker,
+        high_water_worker: Worker,
         stats: NodeStats,
         written: Callable[[Sequence[StorageAppend]], None],
         compacted: Callable[[], None],
@@ -55,6 +60,7 @@ class LogWriter:
         never retried."""
         self._log = log
         self._worker = worker
+        self._high_water_worker = high_water_worker
         self._stats = stats
         self._written = written
         self._compacted = compacted
@@ -66,7 +72,7 @@ class LogWriter:
         self.is_busy = False
         """Whether a write is in progress, so that a new append has to wait anyway."""
         self._broken = False
-        self._is_high_water_stale = False
+        self._is_high_water_stale = self._is_noting_high_water = False
         self._jobs_begun = 0
         self._jobs_done = 0
 
@@ -136,10 +142,17 @@ class LogWriter:
             self.discard_dropped()
 
     def note_high_water(self) -> None:
-        """Record the log's high-water mark, if anything was written since the last time."""
-        if self._is_high_water_stale and not self._broken:
-            self._is_high_water_stale = False
-            self._submit(self._log.note_high_water, lambda _: None)
+        """Record the log's high-water mark and prepare the next segment, if anything was written since the
+        last time."""
+        if self._is_high_water_stale and not (self._is_noting_high_water or self._broken):
+            self._is_high_water_stale, self._is_noting_high_water = False, True
+            self._high_water_worker.submit(self._log.note_high_water, self._noted_high_water)
+            self._submit(self._log.prepare_segment, lambda _: None)
+
+    def _noted_high_water(self, _: None, error: BaseException | None) -> None:
+        self._is_noting_high_water = False
+        if error is not None:
+            self._break(error)
 
     def _submit(self, job: Job, done: Callable[[Any], None]) -> None:
         """Run `job` after those before it, then `done` with its result."""

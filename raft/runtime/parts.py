@@ -26,9 +26,9 @@ from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.quiet_time import QuietTime
 from raft.runtime.state_machine import StateMachine, use_directory
 from raft.runtime.worker import Worker, run_in
-from raft.storage.append_limit import APPEND_LIMIT_NAME, AppendLimit, machine_s
 from raft.storage.directory import DataDirectory
 from raft.storage.errors import IncarnationMismatch, TooManyPeers
+from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, machine_s
 from raft.storage.log_store import LogStore
 from raft.transport.address import address_of
 from raft.transport.grpc_transport import GrpcTransport
@@ -74,6 +74,7 @@ class Parts:
     is_state_lost: bool
     """The state must come from another member."""
     log_worker: Worker
+    high_water_worker: Worker
     flush_worker: Worker
     snapshot_worker: Worker
     """To be stopped by whoever uses it."""
@@ -123,6 +124,8 @@ async def open_parts(
     directory.check_log()
     use_directory(machine, directory.state_path)
     log = await _open_log(config, directory, machine, log_worker, closing, factories)
+    high_water_worker = make_worker(f"raft high-water {name}")
+    closing.add(high_water_worker.stop)
     found = startup.examine(log, machine, directory)
     core = _make_core(config, run_id, directory, log, found, factories)
     moved = startup.moved_members(config, directory)
@@ -132,21 +135,22 @@ async def open_parts(
     first_vote = FirstVote(config, core, directory)
     if transport is None:
         transport = _grpc_transport(config, run_id, directory, members, first_vote)
-    log.append_limit = limit = _append_limit(directory, factories)
-    last_limit_s = None if limit is None else limit.of_last_start
+    log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
+    last_append_s = None if log.last_append is None else log.last_append.time_s
     parts = Parts(
         closing=closing,
         directory=directory,
         machine=machine,
         is_state_lost=found.is_state_lost,
         log_worker=log_worker,
+        high_water_worker=high_water_worker,
         flush_worker=flush_worker,
         log=log,
         core=core,
         tracker=factories.make_tracker(core),
         members=members,
         first_vote=first_vote,
-        quiet_time=QuietTime(factories.clock_s, core.commit_index, last_limit_s),
+        quiet_time=QuietTime(factories.clock_s, core.commit_index, last_append_s),
         transport=wrap_transport(transport),
         snapshot_worker=make_worker(f"raft snapshot {name}"),
         application_note=application_note,
@@ -203,14 +207,12 @@ def _make_core(
         raise StorageError(f"the log in {directory.log_path} is inconsistent: {error}") from error
 
 
-def _append_limit(directory: DataDirectory, factories: NodeFactories) -> AppendLimit | None:
-    if factories.clock_s is not machine_s:
-        return None
+def _last_append(directory: DataDirectory, log: LogStore) -> LastAppend:
     try:
-        return AppendLimit(directory.disk, directory.path, directory.starts)
+        return LastAppend(directory.disk, directory.path, directory.starts, log.last_batch)
     except OSError as error:
         raise StorageError(
-            f"{directory.path}/{APPEND_LIMIT_NAME} cannot be read or written: {error.strerror or error}. "
+            f"{directory.path}/{LAST_APPEND_NAME} cannot be read or written: {error.strerror or error}. "
             f"What to do: repair the disk, then start the node again"
         ) from error
 

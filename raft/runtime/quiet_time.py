@@ -6,7 +6,7 @@ appended as a leader and did not commit was acknowledged to nobody: another lead
 commit it.
 
 The measurement begins with the previous process, if that ran since the machine booted
-(raft/storage/append_limit.py), and otherwise with this one. It never overestimates, even after a process
+(raft/storage/last_append.py), and otherwise with this one. It never overestimates, even after a process
 pause: the clock is read after entries and commits have arrived, and at an election before anything of the new
 term leaves this process. A leader's own commits are recorded at the next tick, which is early enough: the
 result matters only after another election.
@@ -25,15 +25,14 @@ from raft.core.types import LogIndex
 
 class QuietTime:
     def __init__(
-        self, clock_s: Callable[[], float], commit_index: LogIndex, last_limit_s: float | None
+        self, clock_s: Callable[[], float], commit_index: LogIndex, last_append_s: float | None
     ) -> None:
-        """`last_limit_s`: until when the process before this one may have appended to the log, if that is
-        known."""
+        """`last_append_s`: by when all entries of the log had arrived, if that is known."""
         self._clock_s = clock_s
         self._commit_index = commit_index
         self._since_s = clock_s()
-        if last_limit_s is not None:
-            self._since_s = min(last_limit_s, self._since_s)
+        if last_append_s is not None:
+            self._since_s = min(last_append_s, self._since_s)
         self.before_election_s = 0.0
         """The length of the quiet period before the last election that this member won."""
 

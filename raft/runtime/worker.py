@@ -1,8 +1,8 @@
 """Worker threads for disk I/O, which must not block the event loop.
 
-A `Worker` runs jobs in a thread, and reports their results on the loop. The log, the flushes of the state
-machine and the snapshots have one each. A ThreadPoolExecutor would also work, but takes three times as long
-to hand over a job, which happens for every write.
+A `Worker` runs jobs in a thread, and reports their results on the loop. The log, its high-water mark, the
+flushes of the state machine and the snapshots have one each. A ThreadPoolExecutor would also work, but takes
+three times as long to hand over a job, which happens for every write.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ Read log_store.py first, then recovery.py.
     segment                 the files of the log
     compaction              which segments can be dropped
     high_water              a second file that records how far the log was durable
+    last_append             when entries were last appended, for the next process on the machine
     membership_history      which configuration was in force at which entry
     directory               the data directory: identity, lock, and what is known about other members
     starts, past_terms      files in it that detect a stale copy, and a snapshot from a divergent history

@@ -5,7 +5,7 @@
                     joined later also has the initial members, and is not among them
     peers.json      the known incarnations of the other members
     starts.json     this member's starts, and the last one of each other member (starts.py)
-    append-limit    until when the current process may append to the log (append_limit.py)
+    last-append     when entries were last appended to the log (last_append.py)
     terms.json      the terms of the compacted part of the log (past_terms.py)
     installing.json exists while a snapshot replaces the state: says which one
     removed.json    exists if this member was told that it was removed from the cluster

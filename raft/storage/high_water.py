@@ -52,7 +52,7 @@ class Mark(NamedTuple):
 
 
 class HighWater:
-    """The open file. For one thread at a time, the log's writer."""
+    """The open file. For one thread at a time."""
 
     def __init__(self, file: File, path: str, mark: Mark, sequence: int) -> None:
         self._file = file

@@ -2,11 +2,13 @@
 
 Two threads use a LogStore, and each owns one half of it:
 
-* The writer thread calls `write`, `compact`, `note_high_water` and `close`. It owns the files, the batch
+* The writer thread calls `write`, `compact`, `prepare_segment` and `close`. It owns the files, the batch
   number and the chain of checksums. It also tracks the terms (`_written`) and configurations of everything
   that was given to it.
 * The event loop calls `publish` and everything that reads. It owns the positions and the terms of published
   entries. To read entries it calls pread on a file to which the writer only appends.
+
+A third thread may call `note_high_water`, so that no write waits for its sync. A lock guards that file.
 
 Two queues lead from the writer to the loop: `_placed` says where the writer put the entries, and `_dropped`
 what was removed from the beginning of the log. A write makes nothing visible. `publish` does, append by
@@ -40,6 +42,7 @@ the disk is unknown, and a failed sync is never retried.
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -60,12 +63,12 @@ from raft.core.types import (
     SnapshotMeta,
     Term,
 )
-from raft.storage.append_limit import AppendLimit
 from raft.storage.compaction import Dropped, SegmentSpan, SegmentTable, compactable_index
 from raft.storage.disk import Disk, File
 from raft.storage.durations import Durations
 from raft.storage.errors import CorruptLog, os_reason
 from raft.storage.high_water import HighWater, Mark
+from raft.storage.last_append import LastAppend
 from raft.storage.log_index import PositionIndex, TermRuns, term_runs
 from raft.storage.record import (
     FORMAT_VERSION,
@@ -106,6 +109,9 @@ bits."""
 
 _DROP_BATCH_BYTES = 2 * FRAME_BYTES + len(encode_hard_state(HardState()))
 """Size of a batch whose record drops something, without the payload of that record."""
+
+_NEW_ENTRIES = (RecordType.ENTRIES, RecordType.SNAPSHOT_MARK)
+"""The records that bring entries into the log, or a snapshot in their place."""
 
 _READ_WINDOW_BYTES = 64 * 1024
 """Read-ahead size for old entries. Records may hold one entry each, and a read for each is slow."""
@@ -175,8 +181,8 @@ class LogStore:
         """Bytes written by those batches."""
 
         # The writer thread's half.
-        self.append_limit: AppendLimit | None = None
-        """Extended before entries are written."""
+        self.last_append: LastAppend | None = None
+        """Told of each batch before it is written, and closed with the log."""
         self._written = scan.terms.copy()
         self._memberships = scan.memberships
         self._format_version = scan.format_version
@@ -186,6 +192,7 @@ class LogStore:
         self._generation = scan.end_generation
         self._offset = scan.end_offset
         self._high_water = high_water
+        self._high_water_lock = threading.Lock()
         self._allocator: SegmentAllocator | None = None
         self._segments = SegmentTable(scan.ends, scan.dropped_through, scan.positions.first_after)
         state = scan.hard_state
@@ -223,8 +230,6 @@ class LogStore:
         """
         self._check_usable()
         try:
-            if self.append_limit is not None and any(one.entries or one.snapshot for one in appends):
-                self.append_limit.extend()
             start = 0
             ends_recovery = False
             for position, append in enumerate(appends):
@@ -236,7 +241,8 @@ class LogStore:
             self._write(appends[start:])
             if ends_recovery:
                 # After the entries that end recovery are durable, and before any reply that relies on it.
-                self._high_water.write(self._high_water.mark._replace(lost_batch=0))
+                with self._high_water_lock:
+                    self._high_water.write(self._high_water.mark._replace(lost_batch=0))
         except OSError as error:
             raise self._fail(error, "written") from error
         except (ValueError, InvariantViolation) as error:
@@ -311,14 +317,22 @@ class LogStore:
         self.publish(append)
 
     def note_high_water(self) -> None:
-        """Update the high-water file to the last synced batch, and preallocate a chunk of the next segment.
-
-        Called on the writer thread about every 100 ms. Raises StorageError like `write`.
-        """
+        """Update the high-water file to the last synced batch. Any thread may call this, but not during or
+        after `close`. Raises StorageError like `write`."""
         self._check_usable()
         try:
             if self._high_water.mark.batch < self._batch:
                 self._mark_high_water()
+        except OSError as error:
+            raise self._fail(error, "written") from error
+
+    def prepare_segment(self) -> None:
+        """Preallocate a chunk of the next segment if one is due, and free the space of a dropped segment.
+
+        Called about every 100 ms. Raises StorageError like `write`.
+        """
+        self._check_usable()
+        try:
             self._preallocate_next()
             self.discard_dropped()
         except OSError as error:
@@ -340,6 +354,8 @@ class LogStore:
             for file in (*self._files.values(), *self._closing):
                 file.close()
             self._high_water.close()
+            if self.last_append is not None:
+                self.last_append.close()
             if self._allocator is not None:
                 self._allocator.close()
 
@@ -437,6 +453,8 @@ class LogStore:
                 parts.append(hard_state_part(self._hard_state))
         place = Place(batch, generation, self._offset, self._chain)
         data, chain, placed = encode_batch(parts, place, self._seed)
+        if self.last_append is not None:
+            self.last_append.note(batch, has_entries=any(part.type in _NEW_ENTRIES for part in parts))
         file = self._files[generation]
         file.write_at(data, self._offset)
         began_s = perf_counter()
@@ -453,8 +471,9 @@ class LogStore:
         return is_segment_new
 
     def _mark_high_water(self) -> None:
-        state = self._synced_state
-        self._high_water.write(Mark(self._batch, state.term, state.voted_for, self.lost_batch))
+        with self._high_water_lock:  # read under the lock, so that a later mark is never an older one
+            state = self._synced_state
+            self._high_water.write(Mark(self._batch, state.term, state.voted_for, self.lost_batch))
 
     @property
     def _version_needed(self) -> int:

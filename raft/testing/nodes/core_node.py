@@ -212,7 +212,11 @@ class CoreNode(SimNode):
         self.tracker.tick()
         self._wake()
         if not self.writer.is_busy and self.random.random() < 0.3:
-            self.run_on_disk(self.store.note_high_water)
+            self.run_on_disk(self._maintain_log)
+
+    def _maintain_log(self) -> None:
+        self.store.note_high_water()
+        self.store.prepare_segment()
 
     def deliver(self, message: Message) -> None:
         if len(self._inbox) < INBOX_MESSAGES_MAX:

@@ -316,9 +316,9 @@ class RuntimeNode(SimNode):
         return VirtualWorker(self.loop, self.world.clock, partial(self._delays, name.split()[1]))
 
     def _delays(self, worker: str) -> tuple[Time, Time]:
-        """Draw the time before and after a job of the log, of a flush, or of a snapshot."""
+        """Draw the time before and after a job of the log, its high-water mark, a flush or a snapshot."""
         # A snapshot does not wait for the log's disk: a slow log may be behind the state that arrives.
-        if worker == "log":
+        if worker in ("log", "high-water"):
             return self.disk_delays(self.world.profile.write_delay_max)
         delay_max = STEP_DELAY_MAX if worker == "snapshot" else self.world.profile.write_delay_max
         delay = self.delay(delay_max)

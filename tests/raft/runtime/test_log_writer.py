@@ -37,7 +37,7 @@ class HeldWorker:
 class RecordingLog:
     def __init__(self) -> None:
         self.writes: list[list[int]] = []
-        self.notes = 0
+        self.notes = self.preparations = 0
         self.size = 0
         """A byte an entry."""
         self.compactions: list[int] = []
@@ -51,6 +51,11 @@ class RecordingLog:
 
     def note_high_water(self) -> None:
         self.notes += 1
+        if self.fails_with is not None:
+            raise self.fails_with
+
+    def prepare_segment(self) -> None:
+        self.preparations += 1
 
     def compactable_index(self, flushed_index: LogIndex, log_bytes_max: int) -> LogIndex:
         return min(flushed_index, max(self.size - log_bytes_max, 0))
@@ -68,13 +73,16 @@ def an_append(index: int) -> StorageAppend:
     return StorageAppend([Entry(index, 1, 0, b"")], None, True, (), StorageAppendDone(1, index, 1))
 
 
-def make_writer() -> tuple[LogWriter, HeldWorker, RecordingLog, list[int], list[BaseException]]:
+def make_writer(
+    high_water_worker: HeldWorker | None = None,
+) -> tuple[LogWriter, HeldWorker, RecordingLog, list[int], list[BaseException]]:
     worker, log = HeldWorker(), RecordingLog()
     told: list[int] = []
     failures: list[BaseException] = []
     writer = LogWriter(
         log,
         worker,
+        high_water_worker or HeldWorker(),
         NodeStats(),
         lambda batch: told.extend(append.done.last_index for append in batch),
         lambda: told.append(-1),
@@ -178,12 +186,31 @@ def test_a_compaction_is_told_in_the_order_of_the_writes_and_gives_its_space_bac
 
 
 def test_the_high_water_is_noted_only_after_something_was_written() -> None:
-    writer, worker, log, _, _ = make_writer()
+    beside = HeldWorker()
+    writer, worker, log, _, _ = make_writer(beside)
     writer.note_high_water()
-    assert not worker.jobs
+    assert not worker.jobs and not beside.jobs
     writer.submit(an_append(1))
     worker.run_one()
     writer.note_high_water()
     writer.note_high_water()
     worker.run_one()
-    assert log.notes == 1 and not worker.jobs
+    beside.run_one()
+    assert log.notes == log.preparations == 1 and not worker.jobs and not beside.jobs
+
+
+def test_writes_do_not_wait_for_the_high_water_mark() -> None:
+    beside = HeldWorker()
+    writer, worker, log, told, failures = make_writer(beside)
+    for index in (1, 2, 3):
+        writer.submit(an_append(index))
+        while worker.jobs:
+            worker.run_one()
+        writer.note_high_water()
+    assert told == [1, 2, 3] and len(beside.jobs) == 1, "marks do not pile up behind a slow sync"
+    beside.run_one()
+    writer.note_high_water()
+    log.fails_with = OSError(5, "Input/output error")
+    beside.run_one()
+    assert log.notes == 2, "the writes since the first mark began get another one"
+    assert isinstance(failures[0], StorageError)

@@ -102,7 +102,7 @@ def test_until_it_is_published_everything_can_be_read(disk):
     first = log.compact(50)
     assert first > 1 and len(segment_names(disk)) < 5
     assert image(log) == before
-    log.note_high_water()
+    log.prepare_segment()
     assert image(log) == before
     log.publish_compaction()
     assert log.first_index == first

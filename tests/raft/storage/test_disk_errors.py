@@ -37,9 +37,11 @@ def workload(log: LogStore, acknowledged: list[Image]) -> None:
     step(make_append(make_entries(4, 3, size=80)), make_append(make_entries(7, 2)))
     step(make_append(make_entries(8, 2, term=2), HardState(2, 0, 5)))
     log.note_high_water()
+    log.prepare_segment()
     step(make_append(make_entries(10, 4, term=2, size=90)))
     log.note_high_water()
-    log.note_high_water()
+    log.prepare_segment()
+    log.prepare_segment()
     step(make_append((), HardState(3, 0xB1, 9)))
     step(make_append(make_entries(14, 6, term=3, size=90)))
     step(make_append((), HardState(3, 0xB1, 12), must_sync=False))
@@ -70,7 +72,7 @@ def test_each_call_fails_in_turn(operation):
         else:
             break
         before = disk.operations
-        for call in (lambda log=log: log.write([make_append()]), log.note_high_water):
+        for call in (lambda log=log: log.write([make_append()]), log.note_high_water, log.prepare_segment):
             with pytest.raises(StorageError):
                 call()
         assert disk.operations == before, "a store that has failed does not touch the disk"

@@ -110,6 +110,10 @@ class LogModel(RuleBasedStateMachine):
     def note(self) -> None:
         self.log.note_high_water()
 
+    @rule()
+    def prepare(self) -> None:
+        self.log.prepare_segment()
+
     @rule(seed=st.none() | st.integers(0, 99))
     def restart(self, seed: int | None) -> None:
         if seed is None:

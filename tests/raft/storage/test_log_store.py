@@ -192,15 +192,15 @@ def test_rotation_finds_the_next_segment_ready(disk):
     log = open_log(disk, LogOptions(segment_bytes=4096, prepare_bytes=1024))
     write(log, make_append(make_entries(1, 10, size=60)))
     assert len(segment_names(disk)) == 1
-    log.note_high_water()
+    log.prepare_segment()
     assert len(segment_names(disk)) == 1, "a segment that is nearly empty needs no successor"
     write(log, make_append(make_entries(11, 10, size=60)))
     for _ in range(5):
-        log.note_high_water()
+        log.prepare_segment()
     assert 0 < log._allocator.filled_bytes < 4096, "the pieces keep pace with the log"
     write(log, make_append(make_entries(21, 20, size=60)))
     for _ in range(5):
-        log.note_high_water()
+        log.prepare_segment()
     assert len(segment_names(disk)) == 2
     before = disk.operations
     write(log, make_append(make_entries(41, 10, size=60)))
@@ -215,7 +215,7 @@ def test_on_a_nearly_full_disk_the_log_takes_only_what_it_writes(disk):
     disk.space_bytes = 4 * 4096 - 1
     while log._offset < 7800:
         write(log, make_append(make_entries(log.last_index + 1, 1, size=60)))
-        log.note_high_water()
+        log.prepare_segment()
         assert len(disk.listdir("/log")) == 2  # the segment and the high-water file
         assert disk.open(segment_path("/log", 1)).size() == max(log._offset, 4096)
     assert image(open_log(disk, options)).entries == image(log).entries
@@ -224,7 +224,7 @@ def test_on_a_nearly_full_disk_the_log_takes_only_what_it_writes(disk):
     disk.space_bytes = 4 * 4096
     while log._offset < 4000:
         write(log, make_append(make_entries(log.last_index + 1, 1, size=60)))
-        log.note_high_water()
+        log.prepare_segment()
     assert len(segment_names(disk)) == 3
     assert image(open_log(disk, options)).entries == image(log).entries
 
@@ -232,12 +232,12 @@ def test_on_a_nearly_full_disk_the_log_takes_only_what_it_writes(disk):
 def test_a_half_filled_segment_is_given_up_when_the_disk_gets_full(disk):
     log = open_log(disk, LogOptions(segment_bytes=4096, prepare_bytes=1024))
     write(log, make_append(make_entries(1, 40, size=60)))
-    log.note_high_water()
+    log.prepare_segment()
     disk.space_bytes = 4 * 4096 - 1024  # what it has taken itself does not count
-    log.note_high_water()
+    log.prepare_segment()
     assert log._allocator.filled_bytes == 2048
     disk.space_bytes = 4 * 4096 - 2048 - 1
-    log.note_high_water()
+    log.prepare_segment()
     assert len(disk.listdir("/log")) == 2  # the segment and the high-water file
     while log._generation == 1:
         write(log, make_append(make_entries(log.last_index + 1, 1, size=60)))

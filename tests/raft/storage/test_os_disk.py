@@ -90,6 +90,7 @@ def test_a_log_on_a_real_disk(tmp_path: Path):
     for first in range(1, 100, 9):
         write(log, make_append(make_entries(first, 9), HardState(1, 5, first - 1)))
         log.note_high_water()
+        log.prepare_segment()
     expected = image(log)
     log.close()
     again = open_log(OsDisk(), directory, IDENTITY, SMALL)
@@ -154,7 +155,7 @@ def test_compaction_while_others_read_and_write(tmp_path: Path):
             log.publish(append)
             log.publish_compaction()
             assert log.first_index == kept
-            writer.submit(log.note_high_water).result()
+            writer.submit(log.prepare_segment).result()
         while writer.submit(log.discard_dropped).result():
             pass
     assert kept > 500
@@ -183,6 +184,7 @@ def test_killed_in_the_middle_of_compaction(tmp_path: Path):
         "        write(log, make_append(make_entries(first, 3, size=50), HardState(1, 0, first)))\n"
         "    compact(log, first - 10)\n"
         "    log.note_high_water()\n"
+        "    log.prepare_segment()\n"
         "    print(log.first_index, log.last_index, flush=True)\n"
     )
     directory = f"{tmp_path}/log"

@@ -1,0 +1,76 @@
+"""When entries were last appended to the log. The next process on the machine reads this to tell how long the
+log has been quiet (raft/runtime/quiet_time.py).
+
+    last-append     the boot id, the member's start id, a batch number, and a time in seconds since the boot
+
+The record says that all entries of the batches up to this one had arrived by that time. It is written before
+each batch of the log, and never synced: a reboot makes it meaningless, and until then the page cache has it.
+A disk that vanishes and comes back may have the whole log but an older record. That record names an older
+batch, so it is not believed. Nor is it after a start of an earlier release, which ignores this file.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from struct import Struct
+from typing import Final
+
+from raft.storage.disk import Disk
+from raft.storage.starts import Starts
+
+LAST_APPEND_NAME: Final = "last-append"
+_BOOT_ID_PATH: Final = "/proc/sys/kernel/random/boot_id"
+_RECORD: Final = Struct("<36sQQd")
+_BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""macOS has no CLOCK_BOOTTIME, but its CLOCK_MONOTONIC keeps running during sleep."""
+
+
+def machine_s() -> float:
+    """Return the time since the machine's boot. It includes time spent suspended."""
+    return time.clock_gettime(_BOOT_CLOCK)
+
+
+def _boot_id() -> bytes:
+    """Return 36 bytes that differ for each boot. Without /proc, as on macOS or in a chroot, they differ
+    for each call, so every start counts as the first since the boot."""
+    try:
+        with open(_BOOT_ID_PATH, "rb") as file:
+            return file.read(36)
+    except OSError:
+        return os.urandom(36)
+
+
+class LastAppend:
+    """The open file. For one thread at a time, the log's writer."""
+
+    def __init__(self, disk: Disk, directory: str, starts: Starts, last_batch: int) -> None:
+        """`starts` must already include the current start. `last_batch` is the log's. Raises OSError."""
+        self._start = starts.own
+        self._boot_id = _boot_id()
+        self._file = disk.open(f"{directory}/{LAST_APPEND_NAME}", create=True)
+        try:
+            found_s = self._read(starts, last_batch)
+            self.time_s = machine_s() if found_s is None else found_s
+            """All entries of the log had arrived by this time."""
+            self.note(last_batch, has_entries=False)  # this process may end before it writes a batch
+        except BaseException:
+            self._file.close()
+            raise
+
+    def _read(self, starts: Starts, last_batch: int) -> float | None:
+        found = self._file.read_at(_RECORD.size, 0)
+        if len(found) != _RECORD.size or starts.is_copied:
+            return None
+        boot_id, start, batch, time_s = _RECORD.unpack(found)
+        is_current = (boot_id, start) == (self._boot_id, starts.previous) and batch >= last_batch
+        return float(time_s) if is_current else None
+
+    def note(self, batch: int, *, has_entries: bool) -> None:
+        """Record a batch that is about to be written. Raises OSError."""
+        if has_entries:
+            self.time_s = machine_s()
+        self._file.write_at(_RECORD.pack(self._boot_id, self._start, batch, self.time_s), 0)
+
+    def close(self) -> None:
+        self._file.close()
