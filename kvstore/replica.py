@@ -77,6 +77,11 @@ class ReplicaStatus(Protocol):
         """The members that this one currently cannot reach, each with the reason."""
         ...
 
+    @property
+    def outpaced(self) -> Collection[int]:
+        """On the leader: the members that get one snapshot after another, without catching up."""
+        ...
+
 
 class ReplicaMember(Protocol):
     """A member of the group, according to the last committed configuration."""

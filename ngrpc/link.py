@@ -62,6 +62,9 @@ class Link(asyncio.Protocol):
         """How much the socket had sent when that last increased."""
         self._next_check: asyncio.TimerHandle | None = None
         self._pinged_s: float | None = None
+        self._is_server = not is_client
+        self._sent_s, self._sent_bytes = self._made_s, 0
+        """When a check last found that more had been sent, and how much that was."""
 
     @abstractmethod
     def stream_changed(self, stream: _http2.Stream) -> None: ...
@@ -202,10 +205,19 @@ class Link(asyncio.Protocol):
             return "it was idle"
         if self._pinged_s is not None:
             return "keepalive timeout" if now_s - self._pinged_s > settings.keepalive_timeout_s else None
-        if now_s - self._last_received_s >= settings.keepalive_s and (settings.pings_idle or http2.streams):
+        if self._silence_s(now_s) >= settings.keepalive_s and (settings.pings_idle or http2.streams):
             self._pinged_s = now_s
             http2.ping()
         return None
+
+    def _silence_s(self, now_s: float) -> float:
+        """Return for how long nothing was received, or a server has sent nothing. The ping of a client waits
+        behind its upload, so on a thin link only the server's own ping shows that the connection lives."""
+        if self.http2.sent_bytes > self._sent_bytes:
+            self._sent_s, self._sent_bytes = now_s, self.http2.sent_bytes
+        return now_s - (
+            min(self._last_received_s, self._sent_s) if self._is_server else self._last_received_s
+        )
 
     def _is_stalled(self, now_s: float) -> bool:
         """Whether the socket has unsent data, and has sent none of it for too long."""

@@ -52,6 +52,7 @@ class ReadingStatus:
     log_sync_s: float = 0.0
     member_delays_s: Mapping[int, float] = field(default_factory=lambda: _NOTHING)
     unreached: Mapping[int, str] = field(default_factory=lambda: _NOTHING)
+    outpaced: frozenset[NodeId] = frozenset()
 
 
 class ReadingReplica:

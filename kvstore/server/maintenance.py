@@ -48,6 +48,11 @@ logger = logging.getLogger(__name__)
 SLOW_S: Final = 0.5
 """A disk or a member that is slower than this is mentioned in the status. etcd's alerts begin there too."""
 
+OUTPACED: Final = (
+    "cannot catch up: it gets one snapshot after another, because the log that it needs next outgrows "
+    "--log-bytes-max first"
+)
+
 
 class MaintenanceService:
     def __init__(self, context: ApiContext) -> None:
@@ -198,6 +203,8 @@ def _delays(status: ReplicaStatus, names: Mapping[int, str]) -> Iterator[str]:
         if delay_s >= SLOW_S:
             name = names.get(member) or f"{member:x}"
             yield f"slow member {name}: it has a write on its disk after {delay_s:.2g} s"
+    for member in sorted(status.outpaced):
+        yield f"{names.get(member) or f'{member:x}'}: {OUTPACED}"
 
 
 def _status_errors(status: ReplicaStatus) -> list[str]:

@@ -63,6 +63,11 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         "move-leader",
         Section.SLOW,
     ),
+    "cannot catch up": (
+        "More is written than its link or its disk can take. Write less, or give it a faster one. If the "
+        "load comes in bursts, raise --log-bytes-max on the voters.",
+        Section.SLOW,
+    ),
     "slow member": ("Check that machine, and the network between it and the leader.", Section.SLOW),
     f"{ACK_POLICY} recovering": (
         "The policy is met again, and returns to `sync` once it has stayed met for --recover-hold. If it "

@@ -69,6 +69,10 @@ RUNS_KEPT_MAX = 256
 SMALL_BYTES_MAX = 256 * 1024
 """Up to this size, an append costs more for being a message than for its bytes."""
 
+REPEATED_PROBE_BYTES_MAX = 4096
+"""An unanswered probe is repeated after each heartbeat. Heartbeats overtake entries, so the first one may
+still be on its way, and large copies would clog a thin link."""
+
 
 class SeenTickets:
     """The forwarded batches of one run that came in this term: all up to `_floor`, and those in `_above`."""
@@ -420,7 +424,7 @@ class Leadership:
             self.reads.acked(self._config.node_id, self.reads.current)
             self.send_heartbeats()
 
-    def _send_append(self, member: NodeId, *, even_if_empty: bool) -> bool:
+    def _send_append(self, member: NodeId, *, even_if_empty: bool, is_repeated_probe: bool = False) -> bool:
         """Send an append if there is a reason to. Return whether another one may follow at once."""
         progress = self.progress[member]
         if progress.is_paused:
@@ -435,15 +439,18 @@ class Leadership:
             if 0 < progress.inflights.bytes < SMALL_BYTES_MAX:
                 return False
         full = is_replicating and progress.inflights.is_full
+        bytes_max = self._config.append_bytes_max
+        if is_repeated_probe:
+            bytes_max = min(bytes_max, REPEATED_PROBE_BYTES_MAX)
         try:
             prev_term = log.term(prev_index)
-            entries = (
-                () if full else log.entries(prev_index + 1, log.last_index + 1, self._config.append_bytes_max)
-            )
+            entries = () if full else log.entries(prev_index + 1, log.last_index + 1, bytes_max)
         except Compacted:
             progress.become_snapshot()
             self.snapshots_wanted.append(member)
             return False
+        if is_repeated_probe and entries_bytes(entries) > REPEATED_PROBE_BYTES_MAX:
+            entries = ()
         if not entries and not even_if_empty and not self._must_tell_commit(progress):
             return False
         self._send(
@@ -609,10 +616,11 @@ class Leadership:
         if progress is None:
             return
         self._note_recovering(progress, reply.recovering)
+        is_probed = progress.flow is Flow.PROBE and progress.paused
         progress.paused = False
         if progress.recovering_run:
             # It ignores the commit index in heartbeats, so an empty append has to tell it.
-            self._send_append(reply.sender, even_if_empty=True)
+            self._send_append(reply.sender, even_if_empty=True, is_repeated_probe=is_probed)
             self._send_goal(reply.sender, progress.recovering_run, progress.goal_index)
             self.has_changed = True
             return
@@ -621,7 +629,7 @@ class Leadership:
         progress.heard(self._ticks)
         if progress.flow is Flow.PROBE or progress.match_index < self._log.last_index:
             # Everything in flight may have been lost: an empty append finds out.
-            self._send_append(reply.sender, even_if_empty=True)
+            self._send_append(reply.sender, even_if_empty=True, is_repeated_probe=is_probed)
         self.reads.acked(reply.sender, reply.read_position)
         self._maybe_time_out(reply.sender)
         self.has_changed = True

@@ -66,6 +66,8 @@ class NodeConfig:
             Beyond either, `propose` raises Overloaded.
         proposal_batch_max, proposal_batch_bytes_max: The most proposals that are appended, or forwarded to
             the leader, as one batch, and their total size. A larger proposal goes alone.
+        proposal_window_bytes_min: This much may always be in flight. Beyond it, proposals wait unless the
+            cluster has lately committed as much (raft.runtime.proposal_window).
         reads_waiting_max: The most pending calls of `read_barrier`. Beyond it, they raise Overloaded.
 
     Writes that only the leader acknowledges (raft.runtime.acks.leader_acks):
@@ -77,8 +79,8 @@ class NodeConfig:
 
     The log:
         log_bytes_max: How much of the log is kept for members that lag. A member that is further behind gets
-            a snapshot. Only whole segments are dropped, so there may be one more. Up to twice as much is kept
-            while a snapshot is being sent.
+            a snapshot. Only whole segments are dropped, so there may be one more. For a member that gets a
+            snapshot, up to twice as much is kept, plus the size of the snapshot.
         log_segment_bytes: The size of each log file, which is preallocated.
         high_water_interval_s: How often the log's length is recorded in a separate file, so that the loss of
             its tail is detected.
@@ -112,6 +114,7 @@ class NodeConfig:
     proposals_waiting_bytes_max: int = 64 * MIB
     proposal_batch_max: int = 4096
     proposal_batch_bytes_max: int = 1 * MIB
+    proposal_window_bytes_min: int = 1 * MIB
     reads_waiting_max: int = 65_536
     allows_leader_ack: bool = False
     unreplicated_entries_max: int = 1000
@@ -174,6 +177,7 @@ class NodeConfig:
             "proposals_waiting_bytes_max",
             "proposal_batch_max",
             "proposal_batch_bytes_max",
+            "proposal_window_bytes_min",
             "reads_waiting_max",
             "unreplicated_entries_max",
             "unreplicated_bytes_max",

@@ -45,10 +45,12 @@ from raft.runtime.log_stalls import StallDetector
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.membership.group import Group
 from raft.runtime.parts import Parts
+from raft.runtime.proposal_window import ProposalWindow
 from raft.runtime.proposals import Proposals
 from raft.runtime.reads import Barrier, Reads
 from raft.runtime.shared_rounds import SharedRounds
 from raft.runtime.snapshots.installer import Installer, Phase
+from raft.runtime.snapshots.sender import Pin
 from raft.runtime.snapshots.snapshots import Snapshots
 from raft.runtime.state_machine import SnapshotMachine, StateMachine, can_snapshot
 from raft.runtime.stats import NodeStats
@@ -178,6 +180,8 @@ class Driver:
             bytes_max=config.proposals_waiting_bytes_max,
             batch_count_max=config.proposal_batch_max,
             batch_bytes_max=config.proposal_batch_bytes_max,
+            window=ProposalWindow(config.proposal_window_bytes_min, config.election_timeout_ticks),
+            tick_s=config.tick_interval_s,
             deadlines=self._make_deadlines(),
             acks=self.acks,
             stats=self.stats,
@@ -387,12 +391,12 @@ class Driver:
         if self.snapshots is None or self._stopped:
             return
         flushed_index = self.applier.flushed_index
-        pinned_index = self.snapshots.pinned_index
-        wanted_index = flushed_index if pinned_index is None else pinned_index
-        terms = self._past_terms.through(flushed_index, self._log)
-        self.writer.maybe_compact(
-            flushed_index, wanted_index, self._log_bytes_max, partial(self._past_terms.note, terms)
-        )
+        pin = self.snapshots.pin or Pin(flushed_index, 0)
+        # If more is written during a snapshot than the snapshot has, the member cannot catch up anyway.
+        is_short_of_space = self._log_bytes_max < self._config.log_bytes_max
+        pinned_bytes_max = 2 * self._log_bytes_max + (0 if is_short_of_space else pin.sent_bytes)
+        note = partial(self._past_terms.note, self._past_terms.through(flushed_index, self._log))
+        self.writer.maybe_compact(flushed_index, self._log_bytes_max, pin.after_index, pinned_bytes_max, note)
 
     def keep_log(self, bytes_max: int) -> None:
         is_less = bytes_max < self._log_bytes_max

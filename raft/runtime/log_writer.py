@@ -102,11 +102,16 @@ class LogWriter:
             self._write_next()
 
     def maybe_compact(
-        self, flushed_index: LogIndex, wanted_index: LogIndex, log_bytes_max: int, note: Callable[[], None]
+        self,
+        flushed_index: LogIndex,
+        log_bytes_max: int,
+        pinned_index: LogIndex,
+        pinned_bytes_max: int,
+        note: Callable[[], None],
     ) -> None:
         """Compact the log while it is larger than `log_bytes_max`, but not beyond `flushed_index` or
-        `wanted_index`. `wanted_index` is ignored once the log has twice that size. Does nothing if a
-        compaction is in progress: another will follow the next flush. `note` is called first, to save what
+        `pinned_index`. The latter is ignored while the log is larger than `pinned_bytes_max`. Does nothing if
+        a compaction is in progress: another will follow the next flush. `note` is called first, to save what
         must outlive the entries."""
         if self._compacting or self._broken:
             return
@@ -115,8 +120,8 @@ class LogWriter:
 
         def compact() -> bool:
             index = max(
-                log.compactable_index(min(flushed_index, wanted_index), log_bytes_max),
-                log.compactable_index(flushed_index, 2 * log_bytes_max),
+                log.compactable_index(min(flushed_index, pinned_index), log_bytes_max),
+                log.compactable_index(flushed_index, pinned_bytes_max),
             )
             if index:
                 note()

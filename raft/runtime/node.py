@@ -107,6 +107,9 @@ class NodeStatus:
     """At the leader: for each other member, the lowest recent latency until it had a write on its disk."""
     unreached: Mapping[NodeId, str] = field(default_factory=dict)
     """Members that this one cannot send to now, each with the reason."""
+    outpaced: frozenset[NodeId] = frozenset()
+    """At the leader: members that get one snapshot after another, because the log that they need next
+    outgrows its limit first."""
 
 
 class Node:
@@ -369,7 +372,7 @@ class Node:
 
     def status(self) -> NodeStatus:
         """Return the node's current status, or its final one after it has stopped."""
-        status, transport = self._core.status(), self._parts.transport
+        status, transport, snapshots = self._core.status(), self._parts.transport, self._driver.snapshots
         return NodeStatus(
             node_id=status.node_id,
             cluster_id=self.cluster_id,
@@ -388,6 +391,7 @@ class Node:
             log_sync_s=self.log_syncs.lately_s,
             member_delays_s=self._member_delays_s(),
             unreached=dict(transport.stats.unreached),
+            outpaced=snapshots.outpaced & transport.connected() if snapshots else frozenset(),
         )
 
     def _member_delays_s(self) -> dict[NodeId, float]:

@@ -2,8 +2,8 @@
 
 A proposal is in one of two states:
 
-    waiting     No leader was known, or one refused it: it is in no log anywhere. Retried at each tick and
-                each change of leader.
+    waiting     It is in no log anywhere. Either the window is full (proposal_window.py), or no leader was
+                known, or one refused it. The latter are retried at each tick and each change of leader.
     in flight   The core accepted it in some term, so it is in our log or on its way to the leader. It ends
                 when this node applies it.
 
@@ -20,6 +20,8 @@ not silence, not a change of leader, not a broken stream.
 At its deadline, a waiting proposal was certainly not applied (NotLeader), while the outcome of one in flight
 is unknown (OutcomeUnknown). It is also unknown if a snapshot replaces this node's state, since the entries
 that the snapshot covers are never seen here.
+
+A proposal that waits for the window is refused early (Overloaded) if it could not be applied in time.
 
 Each command is prefixed with 16 bytes that identify its origin: the run id of the proposing process and a
 sequence number. Every node applies the command; the one with that run id finds the caller by the sequence
@@ -52,6 +54,7 @@ from raft.core.types import Term
 from raft.runtime.acks.requests import AckedResult, AckRequest
 from raft.runtime.acks.waits import AckWaits
 from raft.runtime.deadlines import Deadlines
+from raft.runtime.proposal_window import ProposalWindow
 from raft.runtime.state_machine import Command
 from raft.runtime.stats import NodeStats
 
@@ -60,11 +63,17 @@ ORIGIN: Final = struct.Struct("<QQ")
 
 ORIGIN_BYTES: Final = ORIGIN.size
 
+SHED_INTERVAL_S: Final = 0.2
+"""How often the proposals that wait for the window are compared with their deadlines."""
+SHED_MARGIN: Final = 1.25
+"""A proposal is refused unless it has this many times its estimated duration left. One that times out in the
+log has used the link for nothing."""
+
 
 class _Batch:
     """Proposals that the core gets together."""
 
-    __slots__ = ("payloads", "remaining", "sequences", "size", "term", "ticket")
+    __slots__ = ("has_failed", "payloads", "remaining", "sequences", "size", "term", "ticket")
 
     def __init__(self) -> None:
         self.sequences: list[int] = []
@@ -74,6 +83,8 @@ class _Batch:
         self.term: Term = 0
         self.ticket = 0
         self.remaining = 0
+        self.has_failed = False
+        """Whether one of its proposals has ended without being applied."""
 
 
 class _Waiter:
@@ -108,6 +119,8 @@ class Proposals:
         bytes_max: int,
         batch_count_max: int,
         batch_bytes_max: int,
+        window: ProposalWindow,
+        tick_s: float,
         deadlines: Deadlines[int],
         acks: AckWaits,
         stats: NodeStats,
@@ -126,6 +139,11 @@ class Proposals:
         self._bytes_max = bytes_max
         self._batch_count_max = batch_count_max
         self._batch_bytes_max = batch_bytes_max
+        self._window = window
+        self._tick_s = tick_s
+        self._is_held_back = False
+        """Whether the window has kept proposals in `fresh`."""
+        self._next_shed_s = 0.0
         self._deadlines = deadlines
         self._acks = acks
         self._stats = stats
@@ -217,10 +235,18 @@ class Proposals:
             self._backlog.clear()
 
     def feed(self) -> None:
-        """Offer the fresh proposals to the core, in as few batches as the limits allow."""
+        """Offer the fresh proposals that fit the window to the core, in as few batches as the limits
+        allow."""
+        free_bytes = 1 if self._window.is_stuck else self._window.free_bytes
+        self._is_held_back = free_bytes <= 0
+        if self._is_held_back:
+            return
         fresh, self.fresh = self.fresh, []
         batch = _Batch()
-        for sequence in fresh:
+        for position, sequence in enumerate(fresh):
+            if free_bytes <= 0:
+                self.fresh, self._is_held_back = fresh[position:], True
+                break
             waiter = self._waiters.get(sequence)
             if waiter is None:
                 continue
@@ -237,6 +263,7 @@ class Proposals:
             batch.sequences.append(sequence)
             batch.payloads.append(waiter.payload)
             batch.size += size
+            free_bytes -= size
         if batch.payloads:
             self._offer(batch)
 
@@ -253,6 +280,7 @@ class Proposals:
         batch.payloads = []
         batch.remaining = len(sequences)
         self._batches[batch] = None
+        self._window.admit(batch, batch.size)
         if batch.ticket:
             self._tickets[batch.ticket] = batch
         for sequence in sequences:
@@ -302,6 +330,7 @@ class Proposals:
         if term <= self._applied_term:
             return
         self._applied_term = term
+        self._window.forget_rate()
         for batch in [batch for batch in self._batches if batch.term < term]:
             self._retry(batch)
         # `term` has a leader, so there is no need to wait for the next tick.
@@ -324,11 +353,32 @@ class Proposals:
     # Deadlines and shutdown
 
     def expire(self, now_s: float) -> None:
-        """Fail the proposals whose deadline has passed."""
+        """Fail the proposals whose deadline has passed, or will have before their turn. Called each tick."""
+        self._window.tick(has_queue=self._is_held_back and bool(self.fresh))
+        if self._is_held_back and now_s >= self._next_shed_s and (rate := self._window.bytes_per_tick):
+            self._next_shed_s = now_s + SHED_INTERVAL_S
+            self._shed(now_s, rate / self._tick_s)
         due = self._deadlines.pop_due(now_s)
         why_leaderless = self._why_leaderless() if due else ""  # computed once: many may be due
         for sequence in due:
             self._expired(sequence, why_leaderless)
+
+    def _shed(self, now_s: float, bytes_per_s: float) -> None:
+        """Refuse the waiting proposals that the queue before them would keep beyond their deadlines."""
+        ahead_bytes, kept = self._window.in_flight_bytes, []
+        for sequence in self.fresh:
+            waiter = self._waiters.get(sequence)
+            if waiter is None:
+                continue
+            needed_s = (ahead_bytes + len(waiter.payload)) / bytes_per_s
+            if now_s + SHED_MARGIN * needed_s <= waiter.due_s:
+                ahead_bytes += len(waiter.payload)
+                kept.append(sequence)
+            else:
+                self._stats.proposals_shed += 1
+                reason = f"the queue of proposals would take {needed_s:.1f} s at {bytes_per_s:.0f} bytes/s"
+                self._fail(sequence, Overloaded(f"{reason}, which the timeout does not allow"))
+        self.fresh = kept
 
     def _expired(self, sequence: int, why_leaderless: str) -> None:
         waiter = self._waiters.get(sequence)
@@ -362,8 +412,13 @@ class Proposals:
     # Internals
 
     def _fail(self, sequence: int, error: RaftError) -> None:
-        waiter = self._forget(sequence)
-        if waiter is not None and not waiter.future.done():
+        waiter = self._waiters.get(sequence)
+        if waiter is None:
+            return
+        if waiter.batch is not None:
+            waiter.batch.has_failed = True
+        self._forget(sequence)
+        if not waiter.future.done():
             waiter.future.set_exception(error)
 
     def _forget(self, sequence: int) -> _Waiter | None:
@@ -377,11 +432,14 @@ class Proposals:
         if batch is not None:
             batch.remaining -= 1
             if not batch.remaining:
+                if not batch.has_failed:
+                    self._window.applied(batch, batch.size)
                 self._release(batch)
         return waiter
 
     def _release(self, batch: _Batch) -> None:
         self._batches.pop(batch, None)
+        self._window.remove(batch)
         if batch.ticket:
             self._tickets.pop(batch.ticket, None)
 

@@ -21,6 +21,8 @@ class NodeStats:
     proposals_repeated: int = 0
     """Proposals that were provably lost, and retried."""
     proposals_expired: int = 0
+    proposals_shed: int = 0
+    """Proposals that were refused early, since they could not have been applied before their deadline."""
     reads: int = 0
     read_batches: int = 0
     reads_expired: int = 0

@@ -9,9 +9,9 @@ waiting for the old stream to time out would lock the member out.
 Messages whose sender or receiver contradicts the handshake are dropped and counted. A frame that cannot be
 decoded ends the stream: nothing after it can be trusted, and the sender reconnects.
 
-Pipes (grpc_pipe.py) arrive at the same address, with the same handshake and the same refusals. They replace
-neither each other nor the stream of messages. Describe calls of new members (describe.py) arrive there, too,
-without a handshake.
+Pipes (grpc_pipe.py) and streams of heartbeats (heartbeats.py) arrive at the same address, with the same
+handshake and the same refusals. Neither replaces the stream of messages. Describe calls of new members
+(describe.py) arrive there, too, without a handshake.
 
 When the membership changes, the streams of former peers end in both directions, with a status that gives the
 reason. A removed member dials again, is refused as removed, and so learns it.
@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -48,13 +48,14 @@ from raft.transport.interface import (
 )
 from raft.transport.options import (
     DESCRIBE_PATH,
+    HEARTBEATS_PATH,
     PIPE_PATH,
     STREAM_PATH,
     LocalMember,
     PeerTls,
     TransportOptions,
 )
-from raft.transport.peer_sender import REPORTED_IF_UNSENT, PeerSender
+from raft.transport.peer_sender import HEARTBEATS, REPORTED_IF_UNSENT, PeerSender
 from raft.transport.unlisted_peers import UnlistedPeers
 
 logger = logging.getLogger(__name__)
@@ -70,10 +71,14 @@ NO_LONGER_A_PEER = "it is no longer a peer of this member"
 class _Inbound:
     """A stream of messages from another member."""
 
-    def __init__(self, task: asyncio.Task[Any], addresses: Sequence[str]) -> None:
-        """`addresses` are those that the member advertises."""
+    def __init__(self, hello: codec.Handshake) -> None:
+        """To be created in the task that serves the stream."""
+        task = asyncio.current_task()
+        assert task is not None
         self.task = task
-        self.addresses = tuple(filter(is_address, addresses))
+        self.sender, self.run_id = hello.sender, hello.run_id
+        self.addresses = tuple(filter(is_address, hello.addresses))
+        """Those that the member advertises."""
         self.cause: str | None = None
         self.is_reading = False
         """Whether the handshake was answered. The task must not be cancelled before: gRPC cannot cancel a
@@ -120,6 +125,7 @@ class GrpcTransport:
         self._tasks: set[asyncio.Task[None]] = set()
         """The tasks of all senders, including those that are ending."""
         self._inbound: dict[NodeId, _Inbound] = {}
+        self._inbound_heartbeats: dict[NodeId, _Inbound] = {}
         self._logged: set[tuple[NodeId, str]] = set()
         self.listen_ports: list[int] = []
         """The ports in use after the start. Needed if port 0 was requested."""
@@ -136,6 +142,7 @@ class GrpcTransport:
         server = ngrpc.server(options=self._options.server_arguments())
         for path, method_handler in (
             (STREAM_PATH, ngrpc.stream_stream_rpc_method_handler(self._serve_stream)),
+            (HEARTBEATS_PATH, ngrpc.stream_stream_rpc_method_handler(self._serve_heartbeats)),
             (PIPE_PATH, ngrpc.stream_stream_rpc_method_handler(self._serve_pipe)),
             (DESCRIBE_PATH, ngrpc.unary_unary_rpc_method_handler(self._describe_service.serve)),
         ):
@@ -166,9 +173,9 @@ class GrpcTransport:
             self._forget(node_id)
             self._dialler.forget(node_id, f"{node_id:x} is no longer a member of this cluster")
             self._pipe_server.forget(node_id, cause)
-            inbound = self._inbound.get(node_id)
-            if inbound is not None:
-                inbound.end(cause)
+            for streams in (self._inbound, self._inbound_heartbeats):
+                if node_id in streams:
+                    streams[node_id].end(cause)
         if self._handler is None:
             return
         for node_id, peer in new.items():
@@ -225,7 +232,7 @@ class GrpcTransport:
         if self._server is not None:
             await self._server.stop(grace=None)
             # A stream's call ends before its handler has noticed.
-            handlers = [inbound.task for inbound in self._inbound.values()]
+            handlers = [each.task for each in (*self._inbound.values(), *self._inbound_heartbeats.values())]
             if handlers:
                 await asyncio.wait(handlers)
             await self._pipe_server.stop()
@@ -292,9 +299,23 @@ class GrpcTransport:
 
     async def _serve_stream(self, _: Any, context: Context) -> None:
         hello = await self._accept(context)
+        if hello is None:
+            return
+        with self._track(hello):
+            self._admission.note_run_id(hello.sender, hello.run_id)
+            if self._handler is not None:
+                self._handler.on_greeted(hello.sender, hello.incarnation)
+            try:
+                await self._receive(hello, context, self._inbound, self._take_frame)
+            finally:
+                if hello.sender not in self._inbound and hello.sender in self._senders:
+                    self._senders[hello.sender].inbound_ended()
+
+    async def _serve_heartbeats(self, _: Any, context: Context) -> None:
+        hello = await self._accept(context)
         if hello is not None:
             with self._track(hello):
-                await self._receive(hello, context)
+                await self._receive(hello, context, self._inbound_heartbeats, self._take_heartbeats)
 
     async def _serve_pipe(self, _: Any, context: Context) -> None:
         hello = await self._accept(context)
@@ -345,18 +366,22 @@ class GrpcTransport:
         )
         return codec.encode_handshake_reply(reply)
 
-    async def _receive(self, hello: codec.Handshake, context: Context) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        own = _Inbound(task, hello.addresses)
-        self._replace_stream(hello, own)
+    async def _receive(
+        self,
+        hello: codec.Handshake,
+        context: Context,
+        streams: dict[NodeId, _Inbound],
+        take: Callable[[_Inbound, bytes], None],
+    ) -> None:
+        """Replace the sender's stream among `streams` by this one, and `take` its frames until it ends."""
+        if hello.sender in streams:
+            streams[hello.sender].end("a newer stream replaced this one")
+        own = streams[hello.sender] = _Inbound(hello)
         try:
-            if self._handler is not None:
-                self._handler.on_greeted(hello.sender, hello.incarnation)
             await context.write(self._accepted(hello))
             own.is_reading = True
             if own.cause is None:
-                await ngrpc.take_each(context, partial(self._take_frame, own, hello.sender))
+                await ngrpc.take_each(context, partial(take, own))
             if own.cause is not None:
                 await context.abort(ngrpc.StatusCode.ABORTED, own.cause)
         except codec.CodecError as error:
@@ -367,29 +392,28 @@ class GrpcTransport:
             if own.cause is None:
                 raise
             # Cancelling ends only this handler. The other side must be told.
-            task.uncancel()
+            own.task.uncancel()
             await context.abort(ngrpc.StatusCode.ABORTED, own.cause)
         finally:
-            if self._inbound.get(hello.sender) is own:
-                del self._inbound[hello.sender]
-                if hello.sender in self._senders:
-                    self._senders[hello.sender].inbound_ended()
+            if streams.get(hello.sender) is own:
+                del streams[hello.sender]
 
-    def _replace_stream(self, hello: codec.Handshake, new: _Inbound) -> None:
-        old = self._inbound.get(hello.sender)
-        self._inbound[hello.sender] = new
-        if old is not None:
-            old.end("a newer stream replaced this one")
-        self._admission.note_run_id(hello.sender, hello.run_id)
+    def _take_heartbeats(self, inbound: _Inbound, data: bytes) -> None:
+        """Without a stream of messages from the same process, heartbeats would only hide that it is gone."""
+        messages = self._inbound.get(inbound.sender)
+        if messages is not None and messages.run_id == inbound.run_id:
+            self._take_frame(inbound, data, only_heartbeats=True)
 
-    def _take_frame(self, inbound: _Inbound, sender: NodeId, data: bytes) -> None:
+    def _take_frame(self, inbound: _Inbound, data: bytes, *, only_heartbeats: bool = False) -> None:
         if inbound.cause is not None:
             return  # a newer stream took its place
         frame = codec.decode_frame(data)
         if frame.handshake is not None:
             raise codec.CodecError("a second handshake")
         messages = frame.messages
-        own_id = self._own.node_id
+        if only_heartbeats and not all(isinstance(message, HEARTBEATS) for message in messages):
+            raise codec.CodecError("another kind of message on the stream of heartbeats")
+        sender, own_id = inbound.sender, self._own.node_id
         fitting = [x for x in messages if x.sender == sender and x.to == own_id]
         misaddressed = len(messages) - len(fitting)
         if misaddressed:

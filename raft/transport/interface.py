@@ -2,7 +2,7 @@
 
 A transport may lose and delay messages; Raft tolerates both. It must not deliver a message twice: a
 duplicated Propose would become two entries. So nothing is ever retransmitted, and what was in flight when a
-stream broke is lost.
+stream broke is lost. Only heartbeats and their replies may arrive twice, or ahead of earlier messages.
 
 All methods are called, and call back, on the event loop's thread.
 """
@@ -83,7 +83,8 @@ class TransportHandler(Protocol):
     too, so the names must stay."""
 
     def on_messages(self, messages: Sequence[Message]) -> None:
-        """Take messages for this member. Those of one sender are in the order in which it sent them."""
+        """Take messages for this member. Those of one sender are in the order in which it sent them, except
+        for heartbeats and their replies."""
         ...
 
     def on_unsent(self, messages: Sequence[Message]) -> None:

@@ -18,6 +18,7 @@ from raft.transport.own_certificate import OwnCertificate, examine
 logger = logging.getLogger(__name__)
 
 STREAM_PATH: Final = "/quorumlogpb.Peer/Stream"
+HEARTBEATS_PATH: Final = "/quorumlogpb.Peer/Heartbeats"
 PIPE_PATH: Final = "/quorumlogpb.Peer/Pipe"
 DESCRIBE_PATH: Final = "/quorumlogpb.Peer/Describe"
 
@@ -114,7 +115,7 @@ class TransportOptions:
     """An unlisted peer (unlisted_peers.py) is forgotten after this long without a stream to this member."""
 
     streams_per_connection_max: int = 16
-    """Members need only one: the stream of messages and each pipe have connections of their own."""
+    """Members need only one: each stream and each pipe has a connection of its own."""
 
     idle_connection_s: float = 30.0
     """Close a connection after this long without a stream. Members have no such connections. Other clients

@@ -26,12 +26,13 @@ import random
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import ngrpc
 from ngrpc import names
 from raft.core.errors import MemberRemoved
-from raft.core.messages import AppendEntries, ChangeRequest, Message, Propose
+from raft.core.messages import AppendEntries, ChangeRequest, Heartbeat, HeartbeatReply, Message, Propose
 from raft.core.types import NodeId
 from raft.transport import codec
 from raft.transport.handshake import (
@@ -44,6 +45,7 @@ from raft.transport.handshake import (
     reason_of,
     status_of,
 )
+from raft.transport.heartbeats import HeartbeatSender
 from raft.transport.interface import IdentityRefused, Peer, TransportHandler, TransportStats
 from raft.transport.options import STREAM_PATH, TransportOptions, channel_to
 
@@ -55,6 +57,8 @@ UNREACHABLE_QUIET_MAX = 5
 
 REPORTED_IF_UNSENT = (Propose, ChangeRequest)
 """Messages that are reported by on_unsent."""
+HEARTBEATS = (Heartbeat, HeartbeatReply)
+_DATA = (AppendEntries, Propose)
 
 
 class _Queued(NamedTuple):
@@ -98,7 +102,8 @@ class PeerSender:
         """`_pump` waits for it while there is nothing to send."""
         self._call: Call | None = None
         """The last stream."""
-        self.connected = False
+        self._heartbeats: HeartbeatSender | None = None
+        """Exists while the stream is up."""
         self._was_live = False
         """Whether the last attempt led to a stream."""
         self._live_since_s = 0.0
@@ -118,19 +123,27 @@ class PeerSender:
         self._is_address_configured = True
         """Whether the last address is from the configuration, and not only from a handshake."""
 
+    @property
+    def connected(self) -> bool:
+        return self._heartbeats is not None
+
     def uses_address_of(self, peer: Peer) -> bool:
         """Whether the stream, or the attempt to open one, already uses an address of `peer`."""
         return self.peer.addresses == peer.addresses or (self.connected and self._address in peer.addresses)
 
     def send(self, message: Message, data: bytes) -> bool:
         """Queue `message`, encoded as `data`, for `flush`. Return False if it will certainly not be sent."""
-        if not self.connected:
+        if self._heartbeats is None:
             self._stats.dropped_no_stream += 1
             return False
+        if is_data := isinstance(message, _DATA):
+            self._heartbeats.note_data(len(data))
+        elif isinstance(message, HEARTBEATS):
+            self._heartbeats.offer(data)
         full = len(self._queue) >= self._options.queue_messages_max or (
             # The limit in bytes does not apply to heartbeats and votes: large appends that are stuck must not
             # cause an election.
-            isinstance(message, AppendEntries | Propose)
+            is_data
             and self._queue_bytes > 0
             and self._queue_bytes + len(data) > self._options.queue_bytes_max
         )
@@ -269,7 +282,9 @@ class PeerSender:
         ended = asyncio.ensure_future(call.read())
         ended.add_done_callback(self._ended)
         self._call = call
-        self.connected = self._was_live = True
+        shake_hands = partial(self._handshaker.shake_hands, peer=self.peer, address=self._address)
+        self._heartbeats = heartbeats = HeartbeatSender(self._address, self._options, shake_hands)
+        self._was_live = True
         self._live_since_s = asyncio.get_running_loop().time()
         self._backoff.reset()
         self._stats.connects += 1
@@ -294,11 +309,12 @@ class PeerSender:
                 raise StreamFailed("it sent an unexpected message on a one-way stream")
             raise StreamFailed(f"the stream ended: {await status_of(call)}")
         finally:
-            self.connected = False
+            self._heartbeats = None
             self._stats.disconnects += 1
             self._stats.dropped_disconnect += in_flight
             self._drop_queue()
             call.cancel()
+            await heartbeats.stop()
             await asyncio.wait([ended])
             self._handler.on_unreachable(self.peer.node_id)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import random
 import socket
 from collections.abc import AsyncIterator
@@ -357,6 +358,24 @@ async def test_connections_that_never_send_anything(serve: Serve, service: Servi
     await until(lambda: not serve.server.links)
     serve.server.settings.handshake_timeout_s = 20.0  # the next client is honest, and may be slow
     await check_others(port)
+
+
+async def test_a_server_pings_a_client_that_only_uploads(serve: Serve, service: Service) -> None:
+    """The client's own ping would wait behind its upload."""
+    options = [("grpc.keepalive_time_ms", 200), ("grpc.keepalive_timeout_ms", 60_000)]
+    port = await serve(service.handlers(), options=options)
+    async with client_of(port) as client:
+        _ended(client.open(b"/wait"))
+        await client.send()
+        link = await link_of(serve)
+        await until(lambda: service.waiting)
+        sent_bytes = link.http2.sent_bytes
+
+        def upload() -> bool:
+            link._last_received_s = math.inf
+            return link.http2.sent_bytes > sent_bytes
+
+        await until(upload)
 
 
 async def test_a_connection_that_falls_silent(serve: Serve, service: Service) -> None:

@@ -7,9 +7,9 @@
                            piece that the receiver has
 
 There is one task for each member that is being sent a snapshot, and none at other times. The snapshot is
-taken when the transfer begins. Until it has arrived, the log after it is kept (`pinned_index`), or the member
-would need the next snapshot right away. The log is kept a while longer, since the member has to read what was
-written meanwhile.
+taken when the transfer begins. The log after it is kept (`pin`) until the member has the snapshot and has
+caught up with what was written meanwhile, or has stopped making progress. The driver limits the size of that
+log. A member that needs another snapshot all the same is *outpaced*: more is written than its link carries.
 
 Each step of a transfer is a short burst of work on the event loop, followed by a sleep of at least the same
 length. The state machine holds the state; only one piece is in memory at a time.
@@ -23,6 +23,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
 from zlib import crc32
 
 from raft.core.errors import Compacted, Unavailable
@@ -57,6 +59,14 @@ HEARTBEATS_PER_STALL = 4
 _FINAL = frozenset({Outcome.INSTALLED, Outcome.NOT_NEEDED})
 
 
+class Pin(NamedTuple):
+    """The part of the log that members need after their snapshots."""
+
+    after_index: LogIndex
+    sent_bytes: int
+    """How much of the snapshot has been sent."""
+
+
 class _Held:
     """A snapshot that is being sent, or is kept for the next attempt."""
 
@@ -73,6 +83,10 @@ class _Held:
         self.has_progressed = False
         """Whether a piece was sent in this attempt."""
         self.expiry: asyncio.TimerHandle | None = None
+
+    @property
+    def pin(self) -> Pin:
+        return Pin(self.meta.index, self.sent[-1][0])
 
 
 class SnapshotSender:
@@ -91,6 +105,7 @@ class SnapshotSender:
         random_bits: RandomBits,
         stats: NodeStats,
         is_lost: Callable[[], bool],
+        match_index_of: Callable[[NodeId], LogIndex],
         ended: Callable[[NodeId, LogIndex], None],
     ) -> None:
         """`log`: as the core sees it, which knows of a snapshot that is replacing the log. The log on disk
@@ -106,12 +121,14 @@ class SnapshotSender:
         self._random_bits = random_bits
         self._stats = stats
         self._is_lost = is_lost
+        self._match_index_of = match_index_of
         self._ended = ended
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._held: dict[NodeId, _Held] = {}
-        self._arrived: dict[NodeId, tuple[LogIndex, asyncio.TimerHandle]] = {}
-        """For each snapshot that has arrived: its index, and the timer until which the log after it is
-        kept."""
+        self._arrived: dict[NodeId, tuple[Pin, asyncio.TimerHandle]] = {}
+        """For each member that catches up after a snapshot: what it needs, and the next check's timer."""
+        self.outpaced: set[NodeId] = set()
+        """Members for which the log after their snapshot was dropped before they had read it."""
         self._absent: dict[NodeId, asyncio.Event] = {}
         """Members that were unreachable at the last attempt, and are waited for."""
         self._failures: dict[NodeId, int] = {}
@@ -119,15 +136,18 @@ class SnapshotSender:
         self._last_failure: dict[NodeId, str] = {}
 
     @property
-    def pinned_index(self) -> LogIndex | None:
-        """The index after which the log must be kept for a snapshot that is being sent, or has just arrived;
-        None if there is none."""
-        sending = (held.meta.index for held in self._held.values())
-        return min((*sending, *(index for index, _ in self._arrived.values())), default=None)
+    def pin(self) -> Pin | None:
+        """What the log must keep for the snapshots that are being sent or have arrived; None if nothing."""
+        pins = [*(held.pin for held in self._held.values()), *(pin for pin, _ in self._arrived.values())]
+        return (
+            Pin(min(pin.after_index for pin in pins), max(pin.sent_bytes for pin in pins)) if pins else None
+        )
 
     def want(self, node_id: NodeId, index: LogIndex = 0) -> None:
         """Send a snapshot of at least `index` to `node_id`, unless one is already on its way."""
         if node_id not in self._tasks:
+            if node_id in self._arrived and not index:
+                self._note_outpaced(node_id)
             task = asyncio.get_running_loop().create_task(
                 self._send(node_id, index), name=f"raft snapshot to {node_id:x}"
             )
@@ -150,7 +170,7 @@ class SnapshotSender:
             outcome, text = await self._attempt(node_id, index)
             if outcome in _FINAL:
                 has_index = self._held[node_id].meta.index
-                self._note_arrived(node_id, has_index)
+                self._keep_log(node_id, self._held[node_id].pin, has_index)
                 self._failures.pop(node_id, None)
                 self._last_failure.pop(node_id, None)
                 self._release(node_id)
@@ -319,6 +339,7 @@ class SnapshotSender:
     def _expire(self, node_id: NodeId, held: _Held) -> None:
         if self._held.get(node_id) is held:
             self._release(node_id)
+            self.outpaced.discard(node_id)
 
     def _release(self, node_id: NodeId) -> None:
         held = self._held.pop(node_id, None)
@@ -331,11 +352,33 @@ class SnapshotSender:
                 # The attempt must end like others, or the core would wait for it forever.
                 logger.warning("an outgoing snapshot could not be released: %s", type(error).__name__)
 
-    def _note_arrived(self, node_id: NodeId, index: LogIndex) -> None:
+    def _keep_log(self, node_id: NodeId, pin: Pin, has_index: LogIndex) -> None:
+        """Keep the log for a member that has it up to `has_index`, and check its progress after a while."""
         self._forget_arrived(node_id)
-        loop = asyncio.get_running_loop()
-        timer = loop.call_later(self._config.snapshot_keep_s, self._forget_arrived, node_id)
-        self._arrived[node_id] = (index, timer)
+        check = partial(self._check_progress, node_id, pin, has_index, self._log.last_index)
+        self._arrived[node_id] = (
+            pin,
+            asyncio.get_running_loop().call_later(self._config.snapshot_keep_s, check),
+        )
+
+    def _check_progress(self, node_id: NodeId, pin: Pin, had_index: LogIndex, goal_index: LogIndex) -> None:
+        """At the last check, the member had `had_index`, and the log ended at `goal_index`."""
+        has_index = self._match_index_of(node_id)
+        if had_index < has_index < goal_index:
+            self._keep_log(node_id, pin, has_index)
+            return
+        self._forget_arrived(node_id)
+        if node_id not in self._held:
+            self.outpaced.discard(node_id)
+
+    def _note_outpaced(self, node_id: NodeId) -> None:
+        if self._match_index_of(node_id) >= self._log.first_index - 1:
+            return
+        self._forget_arrived(node_id)
+        self.outpaced.add(node_id)
+        logger.warning(
+            "member %x needs another snapshot: the log after the last one has outgrown its limit", node_id
+        )
 
     def _forget_arrived(self, node_id: NodeId) -> None:
         arrived = self._arrived.pop(node_id, None)

@@ -21,7 +21,7 @@ from raft.runtime.log_writer import LogWriter
 from raft.runtime.proposals import Proposals
 from raft.runtime.snapshots.installer import Installer, InstallNotes
 from raft.runtime.snapshots.receiver import SnapshotReceiver
-from raft.runtime.snapshots.sender import SnapshotSender
+from raft.runtime.snapshots.sender import Pin, SnapshotSender
 from raft.runtime.state_machine import SnapshotMachine
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker
@@ -90,6 +90,7 @@ class Snapshots:
             random_bits=random_bits,
             stats=stats,
             is_lost=lambda: self.is_lost,
+            match_index_of=self._match_index_of,
             ended=self._ended,
         )
         self._others = others
@@ -111,8 +112,12 @@ class Snapshots:
         return self.installer.needed_index
 
     @property
-    def pinned_index(self) -> LogIndex | None:
-        return self._sender.pinned_index
+    def pin(self) -> Pin | None:
+        return self._sender.pin
+
+    @property
+    def outpaced(self) -> frozenset[NodeId]:
+        return frozenset(self._sender.outpaced if self._core.leadership else ())
 
     def tick(self) -> None:
         """Request a snapshot periodically, while this member's state is lost and none is arriving."""
@@ -150,6 +155,11 @@ class Snapshots:
     async def end(self) -> None:
         """End all sending. To be called after `stop`."""
         await self._sender.stop()
+
+    def _match_index_of(self, node_id: NodeId) -> LogIndex:
+        leadership = self._core.leadership
+        progress = None if leadership is None else leadership.progress.get(node_id)
+        return 0 if progress is None else progress.match_index
 
     def _ended(self, node_id: NodeId, index: LogIndex) -> None:
         self._core.snapshot_finished(node_id, index)

@@ -209,3 +209,16 @@ def test_a_lost_acknowledgement_is_requested_after_a_heartbeat() -> None:
     accept(node, 2, 2)
     asked = the(AppendEntries, heard(node, 3))
     assert (asked.to, asked.entries, asked.needs_no_reply) == (3, (), False)
+
+
+@pytest.mark.parametrize(("size", "repeated"), [(10, 2), (100_000, 1)])
+def test_a_large_probe_is_not_repeated_while_it_may_be_on_its_way(size: int, repeated: int) -> None:
+    node = leader()
+    node.core.propose([bytes(size)])
+    node.core.ready()
+    node.core.report_unreachable(2)
+    (probe,) = [each for each in node.core.ready().messages if each.to == 2]
+    assert probe.entries[-1].index == 2
+    node.core.step(HeartbeatReply(2, 1, 1))
+    (again,) = [each for each in node.core.ready().messages if each.to == 2]
+    assert again.prev_index + len(again.entries) == repeated

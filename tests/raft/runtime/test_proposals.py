@@ -23,6 +23,7 @@ from raft.core.errors import (
 from raft.core.ready import Proposed
 from raft.runtime.acks.waits import AckWaits
 from raft.runtime.deadlines import Deadlines
+from raft.runtime.proposal_window import ProposalWindow
 from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, Proposals
 from raft.runtime.state_machine import Command
 from raft.runtime.stats import NodeStats
@@ -34,13 +35,16 @@ Answer: TypeAlias = Callable[[list[int]], Proposed]
 
 
 class Table:
-    def __init__(self, **limits: int) -> None:
+    def __init__(self, **limits: Any) -> None:
         self.stats = NodeStats()
         settings = {
             "count_max": 1000,
             "bytes_max": 1 << 20,
             "batch_count_max": 100,
             "batch_bytes_max": 1 << 16,
+            "window": ProposalWindow(1 << 20, period_ticks=20),
+            "tick_s": 0.05,
+            "deadlines": Deadlines(1.0, 0.0),
             **limits,
         }
         self.acks = AckWaits(
@@ -52,7 +56,6 @@ class Table:
         )
         self.table = Proposals(
             run_id=RUN_ID,
-            deadlines=Deadlines(1.0, 0.0),
             acks=self.acks,
             stats=self.stats,
             propose=self._propose,

@@ -63,7 +63,7 @@ async def test_an_entry_of_the_largest_size_passes(start: Start, ports: dict[Nod
     await a.connected(2)
     from raft.core.entry_codec import ENTRY_DATA_BYTES_MAX
 
-    a.transport.send([append(1, 2, ENTRY_DATA_BYTES_MAX), heartbeat(1, 2)])
+    a.transport.send([append(1, 2, ENTRY_DATA_BYTES_MAX), append(1, 2, 1, 1)])
     await until(lambda: len(b.handler.messages) == 2, "the large entry and what follows it", 60)
     assert len(b.handler.messages[0].entries[0].data) == ENTRY_DATA_BYTES_MAX
 
@@ -388,17 +388,17 @@ async def test_a_peer_that_speaks_out_of_turn_is_dialled_again(
     b = await start(2, ports)
     real = b.transport._take_frame
 
-    def take_frame(sender: NodeId, data: bytes) -> None:
-        real(sender, data)
+    def take_frame(*arguments: Any) -> None:
+        real(*arguments)
         tasks.append(asyncio.ensure_future(contexts[0].write(b"psst")))
 
     contexts: list[Any] = []
     tasks: list[asyncio.Future[None]] = []
     receive = b.transport._receive
 
-    async def remember(hello: codec.Handshake, context: Any) -> None:
+    async def remember(hello: codec.Handshake, context: Any, *rest: Any) -> None:
         contexts.append(context)
-        await receive(hello, context)
+        await receive(hello, context, *rest)
 
     monkeypatch.setattr(b.transport, "_receive", remember)
     monkeypatch.setattr(b.transport, "_take_frame", take_frame)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -45,7 +46,7 @@ async def test_a_stop_while_a_stream_ends_leaves_no_error_unread() -> None:
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unread.append(context))
     sender = PeerSender(
         Peer(2, "n2", ("127.0.0.1:1",)),
-        cast(Any, None),
+        cast(Any, SimpleNamespace(shake_hands=lambda *_, **__: None)),
         TransportOptions(),
         TransportStats(),
         cast(Any, Handler()),

@@ -67,6 +67,7 @@ class LocalStatus(NamedTuple):
     log_sync_s: float = 0.0
     member_delays_s: Mapping[int, float] = MappingProxyType({})
     unreached: Mapping[int, str] = MappingProxyType({})
+    outpaced: frozenset[int] = frozenset()
 
 
 class LocalCall:
@@ -127,6 +128,7 @@ class LocalReplica:
         self.log_sync_s = 0.0
         self.member_delays_s: Mapping[int, float] = {}
         self.unreached: Mapping[int, str] = {}
+        self.outpaced: frozenset[int] = frozenset()
         self.acks = AckView(0, 0, Membership(voters=frozenset(self.members)), {})
         self.ack_stats = AckStats(AckCounters(), None, 0, 0, 0, 0, {})
         self.ack_requests: list[AckRequest | None] = []
@@ -282,6 +284,7 @@ class LocalReplica:
             log_sync_s=self.log_sync_s,
             member_delays_s=self.member_delays_s,
             unreached=self.unreached,
+            outpaced=self.outpaced,
         )
 
 

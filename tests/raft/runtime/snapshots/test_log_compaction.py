@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raft.core.messages import AppendEntries, Message
+from raft.runtime.snapshots.sender import Pin
 from raft.transport.memory_network import DROP
 from tests.support.raft.cluster import Shelves, away, until
 from tests.support.raft.machines import ShelfMachine
@@ -105,3 +106,22 @@ async def test_the_log_is_not_cut_behind_a_state_marked_as_lost(tmp_path: Path) 
         assert node.status().first_index == 1
         cluster.network.pipe_fault = None
         await cluster.same_everywhere()
+
+
+@pytest.mark.parametrize("is_short_of_space", [False, True])
+async def test_the_log_after_a_snapshot_may_grow_by_the_size_of_the_snapshot(
+    tmp_path: Path, is_short_of_space: bool
+) -> None:
+    async with Shelves(tmp_path, size=1) as cluster:
+        node = cluster.nodes[1]
+        node._driver.snapshots._sender._keep_log(2, Pin(after_index=0, sent_bytes=1 << 20), 0)
+        if is_short_of_space:
+            node.keep_log(8191)
+        for _ in range(12):
+            await cluster.add(100)
+        flushes = node.stats.flushes
+        cluster.machine(1).wants_flush = True
+        await cluster.add(1)
+        await until(lambda: node.stats.flushes > flushes, "a flush, after which the log is cut")
+        await cluster.add(1)
+        assert (node.status().first_index > 1) == is_short_of_space

@@ -14,12 +14,12 @@ from typing import Any, cast
 from raft.core.term_history import NO_TERMS
 from raft.core.types import LogReader, Membership, NodeId
 from raft.runtime.config import NodeConfig
-from raft.runtime.snapshots.sender import SnapshotSender
+from raft.runtime.snapshots.sender import Pin, SnapshotSender
 from raft.runtime.state_machine import SnapshotChunk, SnapshotMachine
 from raft.runtime.stats import NodeStats
 from raft.storage.directory import InitialMember
-from raft.testing.world.clock import VirtualClock
-from raft.testing.world.event_loop import VirtualLoop
+from raft.testing.world.clock import TICK, VirtualClock
+from raft.testing.world.event_loop import TICK_S, VirtualLoop
 from raft.transport.interface import Pipe, PipeBroken, Transport
 from raft.transport.snapshot_codec import Outcome, SnapshotAccept, SnapshotResult, encode
 
@@ -57,6 +57,7 @@ class Machine:
 
 class Log:
     first_index = 1
+    last_index = 100
 
     def term(self, index: int) -> int:
         return 1
@@ -97,7 +98,11 @@ class ScriptedTransport:
 
 
 def make_sender(
-    machine: Machine, transport: ScriptedTransport, ended: Callable[[NodeId, int], None]
+    machine: Machine,
+    transport: ScriptedTransport,
+    ended: Callable[[NodeId, int], None],
+    log: Log | None = None,
+    match_index_of: Callable[[NodeId], int] = lambda _: 0,
 ) -> SnapshotSender:
     members = {node_id: InitialMember(f"n{node_id}", (f"http://127.0.0.1:{node_id}",)) for node_id in (1, 2)}
     config = NodeConfig(
@@ -111,7 +116,7 @@ def make_sender(
     )
     return SnapshotSender(
         cast(SnapshotMachine, machine),
-        log=cast(LogReader, Log()),
+        log=cast(LogReader, log or Log()),
         membership_at=lambda _: Membership(frozenset({1, 2})),
         terms_through=lambda _: NO_TERMS,
         config=config,
@@ -119,6 +124,7 @@ def make_sender(
         random_bits=Random(1).getrandbits,
         stats=NodeStats(),
         is_lost=lambda: False,
+        match_index_of=match_index_of,
         ended=ended,
     )
 
@@ -151,3 +157,52 @@ def test_an_attempt_without_connection_leaves_no_second_timer() -> None:
     assert ended == [0, 0, 7]
     assert len(machine.sources) == 1 and machine.sources[0].is_closed
     assert not loop.never_retrieved
+
+
+class CatchingUp:
+    """A member that has just installed a snapshot."""
+
+    def __init__(self) -> None:
+        self.clock, self.log, self.match_index = VirtualClock(), Log(), 7
+        self.loop = VirtualLoop(self.clock, round_delay=lambda: 0)  # type: ignore[abstract]
+        accept, done = encode(SnapshotAccept(0, b"")), encode(SnapshotResult(Outcome.INSTALLED, ""))
+        transport = ScriptedTransport([[(0.0, accept), (1.0, done)] for _ in range(2)])
+        self.sender = make_sender(Machine(), transport, lambda *_: None, self.log, lambda _: self.match_index)
+        self.send()
+
+    def send(self) -> None:
+        self.loop.call_soon(self.sender.want, RECEIVER)
+        self.wait(2.0)
+
+    def wait(self, duration_s: float) -> None:
+        over = []
+        self.clock.call_later(int(duration_s / TICK_S * TICK), over.append, True)
+        while not over:
+            self.clock.step()
+
+
+def test_the_log_is_kept_until_the_member_has_caught_up() -> None:
+    member = CatchingUp()
+    for member.match_index in (20, 50, 99):
+        member.wait(KEEP_S)
+        assert member.sender.pin == Pin(after_index=7, sent_bytes=15)
+    member.match_index = 100
+    member.wait(KEEP_S)
+    assert member.sender.pin is None
+
+
+def test_the_log_is_not_kept_for_a_member_that_makes_no_progress() -> None:
+    member = CatchingUp()
+    member.wait(KEEP_S)
+    assert member.sender.pin is None
+
+
+def test_a_member_that_needs_a_second_snapshot_at_once_is_outpaced_until_it_has_caught_up() -> None:
+    member = CatchingUp()
+    assert not member.sender.outpaced
+    member.match_index, member.log.first_index = 0, 5
+    member.send()
+    assert member.sender.outpaced == {RECEIVER}
+    member.match_index = 100
+    member.wait(KEEP_S)
+    assert not member.sender.outpaced

@@ -1,0 +1,95 @@
+"""Flow control for proposals: how many bytes one member may have in flight.
+
+A proposal that has entered the log cannot be taken back. Without a limit, a burst on a thin link would fill
+the log with proposals that time out before they are committed, and the link would carry nothing else. So
+proposals wait outside the log, where they can still be refused, and the window admits about as much as the
+cluster commits in one *period*, an election timeout:
+
+    window = `bytes_min` + the bytes that were applied during the last period
+
+It doubles with each round trip while the cluster keeps up, like the slow start of TCP. It is full only if a
+proposal takes about a period or longer. Then the rate at which it drains tells how long the queue will take.
+
+A forwarded batch may be lost without notice. It leaves the window when a later one is applied. So that there
+is a later one, a full window that does not drain admits a single proposal now and then.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable
+from typing import Final
+
+MEASURED_PERIODS: Final = 4
+"""The drain rate is an average over at most this many periods."""
+
+
+class ProposalWindow:
+    """Counts bytes and ticks. Owned by Proposals."""
+
+    def __init__(self, bytes_min: int, period_ticks: int) -> None:
+        self._period_ticks = period_ticks
+        self.free_bytes = bytes_min
+        """While this is positive, another proposal is admitted, whatever its size."""
+        self.in_flight_bytes = 0
+        self._in_flight: dict[Hashable, int] = {}
+        """The size of each batch, in the order of admission."""
+        self._applied = deque([0] * period_ticks)
+        """The bytes applied in each tick of the last period."""
+        self._drained: deque[int] = deque(maxlen=MEASURED_PERIODS * period_ticks)
+        """The same since the window has been full and draining."""
+        self._is_draining = False
+        self._stuck_ticks = 0
+        self._probe_ticks = period_ticks
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether it is time to admit a proposal although the window is full."""
+        return self._stuck_ticks >= self._probe_ticks
+
+    @property
+    def bytes_per_tick(self) -> float:
+        """The rate at which the full window drains; 0 if that is not known yet."""
+        drained = self._drained
+        return sum(drained) / len(drained) if len(drained) >= self._period_ticks else 0.0
+
+    def admit(self, batch: Hashable, size_bytes: int) -> None:
+        if self.is_stuck:
+            self._probe_ticks *= 2
+        self._stuck_ticks = 0
+        self._in_flight[batch] = size_bytes
+        self.in_flight_bytes += size_bytes
+        self.free_bytes -= size_bytes
+
+    def applied(self, batch: Hashable, size_bytes: int) -> None:
+        """Grow by a batch that was applied. The batches before it are no longer in flight either."""
+        while batch in self._in_flight:
+            self.remove(next(iter(self._in_flight)))
+        self._applied[-1] += size_bytes
+        self.free_bytes += size_bytes
+        self._stuck_ticks, self._probe_ticks = 0, self._period_ticks
+
+    def remove(self, batch: Hashable) -> None:
+        """Stop counting a batch, if it is still counted."""
+        size_bytes = self._in_flight.pop(batch, 0)
+        self.in_flight_bytes -= size_bytes
+        self.free_bytes += size_bytes
+
+    def tick(self, *, has_queue: bool) -> None:
+        """`has_queue`: whether proposals wait for room in the window."""
+        applied_bytes = self._applied[-1]
+        self._applied.append(0)
+        self.free_bytes -= self._applied.popleft()
+        if not has_queue:
+            self._stuck_ticks = 0
+            self.forget_rate()
+            return
+        self._stuck_ticks += 1
+        if self._is_draining:
+            self._drained.append(applied_bytes)
+        self._is_draining = self._is_draining or applied_bytes > 0
+
+    def forget_rate(self) -> None:
+        """Measure anew, from the next batch that is applied. A pause says nothing about the link."""
+        self._is_draining = False
+        self._drained.clear()

@@ -1,0 +1,93 @@
+"""A second connection to a peer, on which heartbeats overtake the data that is queued on the first.
+
+On a thin link, a few megabytes of entries take longer than an election timeout. Heartbeats that waited behind
+them would let the followers depose a healthy leader. Replies that waited behind forwarded proposals would let
+it step down.
+
+So while the stream of messages carries data, some heartbeats and replies are *also* sent here. A copy does no
+harm, and nothing depends on one: this stream may fail, or the peer may run a release that lacks it. An idle
+cluster has no such stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Final
+
+import ngrpc
+from raft.core.errors import RaftError
+from raft.transport import codec
+from raft.transport.handshake import Call, StreamFailed
+from raft.transport.options import HEARTBEATS_PATH, TransportOptions, channel_to
+
+logger = logging.getLogger(__name__)
+
+DATA_BYTES_MIN: Final = 64 * 1024
+"""Less data than this delays no heartbeat for long: it takes half a second at 1 Mbit/s."""
+DRAIN_S: Final = 60.0
+"""How long data may stay queued in buffers that this process cannot see: 8 MiB, the core's window, at
+1 Mbit/s."""
+INTERVAL_S: Final = 0.05
+"""At most one copy is sent in this time. Linearizable reads cause thousands of heartbeats a second."""
+REDIAL_S: Final = 5.0
+
+
+class HeartbeatSender:
+    """Sends the copies to one peer, for as long as one stream of messages lasts."""
+
+    def __init__(
+        self, address: str, options: TransportOptions, shake_hands: Callable[[Call], Awaitable[object]]
+    ) -> None:
+        self._address = address
+        self._options = options
+        self._shake_hands = shake_hands
+        self._loop = asyncio.get_running_loop()
+        self._data_bytes = 0
+        self._needed_until_s = self._next_copy_s = -inf
+        self._copies: asyncio.Queue[bytes] = asyncio.Queue(1)
+        self._task: asyncio.Task[None] | None = None
+
+    def note_data(self, size_bytes: int) -> None:
+        """Count entries or proposals that were queued on the stream of messages."""
+        self._data_bytes += size_bytes
+        if self._data_bytes >= DATA_BYTES_MIN:
+            self._data_bytes, self._needed_until_s = 0, self._loop.time() + DRAIN_S
+            if self._task is None:
+                self._task = self._loop.create_task(self._run(), name=f"raft heartbeats to {self._address}")
+
+    def offer(self, heartbeat: bytes) -> None:
+        """Send a copy of an encoded heartbeat or reply, if data may be in the way of the original."""
+        now_s = self._loop.time()
+        if self._next_copy_s <= now_s < self._needed_until_s:
+            self._next_copy_s = now_s + INTERVAL_S
+            if self._copies.full():
+                self._copies.get_nowait()
+            self._copies.put_nowait(heartbeat)
+
+    async def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._one_stream()
+            except (StreamFailed, RaftError, ngrpc.RpcError, asyncio.InvalidStateError) as error:
+                # The stream of messages reports whatever is wrong with the peer.
+                logger.debug("no stream of heartbeats to %s: %s", self._address, error)
+            await asyncio.sleep(REDIAL_S)
+            await self._copies.get()
+
+    async def _one_stream(self) -> None:
+        async with channel_to(self._address, self._options) as channel:
+            call: Call = channel.stream_stream(HEARTBEATS_PATH, None, None)(None)
+            try:
+                await self._shake_hands(call)
+                while True:
+                    await call.write(codec.frame_of([await self._copies.get()]))
+            finally:
+                call.cancel()
