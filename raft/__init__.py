@@ -43,6 +43,7 @@ from raft.core.errors import (
     Unavailable,
 )
 from raft.core.messages import MemberAcks
+from raft.core.placement import PRIORITY_LABEL, LeaderReason
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
 from raft.runtime.acks.health import AckHealth
@@ -54,6 +55,7 @@ from raft.runtime.applier import StateMachineError
 from raft.runtime.config import NodeConfig
 from raft.runtime.json_machine import JsonMachine
 from raft.runtime.log_stalls import LogStalled
+from raft.runtime.membership.leader_changes import LeaderChange
 from raft.runtime.membership.members import (
     MemberInfo,
     check_peer_urls,
@@ -99,6 +101,7 @@ __all__ = [
     "BOUNDS_S",
     "LABELS_MAX",
     "NO_NODE",
+    "PRIORITY_LABEL",
     "SNAPSHOT_CHUNK_BYTES",
     "SNAPSHOT_CHUNK_BYTES_MAX",
     "TIMEOUT_MS_MAX",
@@ -138,6 +141,8 @@ __all__ = [
     "LabelRule",
     "LeaderAck",
     "LeaderAckRefused",
+    "LeaderChange",
+    "LeaderReason",
     "Link",
     "LinkFaultStats",
     "LinkRule",

@@ -24,7 +24,7 @@ from raft.core.ready import Role
 
 
 class ElectionTimer:
-    __slots__ = ("_config", "_deadline_ticks", "_doubt_left_ticks", "_random", "elapsed_ticks")
+    __slots__ = ("_config", "_deadline_ticks", "_doubt_left_ticks", "_random", "elapsed_ticks", "yields")
 
     def __init__(self, config: Config, random: Random) -> None:
         self._config = config
@@ -33,11 +33,19 @@ class ElectionTimer:
         """Since the last `restart` or `put_off`. A leader sets it to 0 at each check of its quorum."""
         self._doubt_left_ticks = 0
         """For how long this member goes on asking whether its leader lives; 0: it does not doubt it."""
+        self.yields = False
+        """Whether to let the other members campaign first."""
         self._draw()
 
     @property
+    def is_doubting(self) -> bool:
+        return self._doubt_left_ticks > 0
+
+    @property
     def is_over(self) -> bool:
-        return self.elapsed_ticks >= self._deadline_ticks
+        timeout = self._config.election_timeout_ticks
+        later_ticks = (timeout // 2 if self.is_doubting else timeout) if self.yields else 0
+        return self.elapsed_ticks >= self._deadline_ticks + later_ticks
 
     def tick(self) -> None:
         self.elapsed_ticks += 1

@@ -34,6 +34,7 @@ from raft.core.messages import (
     RecoveryGoal,
     TimeoutNow,
 )
+from raft.core.placement import LeaderReason, Placement
 from raft.core.progress import Flow, Inflights, Progress
 from raft.core.reads import ReadRounds
 from raft.core.status import PeerStatus
@@ -98,10 +99,11 @@ class SeenTickets:
 class Transfer:
     """A transfer of leadership that is under way (dissertation 3.10)."""
 
-    __slots__ = ("begin_ticks", "target")
+    __slots__ = ("begin_ticks", "reason", "target")
 
-    def __init__(self, target: NodeId, begin_ticks: int) -> None:
+    def __init__(self, target: NodeId, reason: LeaderReason, begin_ticks: int) -> None:
         self.target = target
+        self.reason = reason
         self.begin_ticks = begin_ticks
 
 
@@ -115,6 +117,8 @@ class Leadership:
         "_membership",
         "_others",
         "_pending",
+        "_placement",
+        "_recent_commits",
         "_send",
         "_tickets",
         "_ticks",
@@ -129,6 +133,7 @@ class Leadership:
         "progress",
         "prompt_index",
         "reads",
+        "reason",
         "recovery_goal_index",
         "refuses_commands",
         "snapshots_wanted",
@@ -137,7 +142,14 @@ class Leadership:
     )
 
     def __init__(
-        self, config: Config, log: RaftLog, membership: Membership, term: Term, send: SendFunction
+        self,
+        config: Config,
+        log: RaftLog,
+        membership: Membership,
+        term: Term,
+        send: SendFunction,
+        placement: Placement,
+        reason: LeaderReason,
     ) -> None:
         self._config = config
         self._log = log
@@ -146,6 +158,11 @@ class Leadership:
         self._others = [member for member in self._members if member != config.node_id]
         self.term = term
         self._send = send
+        self._placement = placement
+        self.reason = reason
+        """Why this member was elected."""
+        self._recent_commits = deque([log.commit_index], maxlen=config.election_timeout_ticks)
+        """The commit index at each tick of the last election timeout."""
         self.noop_index: LogIndex = log.last_index + 1
         """Index of the empty entry that begins this term. Once it is committed, everything
         before it is, and reads may begin (trap 36)."""
@@ -304,7 +321,7 @@ class Leadership:
 
     # Transfer
 
-    def hand_over(self, target: NodeId) -> NodeId:
+    def hand_over(self, target: NodeId, reason: LeaderReason) -> NodeId:
         """See `Raft.transfer_leadership`."""
         transfer = self.transfer
         if transfer is not None and not target:
@@ -317,26 +334,57 @@ class Leadership:
         if self.is_recovering(target):
             raise TransferFailed(f"{target:x} lost durable data and is recovering: it may not lead")
         if transfer is None:
-            self.begin_transfer(target)
+            self.begin_transfer(target, reason)
         return target
 
-    def begin_transfer(self, target: NodeId) -> None:
+    def begin_transfer(self, target: NodeId, reason: LeaderReason) -> None:
         """Hand over to `target`, a voter, as soon as it has the whole log."""
-        self.transfer = Transfer(target, self._ticks)
+        self.transfer = Transfer(target, reason, self._ticks)
         self._maybe_time_out(target)
         self.has_changed = True
 
     def best_successor(self) -> NodeId:
-        """Return the other voter that has most of the log, among those that are heard if there are any.
-        NO_NODE if there is none. A recovering voter would refuse."""
-        heard = self.heard()
-        others = [
-            member
-            for member in sorted(self._membership.voters - {self._config.node_id})
-            if not self.is_recovering(member)
-        ]
-        return max(
-            others, key=lambda member: (member in heard, self.progress[member].match_index), default=NO_NODE
+        """Return the best of the other voters, even if none is fit to lead; NO_NODE if there is none."""
+        return max(self._other_voters(), key=self._rank, default=NO_NODE)
+
+    def place(self) -> None:
+        """Once a tick: begin a transfer if another voter should lead (placement.py)."""
+        placement, voters = self._placement, self._other_voters()
+        delays_ms = {member: self.progress[member].delay_ms for member in voters if self._answers(member)}
+        placement.speed.compare(self._membership, {member: ms for member, ms in delays_ms.items() if ms})
+        successors = placement.successors([member for member in voters if self._is_fit(member)])
+        if successors and self.transfer is None and not self._membership.is_joint:
+            target = max(successors, key=self._rank)
+            placement.back_off_from(target)
+            self.begin_transfer(
+                target, LeaderReason.SLOW if placement.speed.is_slow else LeaderReason.PRIORITY
+            )
+
+    def _other_voters(self) -> list[NodeId]:
+        """Return those that could take over. A recovering voter would refuse."""
+        voters = self._membership.voters
+        return [member for member in self._others if member in voters and not self.is_recovering(member)]
+
+    def _rank(self, member: NodeId) -> tuple[bool, int, LogIndex]:
+        progress = self.progress[member]
+        priority = self._placement.priority(member) if self._is_fit(member) else -1
+        return progress.was_heard_lately, priority, progress.match_index
+
+    def _answers(self, member: NodeId) -> bool:
+        """Whether `member` has answered within half an election timeout, or two heartbeats."""
+        config, heard_ticks = self._config, self.progress[member].heard_ticks
+        silence_ticks = max(config.election_timeout_ticks // 2, 2 * config.heartbeat_ticks)
+        return heard_ticks is not None and self._ticks - heard_ticks <= silence_ticks
+
+    def _is_fit(self, member: NodeId) -> bool:
+        """Whether `member` answers, is not slow, and is at most an election timeout behind in applying."""
+        progress = self.progress[member]
+        applied_index = progress.reported_index if progress.delay_ms else progress.match_index
+        return (
+            self._answers(member)
+            and progress.flow is Flow.REPLICATE
+            and applied_index >= self._recent_commits[0]
+            and not self._placement.speed.is_too_long(progress.delay_ms)
         )
 
     def is_transfer_overdue(self) -> bool:
@@ -356,7 +404,11 @@ class Leadership:
             and not self.is_recovering(member)
             and self.progress[member].match_index == self._log.last_index
         ):
-            self._send(TimeoutNow(sender=self._config.node_id, to=member, term=self.term))
+            self._send(
+                TimeoutNow(
+                    sender=self._config.node_id, to=member, term=self.term, reason=int(transfer.reason)
+                )
+            )
 
     # Proposals
 
@@ -596,6 +648,7 @@ class Leadership:
 
     def tick(self) -> None:
         self._ticks += 1
+        self._recent_commits.append(self._log.commit_index)
 
     def send_heartbeats(self) -> None:
         for member in self._others:
@@ -607,6 +660,8 @@ class Leadership:
                     term=self.term,
                     commit_index=commit_index,
                     read_position=self.reads.current,
+                    quorum_delay_ms=self._placement.speed.quorum_delay_ms,
+                    reason=self.reason,
                 )
             )
 
@@ -627,6 +682,7 @@ class Leadership:
         if reply.recovering:
             return
         progress.heard(self._ticks)
+        progress.delay_ms, progress.reported_index = reply.delay_ms, reply.applied_index
         if progress.flow is Flow.PROBE or progress.match_index < self._log.last_index:
             # Everything in flight may have been lost: an empty append finds out.
             self._send_append(reply.sender, even_if_empty=True, is_repeated_probe=is_probed)

@@ -107,6 +107,10 @@ class Heartbeat(_Message):
 
     commit_index: LogIndex
     read_position: int = 0
+    quorum_delay_ms: int = 0
+    """See placement.Speed."""
+    reason: int = 0
+    """Why the sender was elected: a LeaderReason, as a plain int."""
 
 
 @message
@@ -120,6 +124,10 @@ class HeartbeatReply(_Message):
     read_position: int = 0
     recovering: int = 0
     """As in AppendEntriesReply."""
+    delay_ms: int = 0
+    """How long the sender's log writes take, at least 1; 0 from a release up to 0.4.0."""
+    applied_index: LogIndex = 0
+    """Only leader placement uses it. Ack policies rely on Applied."""
 
 
 @message
@@ -185,6 +193,9 @@ class StateRequest(_Message):
 @message
 class TimeoutNow(_Message):
     """The receiver campaigns at once (dissertation 3.10)."""
+
+    reason: int = 0
+    """A LeaderReason, as a plain int."""
 
 
 @message

@@ -85,6 +85,7 @@ class Progress:
         "_round_index",
         "_was_round_quick",
         "applied_index",
+        "delay_ms",
         "flow",
         "goal_index",
         "heard_ticks",
@@ -96,6 +97,7 @@ class Progress:
         "paused",
         "recovered_run",
         "recovering_run",
+        "reported_index",
         "sent_commit",
         "shortfalls",
         "was_active",
@@ -109,6 +111,10 @@ class Progress:
         """Index of the next entry to send."""
         self.applied_index: LogIndex = 0
         """Last index that it says it has applied; 0 if it was not asked. Only ack policies use it."""
+        self.reported_index: LogIndex = 0
+        """The applied index in its last reply to a heartbeat. Only leader placement uses it."""
+        self.delay_ms = 0
+        """How long its log writes take, from the same reply; 0 if it has not said."""
         self.sent_commit: LogIndex = 0
         """Highest commit index sent to it. An empty append that says nothing new is not sent."""
         self.shortfalls = 0

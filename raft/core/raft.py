@@ -8,7 +8,7 @@
     a read is confirmed              read_index, _finish_reads
     commands are proposed            propose
     the membership changes           propose_change, _continue_change
-    leadership is transferred        transfer_leadership
+    leadership is transferred        transfer_leadership; by priority or speed: placement.py
     a member recovers lost data      set_back, become_recovered; the rules are in recovery.py
     time passes                      tick
     work is handed out               ready
@@ -90,6 +90,7 @@ from raft.core.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
+from raft.core.placement import LeaderReason, Placement
 from raft.core.reads import ReadRequests, Waiter
 from raft.core.ready import (
     ChangeAnswer,
@@ -150,6 +151,10 @@ class Raft:
     """The leader of this term, as far as this member knows."""
     leadership: Leadership | None = None
     """What a leader knows of the others and sends to them. None in every other role."""
+    _reason: int = LeaderReason.UNKNOWN
+    """Why `leader` was elected, as it has said; at a candidate, why it campaigns."""
+    _has_had_leader = False
+    """Whether this process has ever known a leader."""
     _held_requests: dict[NodeId, RequestVote | PreVote] | None = None
     """Not None while votes are held: the last request of each candidate."""
     _heartbeat_elapsed_ticks = 0
@@ -198,6 +203,7 @@ class Raft:
         self._membership = self.configurations.newest.membership
         self._votes: dict[NodeId, bool] = {}
         self.election_timer = ElectionTimer(config, random)
+        self.placement = Placement(config, self._membership)
         self._reads = ReadRequests()
         # What the next Ready takes
         self._messages: list[Message] = []
@@ -227,6 +233,11 @@ class Raft:
     def stable_index(self) -> LogIndex:
         """Last index that is durable here."""
         return self.log.stable_index
+
+    @property
+    def leader_reason(self) -> LeaderReason:
+        """Why the leader was elected."""
+        return LeaderReason(self._reason) if self.leader != NO_NODE else LeaderReason.UNKNOWN
 
     def term_at(self, index: LogIndex) -> Term | None:
         """Return the term of the entry at `index`; None if the log does not reach it."""
@@ -409,6 +420,7 @@ class Raft:
         if role not in _TRANSITIONS[self.role]:
             raise InvariantViolation(f"no transition {self.role.value} -> {role.value}")
         self.role = role
+        self._has_had_leader = self._has_had_leader or self.leader != NO_NODE
         self.leader = NO_NODE
         self.leadership = None
         self._votes = {}
@@ -432,7 +444,7 @@ class Raft:
         # (trap 26). A granted vote does, and a leader's message.
         self._become(Role.FOLLOWER, keeps_timer=leader == NO_NODE and self.role is not Role.LEADER)
         self._enter_term(term)
-        self.leader = leader
+        self.leader, self._reason = leader, LeaderReason.UNKNOWN
 
     def become_pre_candidate(self) -> None:
         """Ask whether an election could be won. Changes neither term nor vote (dissertation 9.6)."""
@@ -445,13 +457,21 @@ class Raft:
         self._become(Role.CANDIDATE)
         self._enter_term(self.term + 1)
         self.voted_for = self.node_id
+        if self.election_timer.is_doubting:
+            self._reason = LeaderReason.GONE
+        else:
+            self._reason = LeaderReason.TIMEOUT if self._has_had_leader else LeaderReason.START
 
     def become_leader(self) -> None:
         """Lead, and append the entry by which older entries get committed (paper 5.2, 8). It holds this run's
         id, which tells this term from another one with the same number (term_history.py)."""
         self._become(Role.LEADER)
         self.leader = self.node_id
-        leadership = Leadership(self.config, self.log, self._membership, self.term, self.send)
+        reason = self.leader_reason
+        self.placement.elected(reason)
+        leadership = Leadership(
+            self.config, self.log, self._membership, self.term, self.send, self.placement, reason
+        )
         self.leadership = leadership
         self._append_control(leadership, _NOOP, self.run_id.to_bytes(8, "little"))
         # No heartbeat: the empty entry says who leads. The answer to a heartbeat would come first, since it
@@ -620,7 +640,11 @@ class Raft:
         successor = leadership.best_successor()
         # A single voter has nobody to hand over to, and nobody waits for another leader.
         if leadership.transfer is None and successor != NO_NODE:
-            leadership.begin_transfer(successor)
+            leadership.begin_transfer(successor, LeaderReason.STALLED)
+
+    def report_delay(self, delay_ms: int) -> None:
+        """The driver reports how long its writes of the log have taken lately."""
+        self.placement.speed.delay_ms = delay_ms
 
     @property
     def holds_votes(self) -> bool:
@@ -754,6 +778,8 @@ class Raft:
         # is surely equal.
         if not self.is_recovering and self.log.last_term == self.term:
             self.log.commit_to(min(message.commit_index, self.log.last_index))
+        speed = self.placement.speed
+        speed.quorum_delay_ms, self._reason = message.quorum_delay_ms, message.reason
         self._messages.append(
             HeartbeatReply(
                 sender=self.node_id,
@@ -761,6 +787,8 @@ class Raft:
                 term=self.term,
                 read_position=message.read_position,
                 recovering=self.recovery.run,
+                delay_ms=speed.delay_ms or 1,
+                applied_index=self.log.applied_index,
             )
         )
 
@@ -1038,6 +1066,7 @@ class Raft:
         """Another configuration is the newest one: it counts from now on."""
         self.configurations.forget(self.log.first_index)
         self._membership = membership = self.configurations.newest.membership
+        self.placement.reconfigure(membership)
         if self.leadership is not None:
             self.leadership.reconfigure(membership)
         self._view_changed = True
@@ -1126,7 +1155,7 @@ class Raft:
             if membership.auto_leave:
                 self.append_membership(left(membership))
         else:
-            leadership.begin_transfer(leadership.best_successor())
+            leadership.begin_transfer(leadership.best_successor(), LeaderReason.REMOVED)
 
     # --- Transfers of leadership (dissertation 3.10) --------------------------------------------------------
 
@@ -1138,7 +1167,9 @@ class Raft:
             return NO_NODE
         return leadership.transfer.target
 
-    def transfer_leadership(self, target: NodeId = NO_NODE) -> NodeId:
+    def transfer_leadership(
+        self, target: NodeId = NO_NODE, reason: LeaderReason = LeaderReason.REQUESTED
+    ) -> NodeId:
         """Begin to hand leadership over to `target`, or to the fittest voter; return to whom.
 
         Nothing is appended until that is done. It is given up after an election timeout. Raises NotLeader;
@@ -1146,7 +1177,7 @@ class Raft:
         """
         if self.leadership is None:
             raise NotLeader(self.leader)
-        return self.leadership.hand_over(target)
+        return self.leadership.hand_over(target, reason)
 
     def _step_timeout_now(self, message: TimeoutNow) -> None:
         """The leader hands over. No pre-vote: all hear a leader and would refuse. `forced` overrides that."""
@@ -1154,6 +1185,9 @@ class Raft:
             return
         if message.sender == self.leader and self._membership.is_voter(self.node_id):
             self.become_candidate()
+            self._reason = message.reason
+            if message.reason == LeaderReason.SLOW:
+                self.placement.back_off_from(message.sender)
             self._request_votes(forced=True)
 
     def _tick_transfer(self, leadership: Leadership) -> None:
@@ -1223,6 +1257,7 @@ class Raft:
     def tick(self) -> None:
         """Let one tick pass."""
         self.election_timer.tick()
+        self.placement.tick()
         self._heartbeat_elapsed_ticks += 1
         if self.leadership is not None:
             self._tick_leader(self.leadership)
@@ -1236,6 +1271,7 @@ class Raft:
                 # The question or its answer may be lost. Asking twice does no harm.
                 self._reads.ask_again()
                 self._ask_reads()
+        self.election_timer.yields = not self.placement.own_priority
         if self.election_timer.is_over:
             self.campaign()
 
@@ -1249,6 +1285,7 @@ class Raft:
             if self.config.check_quorum and not leadership.check_quorum():
                 self.become_follower(self.term, NO_NODE)
                 return
+        leadership.place()
         if self._heartbeat_elapsed_ticks >= self.config.heartbeat_ticks:
             self._heartbeat_elapsed_ticks = 0
             leadership.send_heartbeats()

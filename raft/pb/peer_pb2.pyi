@@ -196,20 +196,28 @@ class AppendEntriesReply(_message.Message):
     def __init__(self, rejected: _Optional[bool] = ..., match_index: _Optional[int] = ..., reject_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., recovering: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("commit_index", "read_position")
+    __slots__ = ("commit_index", "read_position", "quorum_delay_ms", "reason")
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     READ_POSITION_FIELD_NUMBER: _ClassVar[int]
+    QUORUM_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     commit_index: int
     read_position: int
-    def __init__(self, commit_index: _Optional[int] = ..., read_position: _Optional[int] = ...) -> None: ...
+    quorum_delay_ms: int
+    reason: int
+    def __init__(self, commit_index: _Optional[int] = ..., read_position: _Optional[int] = ..., quorum_delay_ms: _Optional[int] = ..., reason: _Optional[int] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("read_position", "recovering")
+    __slots__ = ("read_position", "recovering", "delay_ms", "applied_index")
     READ_POSITION_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
+    DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     read_position: int
     recovering: int
-    def __init__(self, read_position: _Optional[int] = ..., recovering: _Optional[int] = ...) -> None: ...
+    delay_ms: int
+    applied_index: int
+    def __init__(self, read_position: _Optional[int] = ..., recovering: _Optional[int] = ..., delay_ms: _Optional[int] = ..., applied_index: _Optional[int] = ...) -> None: ...
 
 class RecoveryGoal(_message.Message):
     __slots__ = ("run_id", "index")
@@ -258,8 +266,10 @@ class StateRequest(_message.Message):
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("reason",)
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    reason: int
+    def __init__(self, reason: _Optional[int] = ...) -> None: ...
 
 class ReadIndex(_message.Message):
     __slots__ = ("position", "run_id")

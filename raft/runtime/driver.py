@@ -31,6 +31,7 @@ from typing import Any, cast
 
 from raft.core.errors import DropReason, RaftError
 from raft.core.messages import ChangeRequest, Message, Propose, StateRequest
+from raft.core.placement import LeaderReason
 from raft.core.ready import Ready, Role, StorageAppend
 from raft.core.types import NO_NODE, LogIndex, MembershipChange, NodeId
 from raft.runtime.acks.health import AckMonitor
@@ -76,6 +77,9 @@ COMMIT_DELAY_S = 0.005
 """How long a leader waits for an append on which to piggyback a new commit index; up to twice as long if
 another commit follows. With few writes at a time, the next one usually comes sooner."""
 
+DELAY_MS_MAX = 1 << 31
+"""A heartbeat's reply has 32 bits for it."""
+
 NEVER_BYTES = 1 << 62
 
 
@@ -107,6 +111,7 @@ class Driver:
             parts.log_worker,
             parts.high_water_worker,
             stats,
+            loop.time,
             self._on_written,
             self._on_compacted,
             self._fail,
@@ -294,8 +299,8 @@ class Driver:
         """This node's id if it is the leader, else NO_NODE."""
         return self._core.node_id if self._core.role is Role.LEADER else NO_NODE
 
-    def transfer(self, target: NodeId) -> asyncio.Future[None]:
-        future = self.group.transfer(target)
+    def transfer(self, target: NodeId, reason: LeaderReason) -> asyncio.Future[None]:
+        future = self.group.transfer(target, reason)
         self.wake()
         return future
 
@@ -430,6 +435,7 @@ class Driver:
 
     def _tick(self, now_s: float) -> None:
         self.proposals.retry_backlog()
+        self._core.report_delay(min(int(self.writer.durations.lately_s * 1000), DELAY_MS_MAX))
         if self._core.holds_votes:
             self.first_vote.tick(self._transport.connected())
         if self.snapshots is not None:

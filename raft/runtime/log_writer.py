@@ -24,6 +24,7 @@ from raft.core.ready import StorageAppend
 from raft.core.types import LogIndex
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Job, Worker
+from raft.storage.durations import Durations
 
 
 class WritableLog(Protocol):
@@ -51,6 +52,7 @@ class LogWriter:
         worker: Worker,
         high_water_worker: Worker,
         stats: NodeStats,
+        clock: Callable[[], float],
         written: Callable[[Sequence[StorageAppend]], None],
         compacted: Callable[[], None],
         failed: Callable[[BaseException], None],
@@ -62,6 +64,9 @@ class LogWriter:
         self._worker = worker
         self._high_water_worker = high_water_worker
         self._stats = stats
+        self._clock = clock
+        self.durations = Durations()
+        """How long writes take until the event loop hears of them: shows a slow disk, and a slow loop."""
         self._written = written
         self._compacted = compacted
         self._failed = failed
@@ -177,9 +182,10 @@ class LogWriter:
             return
         batch, self._waiting = self._waiting, []
         self.is_busy = True
-        self._submit(partial(self._log.write, batch), partial(self._wrote, batch))
+        self._submit(partial(self._log.write, batch), partial(self._wrote, batch, self._clock()))
 
-    def _wrote(self, batch: Sequence[StorageAppend], _: None) -> None:
+    def _wrote(self, batch: Sequence[StorageAppend], began_s: float, _: None) -> None:
+        self.durations.add(self._clock() - began_s)
         self.is_busy = False
         self._is_high_water_stale = True
         self._stats.log_writes += 1

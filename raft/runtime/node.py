@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from threading import get_ident
 from typing import Final, Self
@@ -36,6 +36,7 @@ from raft.core.errors import (
     StorageError,
     TransferFailed,
 )
+from raft.core.placement import LeaderReason
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, LogIndex, MembershipChange, NodeId, Term
 from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate, fate_of
@@ -47,6 +48,7 @@ from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
 from raft.runtime.json_machine import CommandData, encode_command
 from raft.runtime.log_stalls import LogStalled
+from raft.runtime.membership.leader_changes import LeaderChange
 from raft.runtime.membership.members import (
     MemberInfo,
     check_peer_urls,
@@ -110,6 +112,8 @@ class NodeStatus:
     outpaced: frozenset[NodeId] = frozenset()
     """At the leader: members that get one snapshot after another, because the log that they need next
     outgrows its limit first."""
+    leader_reason: LeaderReason = LeaderReason.UNKNOWN
+    """Why the leader was elected."""
 
 
 class Node:
@@ -363,6 +367,20 @@ class Node:
         """The leader as far as this node knows; NO_NODE if it knows none."""
         return self._core.leader
 
+    def leader_changes(self) -> AsyncIterator[LeaderChange]:
+        """Yield the term and its leader: now, and whenever either has changed, until this node stops.
+
+        A consumer that is slower than the changes gets only the latest. This is a hint, not a lock: a node
+        that is cut off takes itself for the leader for up to two election timeouts more.
+        """
+        return self._driver.group.leader_changes.follow()
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether this member's log writes have been much slower than a majority's for some seconds. Its
+        callers then wait longer than they would at another member. Cheap enough to read for every request."""
+        return self._core.placement.speed.is_slow
+
     @property
     def quiet_s(self) -> float:
         """At the leader: the length of a quiet period that ended with its election. No write proposed during
@@ -387,6 +405,7 @@ class Node:
             connected=transport.connected(),
             is_log_stalled=self._driver.stall_detector.is_stalled,
             is_recovering=status.is_recovering,
+            leader_reason=self._core.leader_reason,
             missing=self._driver.first_vote.missing,
             log_sync_s=self.log_syncs.lately_s,
             member_delays_s=self._member_delays_s(),
@@ -560,8 +579,9 @@ class Node:
     async def set_labels(
         self, node_id: NodeId, labels: Mapping[str, str], *, timeout_s: float = TIMEOUT_S
     ) -> None:
-        """Replace a member's labels, which the rules of the ack policy refer to. Refused with ACKS_IMPOSSIBLE
-        if the policy needs a label that would be removed. Raises ValueError for invalid labels."""
+        """Replace a member's labels. The rules of the ack policy refer to them, and PRIORITY_LABEL says who
+        should lead. Refused with ACKS_IMPOSSIBLE if the policy needs a label that would be removed. Raises
+        ValueError for invalid labels."""
         if len(labels) > LABELS_MAX:
             raise ValueError(f"{len(labels)} labels; a member has at most {LABELS_MAX}")
         for name, value in labels.items():
@@ -571,7 +591,8 @@ class Node:
         await self._change_idempotently(MembershipChange(labels=((node_id, wanted),)), timeout_s)
 
     async def transfer_leadership(self, target: NodeId = NO_NODE, *, timeout_s: float = TIMEOUT_S) -> None:
-        """Transfer leadership to `target`, or to the most up-to-date voter, and return when it is the leader.
+        """Transfer leadership to `target`, or to the best voter, and return when it is the leader. Priorities
+        do not undo this for 300 election timeouts.
 
         Only the leader can do this; other members raise NotLeader. Also raises TransferFailed and Stopping.
         Proposals wait during the transfer. Does nothing if `target` is already the leader.
@@ -582,7 +603,7 @@ class Node:
             return
         try:
             async with asyncio.timeout(timeout_s):
-                await driver.transfer(target)
+                await driver.transfer(target, LeaderReason.REQUESTED)
         except TimeoutError:
             raise TransferFailed("the leadership transfer timed out; the target may yet take over") from None
 
@@ -737,7 +758,7 @@ class Node:
             return
         try:
             async with asyncio.timeout(self.config.election_timeout_ticks * self.config.tick_interval_s):
-                await self._driver.transfer(NO_NODE)
+                await self._driver.transfer(NO_NODE, LeaderReason.STOPPING)
         except (RaftError, TimeoutError) as error:
             logger.info("the leadership transfer failed: %s", str(error) or "it timed out")
 

@@ -121,7 +121,7 @@ class RuntimeSimulation(Simulation):
         return node
 
     def _make_ack_operator(self) -> AckOperator | None:
-        return RuntimeAckOperator(self, self.seed) if self.profile.acks.change_ticks else None
+        return RuntimeAckOperator(self, self.seed) if self.profile.has_ack_operator else None
 
     def _make_client(self, number: int) -> Client:
         return RuntimeClient(self, number)

@@ -27,6 +27,7 @@ from zlib import crc32
 
 from raft.core.config import Config
 from raft.core.messages import Message, RequestVote, RequestVoteReply
+from raft.core.placement import LeaderReason
 from raft.core.raft import Raft
 from raft.core.types import LogIndex, NodeId, Term
 from raft.runtime.acks.tracker import AckTracker
@@ -150,7 +151,7 @@ class Simulation:
         return make(self, node_id, self.cluster.initial.voters, bug.raft if bug else Raft)
 
     def _make_ack_operator(self) -> AckOperator | None:
-        return AckOperator(self, self.seed) if self.profile.acks.change_ticks else None
+        return AckOperator(self, self.seed) if self.profile.has_ack_operator else None
 
     # What is replicated: the simulator's own keys and values, unless a subclass replaces it
 
@@ -426,6 +427,8 @@ class Simulation:
         if leads and (node.node_id, term) in self._forced:
             self._forced.discard((node.node_id, term))
             self.counts["transfers_done"] += 1
+            self.counts["transfers_for_priority"] += node.core.leader_reason is LeaderReason.PRIORITY
+            self.counts["transfers_for_speed"] += node.core.leader_reason is LeaderReason.SLOW
         if leads:
             self._refusals.leads(node.node_id, term)
         if leads and len(self.cluster.committed) > before:

@@ -306,18 +306,28 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.AppendEntriesReply: ("append_entries_reply", _append_entries_reply),
     m.Heartbeat: (
         "heartbeat",
-        lambda x, _: dict(commit_index=x.commit_index, read_position=x.read_position),
+        lambda x, _: dict(
+            commit_index=x.commit_index,
+            read_position=x.read_position,
+            quorum_delay_ms=x.quorum_delay_ms,
+            reason=x.reason,
+        ),
     ),
     m.HeartbeatReply: (
         "heartbeat_reply",
-        lambda x, _: dict(read_position=x.read_position, recovering=x.recovering),
+        lambda x, _: dict(
+            read_position=x.read_position,
+            recovering=x.recovering,
+            delay_ms=x.delay_ms,
+            applied_index=x.applied_index,
+        ),
     ),
     m.RecoveryGoal: ("recovery_goal", lambda x, _: pb.RecoveryGoal(run_id=x.run_id, index=x.index)),
     m.Acks: ("acks", _acks),
     m.AckInterest: ("ack_interest", lambda x, _: pb.AckInterest(wants_applied=x.wants_applied)),
     m.Applied: ("applied", lambda x, _: pb.Applied(index=x.index)),
     m.StateRequest: ("state_request", lambda x, _: pb.StateRequest(index=x.index)),
-    m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow()),
+    m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow(reason=x.reason)),
     m.ReadIndex: (
         "read_index",
         lambda x, _: dict(position=x.position, run_id=x.run_id),
@@ -558,14 +568,18 @@ _DECODERS: Final[dict[str, _Decoder]] = {
     "pre_vote_reply": lambda e, x: m.PreVoteReply(e.sender, e.to, e.term, x.granted),
     "append_entries": _decode_append_entries,
     "append_entries_reply": _decode_append_entries_reply,
-    "heartbeat": lambda e, x: m.Heartbeat(e.sender, e.to, e.term, x.commit_index, x.read_position),
-    "heartbeat_reply": lambda e, x: m.HeartbeatReply(e.sender, e.to, e.term, x.read_position, x.recovering),
+    "heartbeat": lambda e, x: m.Heartbeat(
+        e.sender, e.to, e.term, x.commit_index, x.read_position, x.quorum_delay_ms, x.reason
+    ),
+    "heartbeat_reply": lambda e, x: m.HeartbeatReply(
+        e.sender, e.to, e.term, x.read_position, x.recovering, x.delay_ms, x.applied_index
+    ),
     "recovery_goal": lambda e, x: m.RecoveryGoal(e.sender, e.to, e.term, x.run_id, x.index),
     "acks": _decode_acks,
     "ack_interest": lambda e, x: m.AckInterest(e.sender, e.to, e.term, x.wants_applied),
     "applied": lambda e, x: m.Applied(e.sender, e.to, e.term, x.index),
     "state_request": lambda e, x: m.StateRequest(e.sender, e.to, e.term, x.index),
-    "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term),
+    "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term, x.reason),
     "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id),
     "read_index_reply": lambda e, x: m.ReadIndexReply(e.sender, e.to, e.term, x.position, x.run_id, x.index),
     "propose": _decode_propose,

@@ -13,11 +13,13 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from raft.core.errors import ChangeRefused, MemberRemoved, NotLeader
+from raft.core.placement import PRIORITY_LABEL, LeaderReason, priority_of
 from raft.core.raft import Raft
 from raft.core.ready import MembershipView, Role, SoftState
 from raft.core.types import MembershipChange, NodeId
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.changes import MembershipChanges
+from raft.runtime.membership.leader_changes import LeaderChange, LeaderChanges
 from raft.runtime.membership.members import Members, encode_details
 from raft.runtime.membership.transfers import TransferWaiters
 from raft.transport.interface import ClusterDescription, Transport
@@ -57,6 +59,8 @@ class Group:
         self.changes = MembershipChanges(core.propose_change, members.view)
         self._transfers = TransferWaiters()
         self._soft_state = SoftState(core.role, core.leader, core.term)
+        self.leader_changes = LeaderChanges(LeaderChange(core.term, core.leader))
+        self._was_slow = False
         self._greeted: dict[NodeId, int] = {}
         self._logged_members = ""
         self._check_in_ticks = config.election_timeout_ticks
@@ -72,10 +76,10 @@ class Group:
         """Begin a change of the members. See MembershipChanges."""
         return self.changes.submit(change, due_s, asyncio.get_running_loop())
 
-    def transfer(self, target: NodeId) -> asyncio.Future[None]:
-        """Begin to transfer leadership to `target`; NO_NODE picks the most up-to-date voter. Raises
-        NotLeader, TransferFailed."""
-        target = self._core.transfer_leadership(target)
+    def transfer(self, target: NodeId, reason: LeaderReason) -> asyncio.Future[None]:
+        """Begin to transfer leadership to `target`; NO_NODE picks the best voter. Raises NotLeader,
+        TransferFailed."""
+        target = self._core.transfer_leadership(target, reason)
         logger.info("transferring leadership to %x", target)
         return self._transfers.wait(target, self._core.term, asyncio.get_running_loop())
 
@@ -111,6 +115,8 @@ class Group:
             # Configurations also change for other reasons: labels, and the state of the ack policy.
             self._logged_members = members
             logger.info("the members are %s", members)
+        if priority_of(dict(view.effective.labels).get(self._core.node_id, ())) is None:
+            logger.warning("the label %s of this member is ignored: it is not a whole number", PRIORITY_LABEL)
         self._connect()
         self.changes.membership_changed(view)
         self._stop_if_removed()
@@ -123,6 +129,9 @@ class Group:
     def leadership_changed(self, state: SoftState) -> None:
         """Handle a change of role, leader or term."""
         self._soft_state = state
+        self.leader_changes.publish(LeaderChange(state.term, state.leader))
+        if state.role is Role.LEADER and (why := self._core.leader_reason.explanation):
+            logger.info("this member leads because %s", why)
         if self.members.view.committed.removed:
             self._connect()
         self._stop_if_removed()
@@ -130,6 +139,7 @@ class Group:
 
     def tick(self, now_s: float) -> None:
         self.changes.tick(now_s)
+        self._log_speed()
         self._check_transfers()
         self._check_in_ticks -= 1
         if self._check_in_ticks <= 0:
@@ -139,6 +149,19 @@ class Group:
     def stop(self, fault: BaseException | None) -> None:
         self.changes.fail_all(fault)
         self._transfers.fail_all(fault)
+        self.leader_changes.close()
+
+    def _log_speed(self) -> None:
+        speed = self._core.placement.speed
+        if speed.is_slow and not self._was_slow:
+            logger.warning(
+                "this member is slow, and avoids leading: its log writes take %d ms, a majority's %d ms",
+                speed.delay_ms,
+                speed.quorum_delay_ms,
+            )
+        elif self._was_slow and not speed.is_slow:
+            logger.info("this member is no longer slower than a majority")
+        self._was_slow = speed.is_slow
 
     def _check_transfers(self) -> None:
         self._transfers.answer_ended(self._soft_state, self._core.transfer_target, self._core.node_id)

@@ -1,4 +1,4 @@
-"""An operator that changes the ack policy (ADR 0015).
+"""An operator that changes the ack policy (ADR 0015), and the labels of members, including their priorities.
 
 It sets policies and labels, satisfiable or not, at any node, and queries the members' status. In the
 liveness phase it leaves a policy on if all members are healthy, because the cluster must return to it by
@@ -25,6 +25,7 @@ from raft.core.acks.types import (
 )
 from raft.core.changes import impossible
 from raft.core.errors import ChangeRefused, NotLeader
+from raft.core.placement import PRIORITY_LABEL
 from raft.core.types import LogIndex, Membership, MembershipChange, NodeId
 from raft.testing.faults.injector import repeat
 from raft.testing.world.interface import World
@@ -48,6 +49,7 @@ class AckOperator:
         settings = self._world.profile.acks
         repeat(self._world, self._random, settings.change_ticks, self._change)
         repeat(self._world, self._random, settings.interest_ticks, self._want)
+        repeat(self._world, self._random, self._world.profile.priority_ticks, self._set_priority)
 
     # Requests
 
@@ -63,6 +65,13 @@ class AckOperator:
         if node is not None:
             node.tracker.want(applied=self._random.random() < 0.5)
             node.turn()
+
+    def _set_priority(self) -> None:
+        node = self._draw_node()
+        if node is not None and (view := node.core.membership.effective).members:
+            member = self._random.choice(sorted(view.members))
+            labels = dict(dict(view.labels).get(member, ())) | {PRIORITY_LABEL: self._random.choice("0012")}
+            self._ask(node, MembershipChange(labels=((member, tuple(sorted(labels.items()))),)))
 
     def _change(self) -> None:
         node = self._draw_node()

@@ -60,6 +60,8 @@ PARTS: dict[str, Callable[[Profile], Profile]] = {
     "lost-data": _fields(lose_data=0.0),
     "older-disks": _fields(older_disks=0.0),
     "acks": _fields(acks=AckFaults()),
+    "priorities": _fields(priority_ticks=0.0),
+    "thin-links": _within("network", bytes_per_tick=0),
     "unasked-snapshots": _within("snapshots", unasked_ticks=0.0, send_again=0.0),
     "broken-pipes": _within("snapshots", break_piece=0.0, piece_delay_max=0),
     "drops": _within("network", drop=0.0),

@@ -26,6 +26,10 @@ older ones (replaced_disks.py)."""
 ACKS_SHARE = 0.25
 """Share of the seeds that have ack policies (actors/ack_operator.py)."""
 
+THIN_LINKS_SHARE = 0.15
+PRIORITIES_SHARE = 0.2
+"""Shares of the seeds whose links have a limited bandwidth, and in which members get priorities."""
+
 LASTING_SHARE = 0.6
 """Share of the seeds in which faults stop for a quorum only (lasting.py)."""
 
@@ -45,6 +49,8 @@ class NetworkFaults:
     """Whether a link delivers in the order of sending, as a TCP stream does, or may reorder."""
     cut_in_flight: bool = True
     """Whether a partition also loses the messages on their way."""
+    bytes_per_tick: int = 0
+    """The bandwidth of each link for entries and proposals; 0 for no limit. Heartbeats overtake them."""
 
     def without_faults(self) -> NetworkFaults:
         """Return the same links without faults, for the liveness phase."""
@@ -193,6 +199,13 @@ class Profile:
     """Probability that a node starts with an older copy of its disk, or an empty one (replaced_disks.py).
     Only in runs of the real runtime, where some nodes also start for the first time long after the others."""
     acks: AckFaults = AckFaults()
+    priority_ticks: float = 0.0
+    """Mean interval between requests to change a member's priority."""
+
+    @property
+    def has_ack_operator(self) -> bool:
+        """Whether somebody sets policies or labels."""
+        return bool(self.acks.change_ticks or self.priority_ticks)
 
 
 def draw_profile(random: Random) -> Profile:
@@ -264,7 +277,18 @@ def draw_profile(random: Random) -> Profile:
     if profile.membership.is_fixed and random.random() < LOST_DATA_SHARE:
         profile = disks_lose_data(profile, random)
     acks = draw_acks(random) if random.random() < ACKS_SHARE else AckFaults()
-    return _draw_older_disks(replace(profile, acks=acks), random)
+    profile = _draw_older_disks(replace(profile, acks=acks), random)
+    if random.random() < THIN_LINKS_SHARE:
+        profile = links_are_thin(profile, random)
+    if random.random() < PRIORITIES_SHARE:
+        profile = replace(profile, priority_ticks=random.choice((5.0, 30.0)))
+    return profile
+
+
+def links_are_thin(profile: Profile, random: Random) -> Profile:
+    """Let large writes queue up in front of the links."""
+    network = replace(profile.network, bytes_per_tick=random.choice((30, 100, 500)))
+    return replace(profile, network=network, padding_bytes_max=400)
 
 
 def draw_acks(random: Random) -> AckFaults:
@@ -329,6 +353,7 @@ def grows_from_one(profile: Profile, random: Random) -> Profile:
         snapshots=snapshots,
         environment=NO_FAULTS,
         acks=AckFaults(),
+        priority_ticks=0.0,
     )
 
 

@@ -50,6 +50,9 @@ LOG_DIRECTORY = "/log"
 READY_TURNS_MAX = 1000
 """A core that wants more Readys than this for one input is spinning."""
 
+FAST_DISK_MS = 10
+"""What a node tells its core about the writes of a disk that is not slow."""
+
 
 class CoreNode(SimNode):
     """One node through all its lives."""
@@ -209,6 +212,7 @@ class CoreNode(SimNode):
     def _tick(self) -> None:
         self.world.counts["ticks"] += 1
         self.later(int(self._tick_length / self.speed), self._tick)
+        self.core.report_delay(FAST_DISK_MS * self.slow_disk_factor)
         self.tracker.tick()
         self._wake()
         if not self.writer.is_busy and self.random.random() < 0.3:

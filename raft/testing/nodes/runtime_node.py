@@ -286,6 +286,7 @@ class RuntimeNode(SimNode):
         counts["reproposals"] += stats.proposals_repeated
         counts["snapshots_resumed"] += stats.snapshots_resumed
         counts["proposals_expired"] += stats.proposals_expired
+        counts["proposals_shed"] += stats.proposals_shed
         counts["ticks_skipped"] += stats.ticks_skipped
         counts["log_stalls"] += stats.log_stalls
 
@@ -364,6 +365,7 @@ class RuntimeNode(SimNode):
             election_timeout_ticks=profile.core.election_timeout_ticks,
             proposals_waiting_max=random.choice((2, 1000, 1000)),
             proposal_batch_max=random.choice((1, 2, 4096)),
+            proposal_window_bytes_min=1 if profile.network.bytes_per_tick else 1 << 20,
             reads_waiting_max=random.choice((2, 1000, 1000)),
             high_water_interval_s=tick_s * random.choice((1, 3)),
             log_bytes_max=max(1, snapshots.log_bytes_max) if snapshots.compacts else LOG_BYTES_NEVER,

@@ -198,6 +198,9 @@ CORE_BUGS = {
             conditions=elections.somebody_stays_deaf,
         ),
         CoreBug(
+            "votes-by-priority", elections.VotesByPriority, conditions=elections.priorities_and_a_dead_member
+        ),
+        CoreBug(
             "votes-while-recovering",
             lost_data.VotesWhileRecovering,
             direct=frozenset({"recovering_grants_nothing"}),
@@ -280,6 +283,12 @@ RUNTIME_BUGS = {
             conditions=runtime.many_are_skipped,
         ),
         RuntimeBug("repeats-the-unanswered", runtime.RepeatsTheUnanswered, traps=(46,)),
+        RuntimeBug(
+            "sheds-what-is-in-flight",
+            runtime.ShedsWhatIsInFlight,
+            traps=(46,),
+            conditions=runtime.links_are_overloaded,
+        ),
         RuntimeBug("reads-before-applied", runtime.ReadsBeforeApplied, traps=(36,)),
         RuntimeBug(
             "compacts-what-is-applied",

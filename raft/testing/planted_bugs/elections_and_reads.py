@@ -102,6 +102,20 @@ class HeartbeatTellsRawCommit(_OtherLeadership):
         super()._step_heartbeat(message)
 
 
+class VotesByPriority(Raft):
+    """Gives no vote to a member of priority 0, although that may have the only complete log (braft #321)."""
+
+    def _step_vote_request(self, message: RequestVote | PreVote) -> None:
+        if self.placement.priority(message.sender):
+            super()._step_vote_request(message)
+
+
+def priorities_and_a_dead_member(profile: Profile, random: Random) -> Profile:
+    """No faults, except that priorities change, and that a member stays down in the end."""
+    environment = EnvironmentFaults(lasting=("down",))
+    return replace(left_out(profile, PARTS), voters=3, priority_ticks=5.0, environment=environment)
+
+
 class StaleRead(Raft):
     """Answers reads from the leader's commit index without asking whether it still leads."""
 

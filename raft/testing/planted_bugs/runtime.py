@@ -10,7 +10,7 @@ from dataclasses import replace
 from random import Random
 
 from raft.core.acks.types import AckSettings
-from raft.core.errors import RaftError
+from raft.core.errors import Overloaded, RaftError
 from raft.core.messages import Message
 from raft.core.ready import ReadState, Ready, StorageAppend
 from raft.core.term_history import TermHistory
@@ -33,6 +33,7 @@ from raft.testing.faults.profile import (
     Profile,
     draw_short_logs,
     grows_from_one,
+    links_are_thin,
 )
 from raft.testing.planted_bugs.ack_policy import policies_are_set
 from raft.testing.planted_bugs.lost_data import disks_lose_much
@@ -85,6 +86,26 @@ class RepeatsTheUnanswered(Node):
         driver = super()._make_driver()
         driver.proposals.__class__ = _RetriesAtOnce
         return driver
+
+
+class _ShedsInFlight(Proposals):
+    def _shed(self, now_s: float, bytes_per_s: float) -> None:
+        self.refuse(list(self._waiters), lambda: Overloaded("the queue is too long"))
+
+
+class ShedsWhatIsInFlight(Node):
+    """Under overload, also refuses proposals that are already in the log."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.proposals.__class__ = _ShedsInFlight
+        return driver
+
+
+def links_are_overloaded(profile: Profile, random: Random) -> Profile:
+    """No faults, except that many patient clients write over thin links."""
+    profile = links_are_thin(left_out(profile, PARTS), random)
+    return replace(profile, voters=3, clients=12, think_ticks_max=0.3, timeout_ticks=60.0)
 
 
 class _ServesWhatIsThere(Reads):

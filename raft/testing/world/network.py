@@ -1,4 +1,5 @@
-"""A network of one-way links between nodes. Each link may lose, delay, duplicate and reorder messages."""
+"""A network of one-way links between nodes. Each link may lose, delay, duplicate and reorder messages, and
+may have a limited bandwidth."""
 
 from __future__ import annotations
 
@@ -6,13 +7,18 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from random import Random
 
-from raft.core.messages import Message
-from raft.core.types import NodeId
+from raft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, Message, Propose
+from raft.core.types import NodeId, entries_bytes
 from raft.testing.faults.profile import NetworkFaults
-from raft.testing.world.clock import Time, VirtualClock
+from raft.testing.world.clock import TICK, Time, VirtualClock
 
 Codec = Callable[[Message], Message]
 """Encodes and decodes a message, so that the receiver gets what the wire format preserves."""
+
+QUEUED_TICKS_MAX = 60
+"""A link whose queue takes longer than this drops messages, like a full queue of the transport."""
+
+_HEARTBEATS = (Heartbeat, HeartbeatReply)
 
 
 class VirtualNetwork:
@@ -41,6 +47,7 @@ class VirtualNetwork:
         self._cut: set[tuple[NodeId, NodeId]] = set()
         """Used for membership tests only. Nothing iterates over it, so its order cannot influence a run."""
         self._last_arrival: dict[tuple[NodeId, NodeId], Time] = {}
+        self._busy_until: dict[tuple[NodeId, NodeId], Time] = {}
 
     def cut(self, links: Iterable[tuple[NodeId, NodeId]]) -> None:
         """Cut each link (from, to); the other direction stays."""
@@ -63,6 +70,9 @@ class VirtualNetwork:
         if faults.drop and random.random() < faults.drop:
             counts["messages_dropped"] += 1
             return
+        if not isinstance(message, _HEARTBEATS) and self._queued(message) > QUEUED_TICKS_MAX * TICK:
+            counts["messages_dropped"] += 1
+            return
         if self._codec is not None:
             message = self._codec(message)
         self._clock.call_later(self._delay(message), self._arrive, message)
@@ -74,12 +84,23 @@ class VirtualNetwork:
         """Draw the delay of something that is not a message and has a stream of its own."""
         return self._random.randrange(self.faults.delay_min, self.faults.delay_max + 1)
 
+    def _queued(self, message: Message) -> Time:
+        """Return for how long the link of `message` is busy with earlier data."""
+        return max(self._busy_until.get((message.sender, message.to), 0) - self._clock.now, 0)
+
     def _delay(self, message: Message) -> Time:
         faults, random = self.faults, self._random
         delay = faults.delay_min + int(random.random() * (faults.delay_max - faults.delay_min))
         if faults.slow and random.random() < faults.slow:
             delay += int(random.random() * faults.slow_max)
         link = (message.sender, message.to)
+        if faults.bytes_per_tick:
+            if isinstance(message, _HEARTBEATS):  # as in raft/transport/heartbeats.py
+                self._counts["heartbeats_overtaking"] += self._queued(message) > 0
+                return delay
+            queued = self._queued(message) + _data_bytes(message) * TICK // faults.bytes_per_tick
+            self._busy_until[link] = self._clock.now + queued
+            delay += queued
         arrival = self._clock.now + delay
         before = self._last_arrival.get(link, 0)
         if arrival < before:
@@ -95,3 +116,9 @@ class VirtualNetwork:
             self._counts["messages_cut"] += 1
             return
         self._deliver(message)
+
+
+def _data_bytes(message: Message) -> int:
+    if isinstance(message, AppendEntries):
+        return entries_bytes(message.entries)
+    return sum(map(len, message.payloads)) if isinstance(message, Propose) else 0

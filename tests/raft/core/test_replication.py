@@ -214,6 +214,7 @@ def test_a_lost_acknowledgement_is_requested_after_a_heartbeat() -> None:
 @pytest.mark.parametrize(("size", "repeated"), [(10, 2), (100_000, 1)])
 def test_a_large_probe_is_not_repeated_while_it_may_be_on_its_way(size: int, repeated: int) -> None:
     node = leader()
+    node.core.step(AppendEntriesReply(2, 1, 1, rejected=False, match_index=1))
     node.core.propose([bytes(size)])
     node.core.ready()
     node.core.report_unreachable(2)

@@ -84,6 +84,7 @@ def make_writer(
         worker,
         high_water_worker or HeldWorker(),
         NodeStats(),
+        lambda: 0.0,
         lambda batch: told.extend(append.done.last_index for append in batch),
         lambda: told.append(-1),
         failures.append,

@@ -63,7 +63,7 @@ async def test_an_entry_of_the_largest_size_passes(start: Start, ports: dict[Nod
     await a.connected(2)
     from raft.core.entry_codec import ENTRY_DATA_BYTES_MAX
 
-    a.transport.send([append(1, 2, ENTRY_DATA_BYTES_MAX), append(1, 2, 1, 1)])
+    a.transport.send([append(1, 2, ENTRY_DATA_BYTES_MAX), m.TimeoutNow(1, 2, 5)])
     await until(lambda: len(b.handler.messages) == 2, "the large entry and what follows it", 60)
     assert len(b.handler.messages[0].entries[0].data) == ENTRY_DATA_BYTES_MAX
 

@@ -1,0 +1,193 @@
+"""Leader placement: which member should lead, by its priority and its speed.
+
+Each member has a *priority*, a label in the configuration. A member that is much slower than a majority
+counts as priority 0 (`Speed`). The leader transfers leadership to a voter with a higher priority than its
+own, once that voter has been *fit* for a hold time: it answers, keeps up with the log, and has applied it.
+
+    the leader's priority                       hold time, in election timeouts
+    0, or it is slow                            1
+    any other                                   10
+    any, if it has chosen this voter before     30, doubled with each further transfer
+
+The last row keeps leadership from flapping, whatever the cause: a member that keeps crashing, a transfer that
+keeps failing, or a load that slows down whoever leads. After an operator has moved the leader, priorities
+wait for `OPERATOR_HOLD`.
+
+A member of priority 0 also campaigns later than the others. Nothing here affects who may get a vote: that
+member may have the only surviving copy of a committed entry. Nothing here is durable.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Final
+
+from raft.core.config import Config
+from raft.core.types import Labels, Membership, NodeId
+
+PRIORITY_LABEL: Final = "leader-priority"
+DEFAULT_PRIORITY: Final = 1
+
+SLOW_FACTOR: Final = 4
+"""A member is slow if its log writes take this many times as long as those of a majority, and over a tick."""
+
+# In election timeouts:
+SLOW_AFTER: Final = 3
+"""For how long a member must be slow before that has consequences."""
+URGENT_HOLD: Final = 1
+HOLD: Final = 10
+REPEATED_HOLD: Final = 30
+HOLD_MAX: Final = 1800
+OPERATOR_HOLD: Final = 300
+FORGOTTEN_AFTER: Final = 2 * HOLD_MAX
+"""Earlier transfers no longer lengthen a hold time after this long without another."""
+
+
+class LeaderReason(IntEnum):
+    """Why the leader of a term was elected. On the wire: never renumber."""
+
+    UNKNOWN = 0
+    """The leader has not said it yet, or one of the members runs a release up to 0.4.0."""
+    START = 1
+    TIMEOUT = 2
+    GONE = 3
+    REQUESTED = 4
+    STOPPING = 5
+    REMOVED = 6
+    STALLED = 7
+    SLOW = 8
+    PRIORITY = 9
+
+    @classmethod
+    def _missing_(cls, value: object) -> LeaderReason:
+        return cls.UNKNOWN  # of a later release
+
+    @property
+    def explanation(self) -> str:
+        return _EXPLANATIONS[self]
+
+
+_EXPLANATIONS: Final = {
+    LeaderReason.UNKNOWN: "",
+    LeaderReason.START: "it found no leader when it started",
+    LeaderReason.TIMEOUT: "it heard from no leader for an election timeout",
+    LeaderReason.GONE: "the previous leader's process ended",
+    LeaderReason.REQUESTED: "an operator moved the leader",
+    LeaderReason.STOPPING: "the previous leader was shutting down",
+    LeaderReason.REMOVED: "the previous leader was removed from the voters",
+    LeaderReason.STALLED: "the previous leader's disk hung",
+    LeaderReason.SLOW: "the previous leader was much slower than the other members",
+    LeaderReason.PRIORITY: "it has a higher priority than the previous leader",
+}
+
+
+def priority_of(labels: Labels) -> int | None:
+    """Return the priority that a member's labels give it; None if the label is not a number."""
+    text = dict(labels).get(PRIORITY_LABEL, str(DEFAULT_PRIORITY))
+    return int(text) if text.isdecimal() else None
+
+
+class Speed:
+    """Whether one member is much slower than a majority."""
+
+    __slots__ = ("_config", "_slow_ticks", "delay_ms", "quorum_delay_ms")
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self.delay_ms = 0
+        """How long this member's log writes have taken lately, as its driver reports."""
+        self.quorum_delay_ms = 0
+        """The lowest delay that a quorum achieves, at least 1, as the leader reports; 0 if it is unknown."""
+        self._slow_ticks = 0
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether this member has been slow for `SLOW_AFTER`."""
+        return self._slow_ticks >= SLOW_AFTER * self._config.election_timeout_ticks
+
+    def is_too_long(self, delay_ms: int) -> bool:
+        return delay_ms > self._config.tick_ms and 0 < SLOW_FACTOR * self.quorum_delay_ms <= delay_ms
+
+    def compare(self, membership: Membership, delays_ms: Mapping[NodeId, int]) -> None:
+        """At the leader: take the delays of the other members that have reported one lately."""
+        known = {**delays_ms, self._config.node_id: self.delay_ms}
+        ceiling = max(known.values()) + 1
+        margin = membership.quorum_index({member: ceiling - delay for member, delay in known.items()})
+        self.quorum_delay_ms = max(ceiling - margin, 1) if margin else 0
+
+    def tick(self) -> None:
+        self._slow_ticks = self._slow_ticks + 1 if self.is_too_long(self.delay_ms) else 0
+
+
+class Placement:
+    """One member's view of who should lead. It outlives terms, since it remembers earlier transfers."""
+
+    __slots__ = (
+        "_config",
+        "_fit_ticks",
+        "_operator_ticks",
+        "_priorities",
+        "_quiet_ticks",
+        "_transfers",
+        "speed",
+    )
+
+    def __init__(self, config: Config, membership: Membership) -> None:
+        self._config = config
+        self.speed = Speed(config)
+        self._transfers: Counter[NodeId] = Counter()
+        """How often this member has lately chosen each other one, or has relieved it because it was slow."""
+        self._quiet_ticks = 0
+        self._fit_ticks: dict[NodeId, int] = {}
+        self._operator_ticks = 0
+        self.reconfigure(membership)
+
+    def reconfigure(self, membership: Membership) -> None:
+        found = ((member, priority_of(labels)) for member, labels in membership.labels)
+        self._priorities = {member: priority for member, priority in found if priority is not None}
+
+    def priority(self, member: NodeId) -> int:
+        return self._priorities.get(member, DEFAULT_PRIORITY)
+
+    @property
+    def own_priority(self) -> int:
+        return 0 if self.speed.is_slow else self.priority(self._config.node_id)
+
+    def tick(self) -> None:
+        self.speed.tick()
+        self._operator_ticks = max(self._operator_ticks - 1, 0)
+        self._quiet_ticks += 1
+        if self._quiet_ticks == FORGOTTEN_AFTER * self._config.election_timeout_ticks:
+            self._transfers.clear()
+
+    def elected(self, reason: LeaderReason) -> None:
+        """Begin a term as its leader."""
+        self._fit_ticks = {}
+        is_requested = reason is LeaderReason.REQUESTED
+        self._operator_ticks = OPERATOR_HOLD * self._config.election_timeout_ticks if is_requested else 0
+
+    def back_off_from(self, member: NodeId) -> None:
+        """Lengthen the hold time of `member`, and begin it anew."""
+        self._transfers[member] += 1
+        self._fit_ticks.pop(member, None)
+        self._quiet_ticks = 0
+
+    def successors(self, fit: list[NodeId]) -> list[NodeId]:
+        """At the leader, once a tick: take the other voters that are fit now, and return those that should
+        lead instead of this member."""
+        self._fit_ticks = {member: self._fit_ticks.get(member, 0) + 1 for member in fit}
+        if self._operator_ticks and not self.speed.is_slow:
+            return []
+        own, timeout_ticks = self.own_priority, self._config.election_timeout_ticks
+        return [
+            member
+            for member, ticks in self._fit_ticks.items()
+            if self.priority(member) > own and ticks >= self._hold(member) * timeout_ticks
+        ]
+
+    def _hold(self, member: NodeId) -> int:
+        if count := self._transfers[member]:
+            return min(REPEATED_HOLD << count - 1, HOLD_MAX)
+        return HOLD if self.own_priority else URGENT_HOLD
