@@ -21,8 +21,6 @@ class NodeStats:
     proposals_repeated: int = 0
     """Proposals that were provably lost, and retried."""
     proposals_expired: int = 0
-    proposals_shed: int = 0
-    """Proposals that were refused early, since they could not have been applied before their deadline."""
     reads: int = 0
     read_batches: int = 0
     reads_expired: int = 0
@@ -55,3 +53,5 @@ class NodeStats:
 
     leader_changes: int = 0
     """Times that this node learned of a leader."""
+    proposals_shed: int = 0
+    """Proposals that were refused early, since they could not have been applied before their deadline."""

@@ -22,8 +22,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -90,6 +90,19 @@ class _Inbound:
             self.cause = cause
             if self.is_reading:
                 self.task.cancel()
+
+
+@contextmanager
+def _replacing(streams: dict[NodeId, _Inbound], hello: codec.Handshake) -> Iterator[_Inbound]:
+    """Make the current task's stream the sender's only one among `streams`."""
+    if hello.sender in streams:
+        streams[hello.sender].end("a newer stream replaced this one")
+    own = streams[hello.sender] = _Inbound(hello)
+    try:
+        yield own
+    finally:
+        if streams.get(hello.sender) is own:
+            del streams[hello.sender]
 
 
 class GrpcTransport:
@@ -302,11 +315,12 @@ class GrpcTransport:
         if hello is None:
             return
         with self._track(hello):
-            self._admission.note_run_id(hello.sender, hello.run_id)
-            if self._handler is not None:
-                self._handler.on_greeted(hello.sender, hello.incarnation)
             try:
-                await self._receive(hello, context, self._inbound, self._take_frame)
+                with _replacing(self._inbound, hello) as own:
+                    self._admission.note_run_id(hello.sender, hello.run_id)
+                    if self._handler is not None:
+                        self._handler.on_greeted(hello.sender, hello.incarnation)
+                    await self._receive(own, hello, context, self._take_frame)
             finally:
                 if hello.sender not in self._inbound and hello.sender in self._senders:
                     self._senders[hello.sender].inbound_ended()
@@ -314,8 +328,8 @@ class GrpcTransport:
     async def _serve_heartbeats(self, _: Any, context: Context) -> None:
         hello = await self._accept(context)
         if hello is not None:
-            with self._track(hello):
-                await self._receive(hello, context, self._inbound_heartbeats, self._take_heartbeats)
+            with self._track(hello), _replacing(self._inbound_heartbeats, hello) as own:
+                await self._receive(own, hello, context, self._take_heartbeats)
 
     async def _serve_pipe(self, _: Any, context: Context) -> None:
         hello = await self._accept(context)
@@ -367,16 +381,9 @@ class GrpcTransport:
         return codec.encode_handshake_reply(reply)
 
     async def _receive(
-        self,
-        hello: codec.Handshake,
-        context: Context,
-        streams: dict[NodeId, _Inbound],
-        take: Callable[[_Inbound, bytes], None],
+        self, own: _Inbound, hello: codec.Handshake, context: Context, take: Callable[[_Inbound, bytes], None]
     ) -> None:
-        """Replace the sender's stream among `streams` by this one, and `take` its frames until it ends."""
-        if hello.sender in streams:
-            streams[hello.sender].end("a newer stream replaced this one")
-        own = streams[hello.sender] = _Inbound(hello)
+        """Accept the stream, and `take` its frames until it ends."""
         try:
             await context.write(self._accepted(hello))
             own.is_reading = True
@@ -394,9 +401,6 @@ class GrpcTransport:
             # Cancelling ends only this handler. The other side must be told.
             own.task.uncancel()
             await context.abort(ngrpc.StatusCode.ABORTED, own.cause)
-        finally:
-            if streams.get(hello.sender) is own:
-                del streams[hello.sender]
 
     def _take_heartbeats(self, inbound: _Inbound, data: bytes) -> None:
         """Without a stream of messages from the same process, heartbeats would only hide that it is gone."""

@@ -243,7 +243,7 @@ async def _put_away(node: Node, disk: HeldWorker) -> None:
     done: Callable[[object, object], None] = lambda *_: closed.set_result(None)  # noqa: E731
     disk.submit(parts.log.close, done)
     await closed
-    for worker in (disk, parts.flush_worker, parts.snapshot_worker):
+    for worker in (disk, parts.high_water_worker, parts.flush_worker, parts.snapshot_worker):
         await worker.stop()
     parts.machine.close()
     parts.directory.close()

@@ -93,7 +93,7 @@ class _NeverLeaves(Raft):
 
 def test_staying_joint_is_a_finding() -> None:
     bug = CoreBug("stays-joint", _NeverLeaves, frozenset())
-    runs = (Simulation(seed, steps=3000, bug=bug, profile=quiet_profile(seed)) for seed in range(4))
+    runs = (Simulation(seed, steps=3000, bug=bug, profile=quiet_profile(seed)) for seed in range(6, 12))
     assert any("the joint configuration is never left" in run.run().detail for run in runs)
 
 

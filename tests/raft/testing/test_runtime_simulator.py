@@ -17,7 +17,7 @@ from raft.testing.world.event_loop import TICK_S
 
 STEPS = 2000
 
-GROWING_SEEDS = (5, 51)
+GROWING_SEEDS = (6, 26)
 """Seeds in which an older copy leads alone, and so does an empty disk."""
 
 

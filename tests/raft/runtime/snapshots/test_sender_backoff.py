@@ -61,6 +61,7 @@ class Sender(SnapshotSender):
             random_bits=lambda bits: 1,
             stats=NodeStats(),
             is_lost=lambda: False,
+            match_index_of=lambda node_id: 0,
             ended=lambda node_id, index: None,
         )
         self.scripts = scripts
