@@ -37,6 +37,8 @@ class CommandKind(IntEnum):
     """etcdserverpb.AlarmRequest that activates or deactivates an alarm."""
     OVERLAPPING_TXN = 11
     """etcdserverpb.TxnRequest that may put a key that it also deletes (kvstore.server.reserved)."""
+    SESSION = 12
+    """quorumlogpb.SessionCommand: a command that changes keys, and is applied at most once."""
 
 
 KIND_BYTES = 1

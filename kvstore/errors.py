@@ -206,6 +206,8 @@ RESPONSE_TOO_LARGE = Fault(
 )
 TOO_MANY_MEMBERS = _precondition("too many members in cluster")
 TOO_MANY_WATCHES = _unavailable("too many watches on this member, use another one")
+INVALID_SESSION = _invalid("the session metadata is missing or malformed")
+SESSION_EXPIRED = _precondition("the session has expired")
 INVALID_ALARM = _invalid("unknown action or type in alarm request")
 TOO_MANY_ALARMS = _precondition("too many alarms are active, disarm some first")
 STATE_LOST = _unavailable("this member has lost its state, and is waiting for a snapshot from another")

@@ -1,6 +1,6 @@
 """What the store's API needs of the log: a protocol that `raft.Node` implements.
 
-The services use nothing else, so they also run on a test double, or on another log. Two further members of
+The services use nothing else, so they also run on a test double, or on another log. Some further members of
 `raft.Node` are optional, and only the functions at the end of this module use them.
 """
 
@@ -20,6 +20,7 @@ from raft import (
     AckStats,
     AckView,
     LeaderAck,
+    LeaderReason,
     PolicyUnmet,
     WriteFate,
 )
@@ -226,6 +227,16 @@ class Replica(Protocol):
         """Transfer leadership to another voter. Raises NotLeader if this member is not the leader, and
         TransferFailed if it still is afterwards."""
         ...
+
+
+def is_slow(replica: Replica) -> bool:
+    """Whether this member is much slower than a majority. Cheap."""
+    return getattr(replica, "is_slow", False)
+
+
+def leader_reason(status: ReplicaStatus) -> str:
+    """Return why the leader was elected; "" if that is not known."""
+    return getattr(status, "leader_reason", LeaderReason.UNKNOWN).explanation
 
 
 def ack_wait_s(replica: Replica) -> float:

@@ -117,6 +117,7 @@ class State(ABC):
         self.auth = Auth(facts.auth_record)
         """The users and roles."""
         self.leases = database.leases
+        self.sessions = database.sessions
         self._pages = PageCounts()
         self._delayed: Overlay | None = None
         """The changes of the last groups of commands, if LevelDB does not have them yet."""

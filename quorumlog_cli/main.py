@@ -71,6 +71,7 @@ _COMMANDS: Final = {
     "doctor": ("doctor",),
     "members": ("members", "member", "move-leader"),
     "ack": ("ack",),
+    "sessions": ("sessions",),
     "snapshot": ("snapshot",),
     "force_new_cluster": ("force-new-cluster",),
     "wal": ("wal",),

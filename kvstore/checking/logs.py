@@ -17,8 +17,9 @@ must have it.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from typing import Literal, NamedTuple
 
 from kvstore.checking.history import (
@@ -44,6 +45,8 @@ class LogEntry(NamedTuple):
     """Whether it may have changed keys. If there is no request, it is a write that cannot be replayed."""
     more: tuple[Request, ...] = ()
     """Requests that share the entry, and were applied after `request`."""
+    tags: tuple[tuple[bytes, int], ...] = ()
+    """The session and the sequence number of each request, if they have any."""
 
     @property
     def requests(self) -> tuple[Request, ...]:
@@ -93,6 +96,26 @@ class Resolution:
         ]
 
 
+def without_retries(entries: Iterable[LogEntry]) -> list[LogEntry]:
+    """Return the entries without the requests that have no effect, because their session has reached their
+    sequence number before."""
+    latest: dict[bytes, int] = {}
+
+    def is_new(session: bytes, sequence: int) -> bool:
+        before = latest.get(session, -1)
+        latest[session] = max(before, sequence)
+        return sequence > before
+
+    def executed(entry: LogEntry) -> LogEntry:
+        are_new = [is_new(*tag) for tag in entry.tags]
+        if all(are_new):
+            return entry
+        new = tuple(compress(entry.requests, are_new))
+        return LogEntry(entry.index, entry.term, new[0] if new else None, any(are_new), new[1:])
+
+    return [executed(entry) for entry in entries]
+
+
 def is_quorum(
     logs: Sequence[NodeLog], members: Sequence[int], configurations: Sequence[frozenset[int]]
 ) -> bool:
@@ -122,7 +145,7 @@ def resolve(
     agreed = _agreed(logs) if has_all_voters and logs else 0
     resolution.commit_index = max(agreed, *(log.commit_index for log in logs), 0)
     committed, resolution.violations = _merge(logs, agreed)
-    resolution.committed = [committed[index] for index in sorted(committed)]
+    resolution.committed = without_retries(committed[index] for index in sorted(committed))
     # Without all voters, a lagging log may lack entries that a missing one has.
     is_whole = len(committed) == resolution.commit_index > 0
     resolution.is_complete = has_all_voters and is_whole
@@ -132,7 +155,7 @@ def resolve(
     for log in logs:
         own = Counter(
             request
-            for entry in log.entries
+            for entry in without_retries(log.entries)
             if entry.index > resolution.commit_index
             for request in entry.requests
         )

@@ -25,7 +25,7 @@ from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
 from kvstore.client.watch import WatchEvent, follow_prefix, watch
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2
+from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2
 from kvstore.registry import PREFIX as SERVICES
 from kvstore.registry import ServiceInstance, check_name, instances_from, prefix_of
 from kvstore.text.words import split_list
@@ -64,6 +64,10 @@ class Client:
     `response_bytes_max` bounds the memory that a response takes. A read with a larger one raises
     RequestRefused.
 
+    A put, delete or txn is retried until its timeout, and takes effect exactly once (see
+    kvstore.client.sessions). With `exactly_once=False`, or if the cluster has no sessions, a write that may
+    have been applied raises OutcomeUnknown at once.
+
     Keys and values are bytes; a str is encoded as UTF-8.
     """
 
@@ -79,6 +83,7 @@ class Client:
         user: str = "",
         password: str = "",
         response_bytes_max: int = wire.MESSAGE_BYTES_MAX,
+        exactly_once: bool = True,
     ) -> None:
         parts = split_list(endpoints) if isinstance(endpoints, str) else endpoints
         self.endpoints = check_endpoints(parts, prefers_tls=bool(cacert or cert or key))
@@ -89,6 +94,7 @@ class Client:
         self._timeout_s = timeout_s
         self._connect_timeout_s = connect_timeout_s
         self._response_bytes_max = response_bytes_max
+        self._exactly_once = exactly_once
         self._calls = Failover(
             self.endpoints,
             timeout_s=timeout_s,
@@ -106,6 +112,7 @@ class Client:
             timeout_s=self._timeout_s,
             connect_timeout_s=self._connect_timeout_s,
             response_bytes_max=response_bytes_max or self._response_bytes_max,
+            exactly_once=self._exactly_once,
             **self._identity,
         )
 
@@ -598,6 +605,16 @@ class Client:
         request = build(ack_pb2.AckSetLabelsRequest, ID=member_id, labels=acks.labels_message(labels))
         await self._write(wire.ACK_SET_LABELS, request, timeout_s)
 
+    async def sessions_enabled(self, *, timeout_s: float | None = None) -> bool:
+        """Return whether the cluster offers exactly-once writes. Raises RequestRefused (UNIMPLEMENTED) if the
+        server is etcd, or runs a release without sessions."""
+        opened = await self._calls.read(wire.SESSIONS_OPEN, session_pb2.SessionsOpenRequest(), timeout_s)
+        return bool(opened.birth_index)
+
+    async def sessions_enable(self, *, timeout_s: float | None = None) -> None:
+        """Turn exactly-once writes on in a cluster that was upgraded. This rules out a downgrade."""
+        await self._calls.read(wire.SESSIONS_ENABLE, session_pb2.SessionsEnableRequest(), timeout_s)
+
     async def move_leader(self, endpoint: str, target_id: int, *, timeout_s: float | None = None) -> None:
         """Transfer leadership to another voter. `endpoint` must be the leader's, and one of
         `self.endpoints`."""
@@ -673,7 +690,8 @@ class Client:
     ) -> tuple[Response, results.AckReport | None, bytes]:
         """Return the response, the acknowledgements, and the prefix that a delete has spared."""
         metadata = (*(ack.metadata() if ack is not None else ()), *(wire.REPAIR if repair else ()))
-        response, trailers = await self._calls.write(method, request, timeout_s, metadata)
+        write = self._calls.write_exactly_once if self._exactly_once else self._calls.write
+        response, trailers = await write(method, request, timeout_s, metadata)
         report = acks.report_from(trailers)
         if ack is not None and report is None:
             # etcd accepts the write and ignores the metadata. The caller must not assume it was acked.

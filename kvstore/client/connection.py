@@ -10,7 +10,7 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
@@ -21,7 +21,7 @@ import ngrpc
 from kvstore.client.acks import report_from
 from kvstore.client.endpoints import TLS_PREFIX
 from kvstore.client.errors import APPLIED_TRAILER, ClientError, Unavailable, classify
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2
+from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2
 from kvstore.printable import printable
 
 _RECONNECT_BACKOFF_MS_MAX = 500
@@ -98,6 +98,13 @@ LEASE_KEEP_ALIVE: Final = Method("/etcdserverpb.Lease/LeaseKeepAlive", rpc_pb2.L
 WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False)
 AUTHENTICATE: Final = Method("/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse, False)
 SNAPSHOT: Final = Method("/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotResponse, False)
+SESSIONS_OPEN: Final = Method("/quorumlogpb.Sessions/Open", session_pb2.SessionsOpenResponse, False)
+SESSIONS_ENABLE: Final = Method("/quorumlogpb.Sessions/Enable", session_pb2.SessionsEnableResponse, False)
+IN_SESSION: Final[Mapping[str, Method[Any]]] = {
+    each.path: Method(each.path.replace("etcdserverpb.KV", "quorumlogpb.Sessions"), each.response_type, True)
+    for each in (PUT, DELETE_RANGE, TXN_WRITE)
+}
+"""By path: the same method for a write in a session."""
 
 Metadata = Sequence[tuple[str, str]]
 
@@ -108,6 +115,9 @@ REPAIR: Final[Metadata] = (("x-repair", "true"),)
 """Allows a write to change reserved keys (kvstore.server.reserved)."""
 SPARED_TRAILER: Final = "quorumlog-spared"
 """Names the reserved prefix that a delete has left out."""
+SESSION_KEY: Final = "quorumlog-session"
+_STORED_TRAILER: Final = "quorumlog-stored"
+_SLOW_TRAILER: Final = "quorumlog-slow"
 
 
 class NoConnection(Unavailable):
@@ -129,6 +139,8 @@ class Connection:
         self._connect_timeout_s = connect_timeout_s
         self.has_failed = False
         """True if the last attempt to connect failed: worth trying after the others."""
+        self.is_slow = False
+        """True if the member's last response said that the others are much faster."""
         options = (
             # A web proxy cannot reach a cluster member. It would answer itself, and its 404 would look like
             # the member's answer.
@@ -203,17 +215,19 @@ class Connection:
         metadata: Metadata = (),
     ) -> tuple[Response, dict[str, str]]:
         """Like `call`, and return the trailing metadata as well."""
-        response, call = await self._ask(method, request, deadline, metadata)
-        return response, _texts(await call.trailing_metadata())
+        return await self._ask(method, request, deadline, metadata)
 
     async def _ask(
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
-    ) -> tuple[Response, Any]:
+    ) -> tuple[Response, dict[str, str]]:
         call: Any = self._begin(method, request, deadline.left_s, metadata)
         try:
-            return await call, call
+            response = await call
         except ngrpc.AioRpcError as error:
             raise self._error_from(error, method.is_write, deadline) from None
+        trailers = _texts(await call.trailing_metadata())
+        self.is_slow = _SLOW_TRAILER in trailers
+        return response, trailers
 
     async def stream(
         self, method: Method[Response], request: Message, silence_s: float, metadata: Metadata = ()
@@ -307,7 +321,7 @@ class Connection:
                 else f"the server gave the status {code} without a text"
             )
         trailers = _texts(error.trailing_metadata())
-        return classify(
+        found = classify(
             code,
             message,
             endpoint=self.endpoint,
@@ -315,6 +329,8 @@ class Connection:
             applied_trailer=trailers.get(APPLIED_TRAILER),
             ack=report_from(trailers),
         )
+        found.is_stored = _STORED_TRAILER in trailers
+        return found
 
     async def close(self) -> None:
         """Close the connection, and cancel every call in flight."""

@@ -3,7 +3,7 @@
 Each error says whose fault it is (`fault`), whether retrying the request may help (`retryable`), and
 whether the write took effect (`applied`). "unknown" is never turned into "no". Retrying a write with an
 unknown outcome may apply it twice; a client library that does so silently breaks linearizability (Jepsen
-found this in jetcd in 2024).
+found this in jetcd in 2024). This client retries it only in a session, where that is safe.
 
     class              fault     applied   what to do
     RequestRefused     request   no        change the request: a retry will fail again
@@ -32,8 +32,10 @@ APPLIED_TRAILER = "quorumlog-applied"
 """The trailing metadata in which a quorumlog server says whether a failed write took effect. Its values are
 those of `Applied`. etcd has no equivalent."""
 
+SESSION_EXPIRED_TEXT = "etcdserver: the session has expired"
+
 _NO_USER_TEXT = "etcdserver: user name is empty"
-_LOGIN_FAILED_TEXT = "etcdserver: authentication failed, invalid user ID or password"
+LOGIN_FAILED_TEXT = "etcdserver: authentication failed, invalid user ID or password"
 PERMISSION_DENIED_TEXT = "etcdserver: permission denied"
 TOKEN_REJECTED_TEXTS = (
     _NO_USER_TEXT,
@@ -63,6 +65,8 @@ class ClientError(Exception):
         """The endpoint that answered; "" if none was reached."""
         self.is_write = is_write
         """Whether the request may have changed something."""
+        self.is_stored = False
+        """Whether this is the response that a session keeps for the write, and so holds for all attempts."""
 
     def __str__(self) -> str:
         return self._explain(_reason(self.message, self.code, self.endpoint))
@@ -227,7 +231,7 @@ def refusal_for(message: str) -> type[RequestRefused]:
     """Return the most specific class for a request that the server has refused with `message`."""
     if message == PERMISSION_DENIED_TEXT:
         return PermissionDenied
-    if message == _LOGIN_FAILED_TEXT or message in TOKEN_REJECTED_TEXTS:
+    if message == LOGIN_FAILED_TEXT or message in TOKEN_REJECTED_TEXTS:
         return AuthenticationFailed
     return RequestRefused
 

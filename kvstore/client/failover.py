@@ -3,10 +3,10 @@
 A *read* moves on to the next endpoint when one fails, or is silent for `connect_timeout_s`. The client keeps
 waiting for the silent one as well, and takes the first answer (a hedged request). So a slow read is not cut
 short, and a paused member costs two seconds once. A *write* goes to one endpoint at a time. It moves on only
-if it certainly was not applied: no connection was made, or the server said so. Anything else is
-OutcomeUnknown, and the caller decides. If servers answer that they cannot serve now, for example during an
+if it certainly was not applied, or if it has a session that makes a retry safe (sessions.py). Anything else
+is OutcomeUnknown, and the caller decides. If servers answer that they cannot serve now, for example during an
 election, the client retries with exponential backoff until the timeout. If it cannot connect to any endpoint,
-the call fails at once.
+the call fails at once, unless an attempt may have been applied. A member that says it is slow is tried last.
 
 A *subscription* ends only when its caller wants that: see `subscribe`.
 """
@@ -32,6 +32,7 @@ from kvstore.client.connection import (
 )
 from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
 from kvstore.client.login import AuthenticatedConnection, Login
+from kvstore.client.sessions import Sessions, SessionWrite
 
 _BACKOFF_S_MIN = 0.05
 _BACKOFF_S_MAX = 0.5
@@ -86,6 +87,10 @@ class Failover:
         """Use the running event loop. Connects at the first call."""
         self._loop = asyncio.get_running_loop()
         self._connections = {endpoint: self._new_connection(endpoint) for endpoint in self._endpoints}
+        # Never those of an earlier opening: the process may have forked since.
+        self._sessions = Sessions(
+            self._connect_timeout_s, self._new_connection if len(self._endpoints) > 1 else None
+        )
 
     def _new_connection(self, endpoint: str) -> Connection:
         if self._login is None:
@@ -106,6 +111,8 @@ class Failover:
         connections, self._connections = self._connections, {}
         for task in self._soon:
             task.cancel()
+        if connections:
+            await self._sessions.close()
         for connection in connections.values():
             await connection.close()
 
@@ -131,22 +138,57 @@ class Failover:
         """Return the response and the trailing metadata. The write is never applied twice."""
         metadata = (*REQUIRE_LEADER, *metadata)
         deadline = self._deadline(timeout_s)
+        return await self._write(
+            lambda each: each.call_with_trailers(method, request, deadline, metadata), deadline
+        )
+
+    async def write_exactly_once(
+        self, method: Method[Response], request: Message, timeout_s: float | None, metadata: Metadata
+    ) -> tuple[Response, dict[str, str]]:
+        """Like `write`, but also retry after an unknown outcome, if the cluster has sessions."""
+        self._check_open()
+        deadline = self._deadline(timeout_s)
+        write = SessionWrite(self._sessions, method, request, deadline, (*REQUIRE_LEADER, *metadata))
+        try:
+            return await self._write(write.attempt, deadline, write)
+        except Unavailable:
+            if write.unknown is None:
+                raise
+            raise write.unknown from None
+        finally:
+            write.end()
+
+    async def _write(
+        self,
+        attempt: Callable[[Connection], Awaitable[Item]],
+        deadline: Deadline,
+        write: SessionWrite[Any] | None = None,
+    ) -> Item:
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
             for connection in self._in_order():
                 try:
                     await connection.connect(deadline)
-                    answer = await connection.call_with_trailers(method, request, deadline, metadata)
+                    answer = await attempt(connection)
                 except Unavailable as error:
                     errors.append(error)
+                    if (
+                        write is not None
+                        and write.unknown is not None
+                        and connection.endpoint == self._preferred
+                    ):
+                        self._avoid(connection.endpoint)
                 except OutcomeUnknown:
                     self._avoid(connection.endpoint)
                     raise
                 else:
                     self._preferred = connection.endpoint
                     return answer
-            backoff_s = await _back_off_or_raise(errors, deadline, backoff_s, is_write=True)
+            is_in_doubt = write is not None and write.unknown is not None
+            backoff_s = await _back_off_or_raise(
+                errors, deadline, backoff_s, is_write=True, is_in_doubt=is_in_doubt
+            )
 
     def write_soon(self, method: Method[Response], request: Message) -> None:
         """Send an idempotent write in the background. Retry it until a server answers or the client
@@ -324,19 +366,19 @@ class Failover:
             await asyncio.gather(*running, return_exceptions=True)
 
     def _in_order(self) -> list[Connection]:
-        """Return the connections. The one that answered last comes first, and those that could not be
-        reached come last."""
+        """Return the connections. The one that answered last comes first, and those that are slow or could
+        not be reached come last."""
+        self._check_open()
+        return sorted(
+            self._connections.values(),
+            key=lambda each: (each.has_failed, each.is_slow, each.endpoint != self._preferred),
+        )
+
+    def _check_open(self) -> None:
         if not self._connections:
             raise RuntimeError("the client is not open: use `async with Client(...) as client`")
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("the client was opened on another event loop: open one on each")
-        return sorted(
-            self._connections.values(),
-            key=lambda connection: (
-                connection.has_failed,
-                connection.endpoint != self._preferred,
-            ),
-        )
 
     def _avoid(self, endpoint: str) -> None:
         """Prefer the endpoint after `endpoint`, whose member may be paused and not answer again."""
@@ -351,15 +393,20 @@ class Failover:
 
 
 async def _back_off_or_raise(
-    errors: Sequence[Unavailable], deadline: Deadline, backoff_s: float, *, is_write: bool = False
+    errors: Sequence[Unavailable],
+    deadline: Deadline,
+    backoff_s: float,
+    *,
+    is_write: bool = False,
+    is_in_doubt: bool = False,
 ) -> float:
     """Wait before the next round, and return the next backoff. Raise the errors of this round if another
     one is pointless.
 
-    A further round helps only if a server answered that it may serve later.
+    A further round helps only if a server answered that it may serve later, or if a write `is_in_doubt`.
     """
     answers = [error for error in errors if not isinstance(error, NoConnection)]
-    if not answers or deadline.left_s < backoff_s + _ROUND_S_MIN:
+    if not (answers or is_in_doubt) or deadline.left_s < backoff_s + _ROUND_S_MIN:
         _raise_summary(errors, answers, is_write)
     await asyncio.sleep(backoff_s)
     return min(2 * backoff_s, _BACKOFF_S_MAX)

@@ -90,7 +90,7 @@ class AuthenticatedConnection(Connection):
 
     async def _ask(
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
-    ) -> tuple[Response, Any]:
+    ) -> tuple[Response, dict[str, str]]:
         token = await self._token(deadline, metadata, method.is_write)
         try:
             return await super()._ask(method, request, deadline, (*metadata, *token))

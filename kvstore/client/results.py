@@ -159,6 +159,8 @@ class MemberStatus:
     that of etcd's API."""
     unreached: Mapping[int, str] = field(default_factory=dict, hash=False)
     """Other members that get no messages from this one now, by id, each with the reason."""
+    leader_reason: str = ""
+    """Why the leader was elected; "" if the member does not know, or does not report it."""
 
     @property
     def is_leader(self) -> bool:
@@ -263,6 +265,7 @@ def status_from(message: rpc_pb2.StatusResponse) -> MemberStatus:
         errors=tuple(message.errors),
         release=message.release,
         unreached={member.ID: member.reason for member in message.unreached},
+        leader_reason=message.leaderReason,
     )
 
 

@@ -149,6 +149,7 @@ class SyncClient:
         user: str = "",
         password: str = "",
         response_bytes_max: int = MESSAGE_BYTES_MAX,
+        exactly_once: bool = True,
     ) -> None:
         self._client = Client(
             endpoints,
@@ -160,6 +161,7 @@ class SyncClient:
             user=user,
             password=password,
             response_bytes_max=response_bytes_max,
+            exactly_once=exactly_once,
         )
         self.endpoints = self._client.endpoints
         self._lock = threading.Lock()
@@ -228,6 +230,8 @@ class SyncClient:
     member_update = _blocking(Client.member_update)
     member_promote = _blocking(Client.member_promote)
     member_replace = _blocking(Client.member_replace)
+    sessions_enabled = _blocking(Client.sessions_enabled)
+    sessions_enable = _blocking(Client.sessions_enable)
     move_leader = _blocking(Client.move_leader)
     defragment = _blocking(Client.defragment)
     status = _blocking(Client.status)

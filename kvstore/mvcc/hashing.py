@@ -24,6 +24,7 @@ from kvstore.mvcc.keys import (
     META_LEASE,
     META_LEASE_CLOCK,
     META_MEMBER,
+    META_SESSIONS,
     REVISION_BYTES,
     index_prefix,
     key_of_event,
@@ -34,6 +35,7 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import is_deleted_since
+from kvstore.mvcc.sessions import HEAD_BYTES
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
@@ -55,14 +57,17 @@ def hash_revisions(view: SnapshotView, revision: int) -> Sliced[int]:
 
 def hash_all(view: SnapshotView) -> Sliced[int]:
     """Return the CRC-32 of every record that all members have in common: `c`, `k`, `r`, leases, alarms,
-    users and roles, and what members published. The applied index is left out: it differs between members
-    while there is nothing to apply."""
+    users and roles, sessions, and what members published. The applied index is left out: it differs between
+    members while there is nothing to apply."""
     found = yield from _hash(view.latest(LATEST, LATEST_END), 0)
     found = yield from _hash(view.items(META_MEMBER, META_MEMBER[:-1] + b"\xff"), found)
     for record in (META_ALARMS, META_AUTH):
         found = yield from _hash(view.items(record, record + b"\x00"), found)
     # The leases' key index is left out: it may have stale entries, and each key records its lease anyway.
     found = yield from _hash(view.items(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), found)  # "0" follows "/"
+    # Stored responses are left out: the compiled code stores some of them in a shorter form.
+    sessions = view.items(META_SESSIONS, META_SESSIONS + b"\xff")
+    found = yield from _hash(((record, value[:HEAD_BYTES]) for record, value in sessions), found)
     found = yield from _hash_index(view, found)
     return (yield from _hash_events(view, view.revision, found))
 

@@ -5,8 +5,8 @@ r"""The layout of the state in LevelDB: four families of records, distinguished 
     r | main | sub               the event at that revision: flags, key, header, value.
     k | escaped key | main | sub index of r by key: empty for a put, one byte for a tombstone.
     m | name                     metadata: applied position, format, sweep cursor, range tombstones, leases,
-                                 alarms, users and roles, the members' published attributes, the backup that
-                                 the state was restored from.
+                                 alarms, users and roles, client sessions, the members' published attributes,
+                                 the backup that the state was restored from.
 
 main and sub are 8 bytes each, big endian, so that byte order is the order of revisions. A read at an old
 revision R seeks the largest (main, sub) <= R among a key's `k` records, then gets that one `r`.
@@ -47,6 +47,10 @@ META_LEASE_CLOCK = META + b"lease-clock"
 META_LEASE = META + b"lease/"
 META_LEASED = META + b"leased/"
 """The prefix of the index from leases to their attached keys; see kvstore.mvcc.leases."""
+META_SESSIONS = META + b"session"
+"""The common prefix of the next two; see kvstore.mvcc.sessions."""
+META_SESSION_FLOOR = META_SESSIONS + b"-floor"
+META_SESSION = META_SESSIONS + b"/"
 
 FORMAT = 2
 """Stored under META_FORMAT; incremented when the layout changes.
@@ -213,4 +217,5 @@ def leased_meta(lease_id: int, key: bytes = b"") -> bytes:
 def is_own(record: bytes) -> bool:
     """Tell whether a record is about this cluster or one of its members, and therefore not part of a
     backup."""
-    return record in (META_FORMAT, META_POSITION, META_BASE, META_ALARMS) or record.startswith(META_MEMBER)
+    is_named = record in (META_FORMAT, META_POSITION, META_BASE, META_ALARMS)
+    return is_named or record.startswith((META_MEMBER, META_SESSIONS))

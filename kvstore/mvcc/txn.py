@@ -177,6 +177,14 @@ def encode_batch(kind: CommandKind, requests: Sequence[bytes]) -> bytes:
     return encode_command(kind, batch.SerializeToString())
 
 
+def split_batch(command: bytes) -> Sequence[bytes]:
+    """Return the serialized requests of a PUTS or TXNS command; none for another kind. Raises DecodeError."""
+    kind, body = command[0] if command else 0, command[KIND_BYTES:]
+    if kind == CommandKind.PUTS:
+        return PutsRequest.FromString(body).puts
+    return TxnsRequest.FromString(body).txns if kind == CommandKind.TXNS else ()
+
+
 def compiled_txn(state: Overlay, command: bytes) -> PlainOutcome | None:
     """Apply a txn with the compiled fast path.
 

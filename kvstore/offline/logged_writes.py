@@ -14,9 +14,10 @@ from google.protobuf.message import DecodeError
 from kvstore.checking.history import Compare, Delete, Put, Range, Request, Target, Txn
 from kvstore.checking.logs import LogEntry, NodeLog
 from kvstore.commands import KIND_BYTES, CommandKind
+from kvstore.mvcc.sessions import ID_BYTES, split_tags
 from kvstore.pb import rpc_pb2
-from kvstore.pb.command_pb2 import LeaseCommand, PutsRequest, TxnsRequest
-from raft import Inspection, logged_commands
+from kvstore.pb.command_pb2 import LeaseCommand, PutsRequest, SessionCommand, TxnsRequest
+from raft import Inspection, LoggedCommand, logged_commands
 
 _TARGETS: Final[Mapping[int, tuple[Target, str]]] = {
     rpc_pb2.Compare.VALUE: ("value", "value"),
@@ -46,13 +47,23 @@ def read_log(found: Inspection, name: str) -> MemberLog:
     """Return the log that was found in a data directory. Raises OSError, and ValueError if the log cannot be
     read as a whole."""
     commit_index = found.hard_state.commit_index if found.hard_state is not None else 0
-    entries = [
-        LogEntry(entry.index, entry.term, *_meaning(entry.command)) for entry in logged_commands(found)
-    ]
+    entries = [_entry(entry) for entry in logged_commands(found)]
     memberships = found.memberships()
     voters = frozenset(memberships[-1][1].voters) if memberships else frozenset()
     member_id = found.directory.identity.node_id if found.directory is not None else 0
     return MemberLog(NodeLog(name, commit_index, entries), member_id, voters)
+
+
+def _entry(logged: LoggedCommand) -> LogEntry:
+    command, tags = logged.command, []
+    if command and command[0] == CommandKind.SESSION:
+        try:
+            wrapped = SessionCommand.FromString(command[KIND_BYTES:])
+        except DecodeError:
+            return LogEntry(logged.index, logged.term, None, True)
+        command = wrapped.command
+        tags = [(tag[:ID_BYTES], int.from_bytes(tag[ID_BYTES:][:8])) for tag in split_tags(wrapped.tags)]
+    return LogEntry(logged.index, logged.term, *_meaning(command), tuple(tags))
 
 
 def _meaning(command: bytes | None) -> tuple[Request | None, bool, tuple[Request, ...]]:

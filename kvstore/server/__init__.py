@@ -6,6 +6,7 @@
     kv.py             etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact
     direct.py         the fast path for plain puts and gets
     write_batches.py  puts and txns that arrive together go into the log as one command
+    sessions.py       quorumlogpb.Sessions: writes that are safe to retry
     lease.py          etcdserverpb.Lease
     renewals.py       renewals of leases that arrive together go into the log as one command
     lock.py           v3lockpb.Lock
@@ -51,6 +52,7 @@ from kvstore.server.lease import LeaseService
 from kvstore.server.lock import LockService
 from kvstore.server.lock_queue import Candidates
 from kvstore.server.maintenance import MaintenanceService
+from kvstore.server.sessions import SessionService
 from kvstore.server.watch import WatchService
 
 __all__ = [
@@ -75,6 +77,7 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
     candidates = Candidates(context)
     served: list[AnyMethod] = [
         *KvService(context).methods(),
+        *SessionService(context).methods(),
         *LeaseService(context).methods(),
         *LockService(context, candidates).methods(),
         *ElectionService(context, candidates).methods(),

@@ -184,6 +184,13 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
         "RoleGrantPermission": ROOT_WRITE,
         "RoleRevokePermission": ROOT_WRITE,
     },
+    "quorumlogpb.Sessions": {
+        "Open": USER_READ,
+        "Enable": ROOT_WRITE,
+        "Put": put_rule,
+        "DeleteRange": _delete,
+        "Txn": _txn,
+    },
     "quorumlogpb.Cluster": {"MemberReplace": ROOT_WRITE},
     "quorumlogpb.Maintenance": {"Snapshot": ROOT_READ},
     "quorumlogpb.Ack": {

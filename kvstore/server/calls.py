@@ -15,6 +15,10 @@ loop."""
 
 APPLIED_KEY = "quorumlog-applied"
 RETRYABLE_KEY = "quorumlog-retryable"
+SESSION_KEY = "quorumlog-session"
+"""The metadata that names a write's session and sequence number (proto/kvstore/pb/session.proto)."""
+SLOW_TRAILERS: Trailers = (("quorumlog-slow", "true"),)
+"""Tell our client that it would be served faster by another member."""
 
 
 def error_trailers(failure: ApiError) -> Trailers:
@@ -97,6 +101,8 @@ class Method(NamedTuple):
     taken the request."""
     is_always_served: bool = False
     """A server that stops answers it until the connections close."""
+    counted_as: str = ""
+    """The path of another method, under which metrics count this one's calls."""
 
 
 class StreamMethod(NamedTuple):

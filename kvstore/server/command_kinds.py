@@ -12,7 +12,8 @@ those of the first release, c576c7b:
                  releases stop at a command that they do not know (kvstore.storage.errors.CommandUnknown).
 
 Batches of puts use such a kind, and batches of txns another (write_batches.py). These are allowed without a
-request that needs them, unless a member was upgraded and may be downgraded.
+request that needs them, unless a member was upgraded and may be downgraded. So are sessions, unless a member
+has ever run a release without them (sessions.py).
 
 So a member that is added or downgraded in the moment in which a kind is allowed may fall behind or stop, but
 its state never differs. Until then every member can be downgraded without harm.
@@ -62,6 +63,7 @@ def can_allow(member: Member, kind: CommandKind) -> bool:
         member_id in published
         and kind in published[member_id].command_kinds
         and not published[member_id].may_go_back
+        and not (kind == CommandKind.SESSION and published[member_id].predates_sessions)
         and not published[member_id].shortage
         for member_id in started_members(member)
     )

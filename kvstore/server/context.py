@@ -28,9 +28,10 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
+from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.pb.rpc_pb2 import PutRequest, ResponseHeader, TxnRequest
-from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s
+from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s, is_slow
 from kvstore.server import alarms, command_kinds
 from kvstore.server.access import Access
 from kvstore.server.ack_metadata import (
@@ -44,7 +45,7 @@ from kvstore.server.ack_metadata import (
     revision_of,
     trailers_of,
 )
-from kvstore.server.calls import Call, DirectCall
+from kvstore.server.calls import SLOW_TRAILERS, Call, DirectCall
 from kvstore.server.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
 from kvstore.server.room import Room
 from kvstore.server.write_batches import WriteBatches
@@ -176,6 +177,10 @@ class ApiContext:
         if call.metadata("hasleader") == "true" and not self.replica.leader:
             raise NO_LEADER.error()
 
+    def hints(self) -> Trailers:
+        """Return the trailers that any response may carry."""
+        return SLOW_TRAILERS if is_slow(self.replica) else ()
+
     def share_for(self, call: Call) -> AnswerShare:
         """Return the object that counts the memory of the answer to a read."""
         return AnswerShare(self._answers, call.when_sent)
@@ -188,31 +193,35 @@ class ApiContext:
         *,
         data: bytes | None = None,
         timeout_s: float = 0.0,
+        tag: bytes = b"",
     ) -> Any:
         """Propose the request, wait until it is applied, and return the store's result. Raises ApiError. If
         `data` is given, it goes into the log instead of the request's own bytes. While disk space is low, a
         write reserves space first, and is refused if it may not fit; this needs `request`. So does the
         protection of reserved keys. `timeout_s` replaces the timeout that follows from the call's deadline.
+        `tag` puts the write into a session.
 
         If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
         trailers that report them. If `request` is simple enough, the client may ask for the leader's
         acknowledgement alone. Then this returns LEADER_ACKED, and there is no result.
         """
         if narrowed := self.reserved.guard(request, call):
-            result, trailers = await self._propose_narrowed(narrowed, call)
+            result, trailers = await self._propose_narrowed(narrowed, call, tag)
         else:
             data = call.request_bytes if data is None else data
-            result, trailers = await self._propose_if_it_fits(kind, call, request, request, data, timeout_s)
-        if trailers:
+            result, trailers = await self._propose_if_it_fits(
+                kind, call, request, request, data, tag, timeout_s
+            )
+        if trailers := trailers + self.hints():
             call.set_trailers(trailers)
         return result
 
-    async def _propose_narrowed(self, narrowed: Narrowed, call: Call) -> tuple[Any, Trailers]:
+    async def _propose_narrowed(self, narrowed: Narrowed, call: Call, tag: bytes) -> tuple[Any, Trailers]:
         """Propose a request without the reserved keys that it would delete."""
         reserved, (asked, proposed) = self.reserved, narrowed
         has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
         data = proposed.SerializeToString()
-        result, trailers = await self._propose_if_it_fits(narrowed.kind, call, asked, proposed, data)
+        result, trailers = await self._propose_if_it_fits(narrowed.kind, call, asked, proposed, data, tag)
         result, was_executed = reserved.result(narrowed, result)
         if has_reserved_keys and was_executed:
             trailers += ((SPARED_TRAILER, reserved.prefix.decode()),)
@@ -225,6 +234,7 @@ class ApiContext:
         asked: Message | None,
         proposed: Message | None,
         data: bytes,
+        tag: bytes,
         timeout_s: float = 0.0,
     ) -> tuple[Any, Trailers]:
         """`asked` is the client's request, and `proposed` the one that `data` holds."""
@@ -233,13 +243,19 @@ class ApiContext:
         if self.store.alarms or self.differing:
             await alarms.check_write(self, kind, proposed, call)
         if self.room.is_plenty:
-            return await self._propose(kind, call, asked, data, timeout_s)
+            return await self._propose(kind, call, asked, data, tag, timeout_s)
         needed_bytes = await self.room.needed_bytes(proposed, len(data))
         with self.room.taken(needed_bytes, self.settings.request_timeout_s):
-            return await self._propose(kind, call, asked, data, timeout_s)
+            return await self._propose(kind, call, asked, data, tag, timeout_s)
 
     async def _propose(
-        self, kind: CommandKind, call: Call, request: Message | None, data: bytes, timeout_s: float
+        self,
+        kind: CommandKind,
+        call: Call,
+        request: Message | None,
+        data: bytes,
+        tag: bytes,
+        timeout_s: float,
     ) -> tuple[Any, Trailers]:
         if kind > FIRST_KINDS_MAX:
             await self.allow(kind, call)
@@ -247,22 +263,24 @@ class ApiContext:
         options = parse_ack_options(asked) if asked else None
         replica = self.replica
         timeout_s = timeout_s or self.write_timeout_s(call, options.request.timeout_ms if options else None)
+
+        def command() -> bytes:
+            return in_sessions([tag], PREFIXES[kind] + data) if tag else PREFIXES[kind] + data
+
         try:
             if options is None:
                 proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
                 if not isinstance(request, (PutRequest, TxnRequest)) or not self.write_batches.join(
-                    request, data, timeout_s, proposed
+                    request, data, timeout_s, proposed, tag
                 ):
-                    proposed = replica.propose_acked_nowait(PREFIXES[kind] + data, timeout_s=timeout_s)
+                    proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s)
             elif options.is_leader:
                 check_leader_ack(request, is_allowed=self.settings.allows_leader_ack)
-                acked = await replica.propose_leader_acked(PREFIXES[kind] + data, timeout_s=timeout_s)
+                acked = await replica.propose_leader_acked(command(), timeout_s=timeout_s)
                 return LEADER_ACKED, leader_trailers(acked)
             else:
                 check_possible(options.request, replica.acks)
-                proposed = replica.propose_acked_nowait(
-                    PREFIXES[kind] + data, timeout_s=timeout_s, ack=options.request
-                )
+                proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s, ack=options.request)
             done = await proposed
         except asyncio.CancelledError:
             self.write_batches.forget_cancelled()

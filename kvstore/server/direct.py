@@ -15,7 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.state import Auth
-from kvstore.errors import PERMISSION_DENIED, TIMEOUT, ApiError
+from kvstore.errors import PERMISSION_DENIED, SESSION_EXPIRED, TIMEOUT, ApiError
 from kvstore.mvcc.ranges import add_items
 from kvstore.pb.rpc_pb2 import (
     PutRequest,
@@ -27,6 +27,7 @@ from kvstore.server.ack_metadata import trailers_of
 from kvstore.server.calls import DirectCall
 from kvstore.server.context import ApiContext
 from kvstore.server.dispatch import as_api_error
+from kvstore.server.sessions import tag_of
 from kvstore.server.write_batches import REQUEST_BYTES_MAX, TIMEOUT_SPREAD_MAX
 from kvstore.validation import (
     check_range,
@@ -44,7 +45,7 @@ NodeConfig.reads_waiting_max."""
 
 
 class DirectKv:
-    """The fast-path handlers. `put` and `get` have the signature of Method.direct."""
+    """The fast-path handlers. `put`, `put_in_session` and `get` have the signature of Method.direct."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
@@ -54,7 +55,13 @@ class DirectKv:
         """How many requests wait at the read barrier."""
         self._reading: set[asyncio.Task[None]] = set()
 
-    def put(self, data: bytes, call: DirectCall) -> bool:
+    def put_in_session(self, data: bytes, call: DirectCall) -> bool:
+        try:
+            return len(data) <= REQUEST_BYTES_MAX and self.put(data, call, tag_of(self._context, data, call))
+        except ApiError:
+            return False
+
+    def put(self, data: bytes, call: DirectCall, tag: bytes = b"") -> bool:
         context = self._context
         if len(data) > REQUEST_BYTES_MAX or not context.room.is_plenty or context.replica.is_learner:
             return False
@@ -68,19 +75,21 @@ class DirectKv:
         if request.key.startswith(context.reserved.prefixes):
             return False
         if not context.access.is_open:
-            return self._put_checked(request, data, timeout_s, call)
-        if not context.write_batches.join(request, data, timeout_s, _Put(context, call)):
+            return self._put_checked(request, data, tag, timeout_s, call)
+        if not context.write_batches.join(request, data, timeout_s, _Put(context, call), tag):
             return False
         call.when_cancelled(context.write_batches.forget_cancelled)
         return True
 
-    def _put_checked(self, request: PutRequest, data: bytes, timeout_s: float, call: DirectCall) -> bool:
+    def _put_checked(
+        self, request: PutRequest, data: bytes, tag: bytes, timeout_s: float, call: DirectCall
+    ) -> bool:
         context = self._context
         if not (context.store.auth.is_enabled and context.replica.leader and is_plain_put(request)):
             return False
         if self._refusal(call, request.key, is_write=True) or (batch := self._join(timeout_s)) is None:
             return False
-        batch.puts.append((request, data, call))
+        batch.puts.append((request, data, tag, call))
         return True
 
     def get(self, data: bytes, call: DirectCall) -> bool:
@@ -147,21 +156,21 @@ class DirectKv:
                 call.fail(error)
             elif not call.is_over:
                 self._answer(key, call, header)
-        for put, data, call in batch.puts:
+        for put, data, tag, call in batch.puts:
             if error := failure or (
                 has_changed and self._refusal(call, put.key, is_write=True, may_have_expired=True)
             ):
                 call.fail(error)
             elif not call.is_over:
-                self._propose(put, data, deadline_s - now_s(), call)
+                self._propose(put, data, tag, deadline_s - now_s(), call)
 
-    def _propose(self, put: PutRequest, data: bytes, timeout_s: float, call: DirectCall) -> None:
+    def _propose(self, put: PutRequest, data: bytes, tag: bytes, timeout_s: float, call: DirectCall) -> None:
         if timeout_s <= 0:
             call.fail(TIMEOUT.error())
             return
         batches, waiter = self._context.write_batches, _Put(self._context, call)
-        if not batches.join(put, data, timeout_s, waiter):
-            batches.propose_alone(data, timeout_s, waiter)
+        if not batches.join(put, data, timeout_s, waiter, tag):
+            batches.propose_alone(data, timeout_s, waiter, tag)
         call.when_cancelled(batches.forget_cancelled)
 
     async def _wait_for_log(self, timeout_s: float) -> ApiError | None:
@@ -185,7 +194,7 @@ class DirectKv:
         except Exception as error:
             call.fail(error if isinstance(error, ApiError) else as_api_error("a get", error))
         else:
-            call.answer(reply)
+            call.answer(reply, self._context.hints())
 
 
 class _Batch:
@@ -197,7 +206,7 @@ class _Batch:
         """The users and roles against which the first of them was checked."""
         self.size = 0
         self.gets: list[tuple[bytes, DirectCall]] = []
-        self.puts: list[tuple[PutRequest, bytes, DirectCall]] = []
+        self.puts: list[tuple[PutRequest, bytes, bytes, DirectCall]] = []
 
 
 class _Put:
@@ -213,14 +222,19 @@ class _Put:
         return self._call.is_over
 
     def set_result(self, result: AckedResult) -> None:
-        assert isinstance(result.result, int)
+        if not isinstance(result.result, int):  # the stored response of another request with its fingerprint
+            self._call.fail(SESSION_EXPIRED.error())
+            return
         response = PutResponse()
         self._context.fill_header(response.header, result.result)
-        self._call.answer(response.SerializeToString(), () if result.state is None else trailers_of(result))
+        acks = () if result.state is None else trailers_of(result)
+        self._call.answer(response.SerializeToString(), acks + self._context.hints())
 
     def set_exception(self, exception: Exception) -> None:
         if isinstance(exception, RaftError):
             self._call.fail(self._context.api_error(exception))
+        elif isinstance(exception, ApiError):
+            self._call.fail(exception)
         else:
             self._call.fail(as_api_error("a put", exception))
 

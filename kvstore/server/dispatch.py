@@ -16,7 +16,7 @@ from kvstore.errors import (
     ApiError,
     from_raft,
 )
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, election_pb2, lock_pb2, rpc_pb2
+from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, election_pb2, lock_pb2, rpc_pb2, session_pb2
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, Reply, StreamMethod
 from kvstore.storage.errors import StateError
 from raft import RaftError
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 _KNOWN_SERVICES = frozenset(
     service.full_name
-    for file in (rpc_pb2, backup_pb2, cluster_pb2, ack_pb2, lock_pb2, election_pb2)
+    for file in (rpc_pb2, backup_pb2, cluster_pb2, ack_pb2, lock_pb2, election_pb2, session_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
 )
 

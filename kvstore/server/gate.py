@@ -56,6 +56,10 @@ class Calls:
         return self.ended - sum(self.failed.values())
 
 
+def counted_path(method: AnyMethod) -> str:
+    return (isinstance(method, Method) and method.counted_as) or method.path
+
+
 class Gate:
     """Decides whether new requests are accepted, and tells when the last one has ended."""
 
@@ -63,8 +67,10 @@ class Gate:
 
     def __init__(self, methods: Mapping[str, AnyMethod]) -> None:
         self.is_closed = False
-        self.calls = {path: Calls(method) for path, method in methods.items()}
-        """By path."""
+        self.calls = {
+            path: Calls(method) for path, method in methods.items() if counted_path(method) == method.path
+        }
+        """By `counted_path`."""
         self._endless: set[asyncio.Timeout] = set()
 
     def close(self) -> None:

@@ -17,18 +17,26 @@ from kvstore.errors import (
     Code,
     Trailers,
 )
-from kvstore.server.calls import APPLIED_KEY, AnyMethod, BidiMethod, Method, StreamMethod, error_trailers
+from kvstore.server.calls import (
+    APPLIED_KEY,
+    SESSION_KEY,
+    AnyMethod,
+    BidiMethod,
+    Method,
+    StreamMethod,
+    error_trailers,
+)
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
-from kvstore.server.gate import Calls, Gate
+from kvstore.server.gate import Calls, Gate, counted_path
 
 if TYPE_CHECKING:
     from ngrpc.direct_call import DirectCall
 
 logger = logging.getLogger(__name__)
 
-IGNORED_METADATA: Final = ("hasleader", "client-api-version", "token")
+IGNORED_METADATA: Final = ("hasleader", "client-api-version", "token", SESSION_KEY)
 """Most clients send these, so they must not rule out `Method.direct`. That takes requests only while there is
-a leader, and checks the token. The version is only for statistics."""
+a leader, and checks the token and the session. The version is only for statistics."""
 
 RECEIVE_SLACK_BYTES = 512 * 1024
 """Accepted above max_request_bytes (as in etcd). So the API refuses a request that is slightly too large,
@@ -244,7 +252,7 @@ class _Handlers(ngrpc.GenericRpcHandler):
 
     def __init__(self, methods: Mapping[str, AnyMethod], gate: Gate, stalled_write_s: float) -> None:
         self._by_path = {
-            path: _handler(method, gate.calls[path], gate, stalled_write_s)
+            path: _handler(method, gate.calls[counted_path(method)], gate, stalled_write_s)
             for path, method in methods.items()
         }
         self._by_path[HEALTH_CHECK] = _health(gate)

@@ -1,9 +1,14 @@
-"""etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact.
+"""etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact; and the same writes in quorumlogpb.Sessions.
 
 Plain puts and gets usually take the fast path in direct.py instead.
 """
 
 from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from google.protobuf.message import Message
 
 from kvstore.commands import CommandKind
 from kvstore.errors import COMPACTED, ApiError
@@ -21,6 +26,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvstore.server import sessions
 from kvstore.server.ack_metadata import ACK_KEY, LEADER_ACKED, refuse_ack_options
 from kvstore.server.calls import Call, Method, Reply
 from kvstore.server.context import ApiContext
@@ -53,7 +59,19 @@ class KvService:
             Method("/etcdserverpb.KV/DeleteRange", DeleteRangeRequest, self.delete_range),
             Method("/etcdserverpb.KV/Txn", TxnRequest, self.txn),
             Method("/etcdserverpb.KV/Compact", CompactionRequest, self.compact),
+            self._in_session("Put", PutRequest, self.put)._replace(direct=self._direct.put_in_session),
+            self._in_session("DeleteRange", DeleteRangeRequest, self.delete_range),
+            self._in_session("Txn", TxnRequest, self.txn),
         ]
+
+    def _in_session(
+        self, name: str, request_type: type[Message], write: Callable[[Any, Call, bytes], Awaitable[Reply]]
+    ) -> Method:
+        def handler(request: Message, call: Call) -> Awaitable[Reply]:
+            self._context.admit(call)
+            return write(request, call, sessions.tag_of(self._context, call.request_bytes, call))
+
+        return Method(sessions.PATH + name, request_type, handler, counted_as=f"/etcdserverpb.KV/{name}")
 
     async def range(self, request: RangeRequest, call: Call) -> Reply:
         context = self._context
@@ -63,6 +81,8 @@ class KvService:
         check_range(request)
         if not request.serializable:
             await context.read_barrier(call)
+        if hints := context.hints():
+            call.set_trailers(hints)
         if is_plain_get(request):
             return context.with_header(get_now(context, request.key), context.store.revision)
         result = await context.store.range(request, context.share_for(call), context.access.hidden_from(call))
@@ -75,22 +95,24 @@ class KvService:
         await run_sliced(encode_items(result.items, parts))
         return b"".join(parts)
 
-    async def put(self, request: PutRequest, call: Call) -> PutResponse:
+    async def put(self, request: PutRequest, call: Call, tag: bytes = b"") -> PutResponse:
         context = self._context
         context.admit(call)
         check_put(request)
-        result = await context.propose(CommandKind.PUT, call, request)
+        result = await context.propose(CommandKind.PUT, call, request, tag=tag)
         if isinstance(result, int) or result is LEADER_ACKED:
             # Nobody knows the revision of a write that only the leader has acknowledged: 0.
             return context.with_header(PutResponse(), result if isinstance(result, int) else 0)
         assert isinstance(result, PutResponse)
         return context.with_header(result)
 
-    async def delete_range(self, request: DeleteRangeRequest, call: Call) -> DeleteRangeResponse:
+    async def delete_range(
+        self, request: DeleteRangeRequest, call: Call, tag: bytes = b""
+    ) -> DeleteRangeResponse:
         context = self._context
         context.admit(call)
         check_delete_range(request)
-        result = await context.propose(CommandKind.DELETE_RANGE, call, request)
+        result = await context.propose(CommandKind.DELETE_RANGE, call, request, tag=tag)
         if result is LEADER_ACKED:
             return context.with_header(DeleteRangeResponse())
         if isinstance(result, DeferredDelete):
@@ -104,7 +126,7 @@ class KvService:
         assert isinstance(result, DeleteRangeResponse)
         return context.with_header(result)
 
-    async def txn(self, request: TxnRequest, call: Call) -> TxnResponse:
+    async def txn(self, request: TxnRequest, call: Call, tag: bytes = b"") -> TxnResponse:
         context = self._context
         context.admit(call)
         check_txn(request, context.settings.max_txn_ops)
@@ -114,7 +136,7 @@ class KvService:
                 await context.read_barrier(call)
             response = await context.store.txn(request, context.share_for(call))
         else:
-            response = await context.propose(CommandKind.TXN, call, request)
+            response = await context.propose(CommandKind.TXN, call, request, tag=tag)
         assert isinstance(response, TxnResponse)
         return context.with_header(response)
 

@@ -34,7 +34,7 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
-from kvstore.replica import ReplicaStatus
+from kvstore.replica import ReplicaStatus, leader_reason
 from kvstore.server import ack_status, alarms
 from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext, logged_if_applied
@@ -92,6 +92,7 @@ class MaintenanceService:
             isLearner=context.replica.is_learner,
             dbSizeQuota=context.settings.quota_backend_bytes,
             release=context.settings.release,
+            leaderReason=leader_reason(status),
         )
         for member, why in status.unreached.items():
             response.unreached.add(ID=member, reason=why)

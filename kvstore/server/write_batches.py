@@ -2,7 +2,8 @@
 
 Each member then writes, sends and applies one entry instead of hundreds, which is most of what a put costs. A
 batch is open for one iteration of the event loop: what arrives during it joins, and nothing waits for more.
-Each put or txn keeps its own revision, and each txn its own conditions.
+Each put or txn keeps its own revision, and each txn its own conditions. Writes in sessions have batches of
+their own.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from itertools import count
 from typing import Final, Protocol
 
 from kvstore.commands import PREFIXES, CommandKind
+from kvstore.mvcc.sessions import in_sessions
 from kvstore.mvcc.txn import PUTS_AT_ONCE, PlainOutcome, encode_batch, is_plain
 from kvstore.pb.rpc_pb2 import PutRequest, TxnRequest
 from kvstore.replica import Replica
@@ -46,6 +48,8 @@ class _Batch:
     def __init__(self, kind: CommandKind, timeout_s: float, free_bytes: int) -> None:
         self.kind = kind
         self.requests: list[bytes] = []
+        self.tags: list[bytes] = []
+        """One for each request if they belong to sessions, otherwise none."""
         self.waiting: list[Waiter] = []
         self.timeout_s = timeout_s
         self.free_bytes = free_bytes
@@ -57,9 +61,11 @@ class _Batch:
     def command(self) -> bytes:
         """Return what goes into the log. A single request is proposed unbatched."""
         if len(self.requests) > 1:
-            return encode_batch(self.kind, self.requests)
-        lone_kind = CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN
-        return PREFIXES[lone_kind] + self.requests[0]
+            command = encode_batch(self.kind, self.requests)
+        else:
+            lone_kind = CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN
+            command = PREFIXES[lone_kind] + self.requests[0]
+        return in_sessions(self.tags, command) if self.tags else command
 
     def succeed(self, done: AckedResult) -> None:
         """Give each request its result. `done` is that of the command."""
@@ -91,39 +97,52 @@ class WriteBatches:
         """`max_request_bytes`: the log takes commands of this size, and little more."""
         self._replica = replica
         self._bytes_max = min(BATCH_BYTES_MAX, max_request_bytes)
-        self._open: dict[CommandKind, _Batch] = {}
+        self._open: dict[tuple[CommandKind, bool], _Batch] = {}
+        """By kind, and by whether they have tags."""
         self._proposed: dict[asyncio.Future[AckedResult], _Batch] = {}
 
-    def join(self, request: PutRequest | TxnRequest, data: bytes, timeout_s: float, waiter: Waiter) -> bool:
+    def join(
+        self,
+        request: PutRequest | TxnRequest,
+        data: bytes,
+        timeout_s: float,
+        waiter: Waiter,
+        tag: bytes = b"",
+    ) -> bool:
         """Add a request to the batch of this loop iteration. Return False if it must be proposed alone.
 
-        `data`: the serialized `request`. `waiter` gets what `propose_acked` returns or raises.
+        `data`: the serialized `request`. `waiter` gets what `propose_acked` returns or raises. `tag`: that
+        of its session, if it has one.
         """
-        needed_bytes = len(data) + OVERHEAD_BYTES_MAX
+        needed_bytes = len(data) + len(tag) + OVERHEAD_BYTES_MAX
         if len(data) > REQUEST_BYTES_MAX or needed_bytes > self._bytes_max:
             return False
         kind = CommandKind.PUTS if isinstance(request, PutRequest) else CommandKind.TXNS
-        batch = self._open.get(kind)
+        batch = self._open.get((kind, bool(tag)))
         # Without a leader, a request waits here and must be dropped if cancelled: that is easier unbatched.
         if batch is None and (kind not in self._replica.command_kinds or not self._replica.leader):
             return False
         if not _can_share(request):
             return False
         if batch is None or needed_bytes > batch.free_bytes:
-            batch = self._open[kind] = _Batch(kind, timeout_s, self._bytes_max)
+            batch = self._open[kind, bool(tag)] = _Batch(kind, timeout_s, self._bytes_max)
             asyncio.get_running_loop().call_soon(self._propose, batch)
         elif abs(timeout_s - batch.timeout_s) > TIMEOUT_SPREAD_MAX * batch.timeout_s:
             return False
         batch.free_bytes -= needed_bytes
         batch.requests.append(data)
         batch.waiting.append(waiter)
+        if tag:
+            batch.tags.append(tag)
         return True
 
-    def propose_alone(self, data: bytes, timeout_s: float, waiter: Waiter) -> None:
+    def propose_alone(self, data: bytes, timeout_s: float, waiter: Waiter, tag: bytes = b"") -> None:
         """Propose a put that could not `join` a batch."""
         batch = _Batch(CommandKind.PUTS, timeout_s, 0)
         batch.requests.append(data)
         batch.waiting.append(waiter)
+        if tag:
+            batch.tags.append(tag)
         self._propose(batch)
 
     def forget_cancelled(self) -> None:
@@ -134,8 +153,9 @@ class WriteBatches:
                 proposed.cancel()
 
     def _propose(self, batch: _Batch) -> None:
-        if self._open.get(batch.kind) is batch:  # otherwise it was full, and others have joined the next one
-            del self._open[batch.kind]
+        key = (batch.kind, bool(batch.tags))
+        if self._open.get(key) is batch:  # otherwise it was full, and others have joined the next one
+            del self._open[key]
         if not batch.is_awaited:
             return
         try:

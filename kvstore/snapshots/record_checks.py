@@ -42,6 +42,7 @@ from kvstore.mvcc.keys import (
     META_NUMBER,
     META_POSITION,
     META_RANGE_TOMBSTONE,
+    META_SESSIONS,
     META_SWEPT,
     POSITION,
     REVISION_BYTES,
@@ -53,6 +54,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.leases import LEASE_BYTES
 from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
+from kvstore.mvcc.sessions import is_valid_record
 from kvstore.pb.command_pb2 import PublishRequest
 
 _INDEX_TAIL_BYTES: Final = len(INDEX_TERMINATOR) + REVISION_BYTES
@@ -134,6 +136,9 @@ class RecordChecks:
             _check_member(key, value)
         elif key.startswith((META_LEASE, META_LEASED, META_LEASE_CLOCK)):
             _check_lease(key, value)
+        elif key.startswith(META_SESSIONS):
+            if not is_valid_record(key, value):
+                raise ValueError("a session is invalid")
         elif key == META_ALARMS:
             unpack_alarms(value)
         elif key == META_AUTH:

@@ -25,6 +25,8 @@ from kvstore.mvcc.keys import (
     META_NUMBER,
     META_POSITION,
     META_RANGE_TOMBSTONE,
+    META_SESSION,
+    META_SESSION_FLOOR,
     META_SWEPT,
     NO_COMPACTION,
     POSITION,
@@ -32,6 +34,7 @@ from kvstore.mvcc.keys import (
 from kvstore.mvcc.known_keys import known_keys
 from kvstore.mvcc.lease_table import LeaseTable
 from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
+from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.view import SnapshotView
 from kvstore.storage import leveldb, plyvel, repair, slots
 from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, state_failed
@@ -81,6 +84,10 @@ class Database:
             self.facts = _read_facts(level_db, slot)
             self.known_keys = known_keys(is_complete=self.facts.is_empty)
             _read_leases(level_db, self.leases)
+            self.sessions = Sessions(
+                level_db.iterator(prefix=META_SESSION, verify_checksums=True),
+                level_db.get(META_SESSION_FLOOR, verify_checksums=True),
+            )
         except plyvel.CorruptionError as error:
             level_db.close()
             raise StateCorrupt(slot, str(error)) from error

@@ -61,6 +61,8 @@ async def publish_member(
         may_go_back=not is_upgrade_finished
         and before is not None
         and (before.may_go_back or not set(kinds) <= set(before.command_kinds)),
+        predates_sessions=before is not None
+        and (before.predates_sessions or CommandKind.SESSION not in before.command_kinds),
         shortage=context.shortages.get(member_id, 0),
         knows_journals=True,
         journal_format=JOURNAL_FORMAT,
@@ -90,20 +92,20 @@ async def _keep_dismissal(context: ApiContext, request: PublishRequest) -> bool:
 
 
 async def allow_put_batches(context: ApiContext) -> None:
-    """Enable batches of puts and of txns in the log, unless a member may be downgraded to a release that does
-    not know such entries. The last member to publish its attributes finds this condition met.
+    """Enable batches of puts and of txns in the log, and sessions, unless a member may be downgraded to a
+    release that does not know such entries. The last member to publish its attributes finds this met.
 
     Run it after `publish_member`. It returns when done, or raises Stopping.
     """
     replica = context.replica
-    for kind in (CommandKind.PUTS, CommandKind.TXNS):
+    for kind in (CommandKind.PUTS, CommandKind.TXNS, CommandKind.SESSION):
         while kind not in replica.command_kinds and can_allow(context, kind):
             try:
                 await replica.allow_command_kind(kind, timeout_s=context.settings.request_timeout_s)
             except Stopping:
                 raise
             except RaftError as error:
-                logger.info("cannot enable write batching yet: %s", error)
+                logger.info("cannot enable commands of the kind %s yet: %s", kind.name, error)
                 await asyncio.sleep(PUBLISH_BACKOFF_S)
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from kvstore.printable import printable
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.arguments import add_command
 from quorumlog_cli.console.exits import Exit, complain
@@ -19,6 +21,7 @@ _STATUS_HELP = """\
 Ask every endpoint for its own view, and print a row for each: member id, version of etcd's API, role, Raft
 term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" for etcd and
 for the first release, which do not report it). If an endpoint does not answer, its row has the reason.
+Below the table, a line on standard error says why the leader last changed.
 
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
 """
@@ -53,6 +56,9 @@ def run_status(args: argparse.Namespace) -> Exit:
             output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
         elif output.is_table:
             _status_table(output, answers)
+            if why := _why_it_leads(answers):
+                output.flush()
+                print(printable(why), file=sys.stderr)
         else:
             for endpoint, answer in answers.items():
                 output.line(", ".join(_status_cells(endpoint, answer)))
@@ -87,6 +93,17 @@ def _status_table(output: Output, answers: Mapping[str, MemberStatus | ClientErr
     rows = [_status_cells(endpoint, answer) for endpoint, answer in answers.items()]
     width = len(_STATUS_HEADER) if any(row[-1] for row in rows) else len(_STATUS_HEADER) - 1
     output.table(_STATUS_HEADER[:width], [row[:width] for row in rows])
+
+
+def _why_it_leads(answers: Mapping[str, MemberStatus | ClientError]) -> str:
+    """Return a sentence about the newest leader that any endpoint knows, or ""."""
+    from kvstore.client import MemberStatus
+
+    told = [each for each in answers.values() if isinstance(each, MemberStatus) and each.leader_reason]
+    if not told:
+        return ""
+    newest = max(told, key=lambda each: each.raft_term)
+    return f"{newest.leader:x} leads term {newest.raft_term} because {newest.leader_reason}"
 
 
 def _status_cells(endpoint: str, answer: MemberStatus | ClientError) -> tuple[str, ...]:

@@ -309,5 +309,6 @@ def status_json(status: MemberStatus) -> dict[str, Any]:
         "dbSizeInUse": status.db_size_in_use_bytes,
         "isLearner": status.is_learner,
         "release": status.release,
+        "leaderReason": status.leader_reason,
     }
     return {"header": header_json(status.header), **_without_zeros(fields)}

@@ -54,7 +54,7 @@ Script = Callable[[str, grpc.aio.ServicerContext[Any, Any]], Awaitable[bytes]]
 
 
 class ScriptedServer:
-    """A real gRPC server whose answers come from the test. It counts the calls by method."""
+    """A real gRPC server without sessions, whose answers come from the test. It records the calls."""
 
     def __init__(self, script: Script) -> None:
         self.calls: list[str] = []
@@ -68,6 +68,9 @@ class ScriptedServer:
 
         class AnyMethod(grpc.GenericRpcHandler):
             def service(self, details: Any) -> Any:
+                if details.method.startswith("/quorumlogpb.Sessions/"):
+                    return None
+
                 async def answer(request: bytes, context: Any) -> bytes:
                     server.calls.append(details.method.rpartition("/")[2])
                     server.metadata.append(dict(context.invocation_metadata()))

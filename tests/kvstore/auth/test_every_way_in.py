@@ -18,7 +18,7 @@ from tests.support.kvstore.auth import PASSWORD, Server
 OPEN = {"Auth/Authenticate", "Auth/AuthStatus"}
 FOR_ANY_USER = {
     *("Lease/LeaseGrant", "Lease/LeaseLeases", "Cluster/MemberList", "Maintenance/Status"),
-    *("Ack/Get", "Ack/ConfirmWrite"),
+    *("Ack/Get", "Ack/ConfirmWrite", "Sessions/Open"),
 }
 """Every other method must refuse a user without permissions, so a new one fails here until it has a rule."""
 

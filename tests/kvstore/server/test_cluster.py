@@ -425,6 +425,8 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         ("Maintenance/Defragment", DefragmentRequest()),
         ("Auth/Authenticate", AuthenticateRequest(name="ada")),
         *((f"Auth/{name}", b"") for name in AUTH_METHODS),
+        ("/quorumlogpb.Sessions/Open", b""),
+        ("/quorumlogpb.Sessions/Enable", b""),
         ("/quorumlogpb.Ack/Set", ack_pb2.AckSetRequest()),
         ("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsRequest()),
         ("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteRequest(term=1, index=1)),
@@ -451,6 +453,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
+        *("Open", "Enable"),
         *("Watch", "Authenticate", *AUTH_METHODS),
     }
 

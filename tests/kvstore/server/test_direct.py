@@ -169,7 +169,7 @@ class Waiting:
     def time_left_s(self) -> None:
         return None
 
-    def answer(self, reply: bytes) -> None:
+    def answer(self, reply: bytes, trailers=()) -> None:
         self.answers.append(reply)
 
 

@@ -14,6 +14,7 @@ from kvstore.client.acks import report_from
 from kvstore.client.connection import Deadline, Metadata, Method, NoConnection, Response
 from kvstore.client.errors import Unavailable, classify
 from kvstore.errors import ApiError, Code
+from kvstore.mvcc.sessions import STORED_TRAILER
 from raft.testing.world.clock import TICK, Time
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ class Connection:
 
     def __init__(self, world: StoreSimulation, endpoint: str) -> None:
         self.endpoint = endpoint
-        self.has_failed = False
+        self.has_failed = self.is_slow = False
         self._world = world
         self._member_id = int(endpoint.rpartition(":")[2])
 
@@ -158,7 +159,7 @@ class Connection:
         return Call(member, method.path, request.SerializeToString(), metadata)
 
     def _error(self, method: Method[Any], error: ApiError) -> Exception:
-        return classify(
+        found = classify(
             error.code.name,
             error.message,
             endpoint=self.endpoint,
@@ -166,3 +167,5 @@ class Connection:
             applied_trailer=error.applied,
             ack=report_from(dict(error.trailers)),
         )
+        found.is_stored = STORED_TRAILER in dict(error.trailers)
+        return found

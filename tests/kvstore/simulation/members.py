@@ -18,9 +18,9 @@ from kvstore import (
     build_methods,
     publish_member,
 )
-from kvstore.client.connection import REQUIRE_LEADER
 from kvstore.mvcc.hashing import hash_all
 from kvstore.server import Method, answer, answer_bidi
+from kvstore.server.grpc_server import IGNORED_METADATA
 from kvstore.slices import run_at_once
 from kvstore.storage.errors import StateFailed
 from raft import Command, SnapshotMachine, SnapshotSource, StateMachine, Stopping
@@ -108,6 +108,9 @@ class _DirectCall:
     def time_left_s(self) -> None:
         return None
 
+    def metadata(self, key: str) -> str | None:
+        return dict(self._call.metadata).get(key)
+
     def answer(self, reply: bytes, trailers: object = ()) -> None:
         self._end(self._call.answer, reply)
 
@@ -171,7 +174,7 @@ class Member(RuntimeNode):
     def _answers_directly(self, call: Call) -> bool:
         """Do as the gRPC server does with simple requests."""
         direct = getattr(self._methods[call.path], "direct", None)
-        if direct is None or call.metadata not in ((), REQUIRE_LEADER):
+        if direct is None or any(key not in IGNORED_METADATA for key, _ in call.metadata):
             return False
         call.task = _DirectCall(call)
         return bool(direct(call.request_bytes, call.task))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from kvstore.mvcc.leases import Lease
+from kvstore.mvcc.sessions import Sessions
 from kvstore.server.direct import DirectKv
 from kvstore.state import State
 from kvstore.watch.hub import WatchHub
@@ -54,5 +55,9 @@ PLANTED_BUGS: Final = {
     # It has decided that before the renewal, and its command comes after it.
     "a deposed leader revokes a lease that was renewed": PlantedBug(
         Lease, "is_over", lambda lease, clock_ms: True, "early", 40
+    ),
+    # The first attempt was committed, and its member died before it answered.
+    "a write that is retried in its session is executed again": PlantedBug(
+        Sessions, "are_new", lambda sessions, tags, index: True, "", 20
     ),
 }

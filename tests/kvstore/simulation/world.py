@@ -24,7 +24,7 @@ from typing import Any, Final
 from unittest import mock
 
 from kvstore import slices
-from kvstore.client import AckSettings, Client, ClientError, Put, Txn, failover, prefix_range
+from kvstore.client import AckSettings, Client, ClientError, Put, Txn, failover, prefix_range, sessions
 from kvstore.storage import sweeper
 from raft.core.types import Entry
 from raft.testing import TICK, AnswerChecker, CoreSettings, NetworkFaults, Profile, Violation
@@ -89,7 +89,7 @@ def draw_profile(random_: random.Random) -> Profile:
         partition_length_ticks=20.0,
         pause_ticks=rate(0.6, 10, 40),
         pause_length_ticks=20.0,
-        slow_disk_ticks=0.0,
+        slow_disk_ticks=rate(0.3, 10, 40),
         disk_error_ticks=0.0,
         campaign_ticks=rate(0.3, 10, 40),
         clients=len(CLIENTS),
@@ -282,6 +282,9 @@ def _virtual(world: StoreSimulation) -> Iterator[None]:
             for module in (slices, sweeper):
                 stack.enter_context(mock.patch.object(module, "perf_counter", lambda: 0.0))
             stack.enter_context(mock.patch.object(failover, "Connection", connect))
+            stack.enter_context(
+                mock.patch.object(sessions, "token_hex", lambda size: random.randbytes(size).hex())
+            )
             yield
     finally:
         random.setstate(before[0])
