@@ -1,0 +1,185 @@
+#!/usr/bin/env python3
+"""Measure what a client notices when the leader is killed or its disk turns slow, and what sessions cost.
+
+    python bench/client_view.py --rounds 3
+
+One Python client knows all three members, and begins at the leader. Each round starts a new cluster of
+quorumlog, and one of etcd. Against etcd the client has no sessions, and so behaves like etcd's own clients.
+
+kill       SIGKILL, while 16 writers put one key after another.
+slow disk  From then on, each sync of the leader takes 300 ms longer. This needs strace, which also slows down
+           the leader's other system calls a little.
+sessions   No fault: the rate of puts with sessions and without, in turns, on one cluster of quorumlog.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import shutil
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from bench.reports import columns
+from kvstore.client import Client, ClientError
+from quorumlog_cli.bench.conditions import Conditions, sentence
+from tests.support.cluster.cluster import Kind, LocalCluster
+
+KINDS: tuple[Kind, ...] = ("quorumlog", "etcd")
+WRITERS = 16
+TIMEOUT_S = 10.0
+WARMUP_S = 2.0
+OBSERVED_S = {"kill": 4.0, "slow disk": 10.0}
+SYNC_DELAY_US = 300_000
+TURN_S = 1.0
+TURNS_PER_ROUND = 3
+
+
+class Put(NamedTuple):
+    began_s: float
+    took_s: float
+    has_failed: bool
+
+
+class Noticed(NamedTuple):
+    errors: int
+    longest_s: float
+    """The longest that one call took, whether or not it succeeded."""
+    final_s: float
+    """The median latency of the calls that began in the last two seconds."""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", choices=(*OBSERVED_S, "sessions"), help="measure only this")
+    parser.add_argument(
+        "--directory",
+        type=lambda text: Path(text).resolve(),
+        default="build",
+        help="for the data, on the disk to measure",
+    )
+    arguments = parser.parse_args(argv)
+    faults = [fault for fault in OBSERVED_S if arguments.only in (None, fault)]
+    if "slow disk" in faults and not shutil.which("strace"):
+        parser.error("the slow disk needs strace. Install it, or choose something else with --only")
+    arguments.directory.mkdir(parents=True, exist_ok=True)
+    conditions = Conditions(arguments.directory)
+    if faults:
+        print(asyncio.run(_faults(faults, arguments.rounds, arguments.directory)), end="\n\n")
+    if arguments.only in (None, "sessions"):
+        print(asyncio.run(_cost(arguments.rounds, arguments.directory)), end="\n\n")
+    print(sentence(conditions.report()))
+    return 0
+
+
+async def _faults(faults: Sequence[str], rounds: int, directory: Path) -> str:
+    found: dict[tuple[str, Kind], list[Noticed]] = {(fault, kind): [] for fault in faults for kind in KINDS}
+    for number in range(1, rounds + 1):
+        for (fault, kind), noticed in found.items():
+            async with _cluster(kind, directory) as cluster:
+                noticed.append(await _observe(cluster, fault))
+            print(f"round {number}, {fault}, {kind}: {noticed[-1]}", file=sys.stderr, flush=True)
+    rows = [["fault", "cluster", "errors in all", "longest call, median", "worst", "latency at the end"]]
+    for (fault, kind), noticed in found.items():
+        errors, longest_s, final_s = zip(*noticed, strict=True)
+        times_s = (statistics.median(longest_s), max(longest_s), statistics.median(final_s))
+        rows.append([fault, kind, str(sum(errors)), *(f"{1000 * each:,.0f} ms" for each in times_s)])
+    return columns(rows)
+
+
+async def _observe(cluster: LocalCluster, fault: str) -> Noticed:
+    leader = await cluster.leader()
+    endpoints = [cluster.members[index].endpoint for index in (leader, *cluster.others(leader))]
+    async with Client(endpoints, timeout_s=TIMEOUT_S) as client, AsyncExitStack() as faults:
+        writing = asyncio.create_task(_write(client, WRITERS, WARMUP_S + OBSERVED_S[fault]))
+        await asyncio.sleep(WARMUP_S)
+        began_s = time.monotonic()
+        if fault == "kill":
+            cluster.kill(leader)
+        else:
+            await faults.enter_async_context(_slow_disk(cluster.members[leader].pid))
+        puts = [put for put in await writing if put.began_s + put.took_s > began_s]
+    last_s = max(put.began_s for put in puts)
+    return Noticed(
+        errors=sum(put.has_failed for put in puts),
+        longest_s=max(put.took_s for put in puts),
+        final_s=statistics.median(put.took_s for put in puts if put.began_s > last_s - 2),
+    )
+
+
+async def _cost(rounds: int, directory: Path) -> str:
+    rows = [["puts in flight", "without sessions", "with sessions", "ratio, median", "least", "most"]]
+    async with _cluster("quorumlog", directory) as cluster:
+        endpoint = cluster.members[await cluster.leader()].endpoint
+        for in_flight in (1, 32, 256):
+            rates: dict[bool, list[float]] = {False: [], True: []}
+            for turn in range(rounds * TURNS_PER_ROUND):
+                for exactly_once in (False, True) if turn % 2 else (True, False):
+                    async with Client(endpoint, timeout_s=TIMEOUT_S, exactly_once=exactly_once) as client:
+                        puts = await _write(client, in_flight, TURN_S)
+                    rates[exactly_once].append(sum(not put.has_failed for put in puts) / TURN_S)
+            ratios = [safe / plain for plain, safe in zip(*rates.values(), strict=True)]
+            medians = (f"{statistics.median(each):,.0f}/s" for each in rates.values())
+            spread = (f"{each:.2f}" for each in (statistics.median(ratios), min(ratios), max(ratios)))
+            rows.append([str(in_flight), *medians, *spread])
+    return columns(rows)
+
+
+async def _write(client: Client, writers: int, duration_s: float) -> list[Put]:
+    puts: list[Put] = []
+    end_s = time.monotonic() + duration_s
+
+    async def write(key: str) -> None:
+        while (began_s := time.monotonic()) < end_s:
+            has_failed = False
+            try:
+                await client.put(key, bytes(256))
+            except ClientError:
+                has_failed = True
+            puts.append(Put(began_s, time.monotonic() - began_s, has_failed))
+
+    await asyncio.gather(*(write(f"writer/{number}") for number in range(writers)))
+    return puts
+
+
+@asynccontextmanager
+async def _cluster(kind: Kind, directory: Path) -> AsyncIterator[LocalCluster]:
+    with (
+        tempfile.TemporaryDirectory(prefix="client-view-", dir=directory) as name,
+        LocalCluster(Path(name), kind=kind, heartbeat_ms=100, election_ms=1000) as cluster,
+    ):
+        cluster.start()
+        await cluster.wait_healthy(timeout_s=60)
+        yield cluster
+
+
+@asynccontextmanager
+async def _slow_disk(pid: int) -> AsyncIterator[None]:
+    """Delay the syncs of a process. A preloaded library would not reach those of Go."""
+    options = ("--trace=fsync,fdatasync", f"--inject=fsync,fdatasync:delay_exit={SYNC_DELAY_US}")
+    tracer = await asyncio.create_subprocess_exec(
+        "strace", "-f", "-qq", "-o", "/dev/null", *options, f"-p{pid}"
+    )
+    try:
+        yield
+    finally:
+        if tracer.returncode is not None:
+            raise RuntimeError("strace could not attach to the leader, so its disk was not slow")
+        tracer.terminate()
+        await tracer.wait()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
