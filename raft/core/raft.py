@@ -779,7 +779,8 @@ class Raft:
         if not self.is_recovering and self.log.last_term == self.term:
             self.log.commit_to(min(message.commit_index, self.log.last_index))
         speed = self.placement.speed
-        speed.quorum_delay_ms, self._reason = message.quorum_delay_ms, message.reason
+        speed.quorum_delay_ms = message.quorum_delay_ms or speed.quorum_delay_ms  # a new leader knows none
+        self._reason = message.reason
         self._messages.append(
             HeartbeatReply(
                 sender=self.node_id,

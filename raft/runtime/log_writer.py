@@ -66,7 +66,7 @@ class LogWriter:
         self._stats = stats
         self._clock = clock
         self.durations = Durations()
-        """How long writes take until the event loop hears of them: shows a slow disk, and a slow loop."""
+        """How long syncs take until the event loop hears of them: shows a slow disk, and a slow loop."""
         self._written = written
         self._compacted = compacted
         self._failed = failed
@@ -185,7 +185,8 @@ class LogWriter:
         self._submit(partial(self._log.write, batch), partial(self._wrote, batch, self._clock()))
 
     def _wrote(self, batch: Sequence[StorageAppend], began_s: float, _: None) -> None:
-        self.durations.add(self._clock() - began_s)
+        if any(append.must_sync for append in batch):
+            self.durations.add(self._clock() - began_s)
         self.is_busy = False
         self._is_high_water_stale = True
         self._stats.log_writes += 1

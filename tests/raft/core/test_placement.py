@@ -126,6 +126,7 @@ def test_a_slow_leader_hands_over_and_returns_only_when_it_is_fast_again() -> No
     set_delays(group, 300, 2, 3)
     assert wait(group, placement.SLOW_AFTER - 1) == 1
     assert wait(group, 2) == 2 and reasons(group) == {LeaderReason.SLOW}
+    assert group[1].core.placement.speed.is_slow  # without a break, or its clients would stay
     assert wait(group, 2 * placement.REPEATED_HOLD) == 2 and group[1].core.placement.speed.is_slow
     set_delays(group, 2, 2, 3)
     assert wait(group, placement.REPEATED_HOLD - 1) == 2 and not group[1].core.placement.speed.is_slow
