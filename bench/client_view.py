@@ -38,7 +38,8 @@ KINDS: tuple[Kind, ...] = ("quorumlog", "etcd")
 WRITERS = 16
 TIMEOUT_S = 10.0
 WARMUP_S = 2.0
-OBSERVED_S = {"kill": 4.0, "slow disk": 10.0}
+FAULTS = ("kill", "slow disk")
+OBSERVED_S = 12.0
 SYNC_DELAY_US = 300_000
 TURN_S = 1.0
 TURNS_PER_ROUND = 3
@@ -63,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", choices=(*OBSERVED_S, "sessions"), help="measure only this")
+    parser.add_argument("--only", choices=(*FAULTS, "sessions"), help="measure only this")
     parser.add_argument(
         "--directory",
         type=lambda text: Path(text).resolve(),
@@ -71,7 +72,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         help="for the data, on the disk to measure",
     )
     arguments = parser.parse_args(argv)
-    faults = [fault for fault in OBSERVED_S if arguments.only in (None, fault)]
+    faults = [fault for fault in FAULTS if arguments.only in (None, fault)]
     if "slow disk" in faults and not shutil.which("strace"):
         parser.error("the slow disk needs strace. Install it, or choose something else with --only")
     arguments.directory.mkdir(parents=True, exist_ok=True)
@@ -103,7 +104,7 @@ async def _observe(cluster: LocalCluster, fault: str) -> Noticed:
     leader = await cluster.leader()
     endpoints = [cluster.members[index].endpoint for index in (leader, *cluster.others(leader))]
     async with Client(endpoints, timeout_s=TIMEOUT_S) as client, AsyncExitStack() as faults:
-        writing = asyncio.create_task(_write(client, WRITERS, WARMUP_S + OBSERVED_S[fault]))
+        writing = asyncio.create_task(_write(client, WRITERS, WARMUP_S + OBSERVED_S))
         await asyncio.sleep(WARMUP_S)
         began_s = time.monotonic()
         if fault == "kill":

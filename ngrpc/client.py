@@ -211,6 +211,11 @@ class Channel:
         """Return a callable for a method that takes many messages and returns many."""
         return ManyRequestsMethod(self, method, request_serializer, response_deserializer, ClientCall)
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether there is a connection now."""
+        return self.live_link is not None
+
     async def channel_ready(self) -> None:
         """Wait until there is a connection. Raises OSError if the attempt fails."""
         await self.link()

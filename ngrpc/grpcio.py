@@ -100,6 +100,11 @@ class Channel:
     async def __aexit__(self, *_: object) -> None:
         await self._channel.close()
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether there is a connection now."""
+        return self._channel.get_state() is grpc.ChannelConnectivity.READY
+
     async def channel_ready(self) -> None:
         """Wait until there is a connection. Raises OSError."""
         had_failed = self._channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE

@@ -8,12 +8,12 @@ from __future__ import annotations
 import binascii
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from ngrpc.status import Metadata
 
 _KEY = re.compile(r"[0-9a-z_.-]+")
-_TEXT = re.compile(r"[\x20-\x7e]*")
 
 _RESERVED: Final = frozenset(
     {
@@ -39,17 +39,23 @@ def to_headers(metadata: Iterable[tuple[str, str | bytes]]) -> list[tuple[bytes,
     return [_header(key, value) for key, value in metadata]
 
 
-def _header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
+@lru_cache(maxsize=256)
+def _name(key: str) -> bytes:
     name = key.encode("ascii", "replace")
     if not _KEY.fullmatch(key) or name in _RESERVED:
         raise ValueError(f"metadata cannot have the key {key!r}")
+    return name
+
+
+def _header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
+    name = _name(key)
     if key.endswith("-bin"):
         data = value.encode() if isinstance(value, str) else value
         return name, binascii.b2a_base64(data, newline=False).rstrip(b"=")
     if not isinstance(value, str | bytes | bytearray):
         raise TypeError(f"the value of the metadata {key!r} must be a str, not {type(value).__name__}")
     text = value if isinstance(value, str) else value.decode("latin-1")
-    if not _TEXT.fullmatch(text):
+    if not (text.isascii() and text.isprintable()):
         raise ValueError(f"the value of the metadata {key!r} is not printable ASCII")
     return name, text.encode()
 

@@ -141,6 +141,7 @@ class Connection:
         """True if the last attempt to connect failed: worth trying after the others."""
         self.is_slow = False
         """True if the member's last response said that the others are much faster."""
+        self._multicallables: dict[str, Any] = {}
         options = (
             # A web proxy cannot reach a cluster member. It would answer itself, and its 404 would look like
             # the member's answer.
@@ -167,10 +168,13 @@ class Connection:
 
         Waits until the deadline, at most the connect timeout. Raises NoConnection with the reason.
         """
-        if self._connect_timeout_s < deadline.left_s:
-            deadline = Deadline(self._connect_timeout_s)
-        if not deadline.left_s:
+        left_s = deadline.left_s
+        if not left_s:
             raise self._no_connection("not tried: the timeout had expired")
+        if self._channel.is_ready and not self.has_failed:
+            return
+        if self._connect_timeout_s < left_s:
+            deadline = Deadline(self._connect_timeout_s)
         try:
             async with asyncio.timeout(deadline.left_s):
                 await self._channel.channel_ready()
@@ -303,11 +307,13 @@ class Connection:
             raise self._error_from(error, method.is_write) from None
 
     def _begin(self, method: Method[Response], request: Message, timeout_s: float, metadata: Metadata) -> Any:
-        multicallable = self._channel.unary_unary(
-            method.path,
-            request_serializer=_serialize,
-            response_deserializer=method.response_type.FromString,
-        )
+        multicallable = self._multicallables.get(method.path)
+        if multicallable is None:
+            multicallable = self._multicallables[method.path] = self._channel.unary_unary(
+                method.path,
+                request_serializer=_serialize,
+                response_deserializer=method.response_type.FromString,
+            )
         return multicallable(request, timeout=timeout_s, metadata=tuple(metadata))
 
     def _error_from(
