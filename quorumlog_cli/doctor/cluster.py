@@ -66,7 +66,7 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
     "cannot catch up": (
         "More is written than its link or its disk can take. Write less, or give it a faster one. If the "
         "load comes in bursts, raise --log-bytes-max on the voters.",
-        Section.SLOW,
+        Section.THIN_LINK,
     ),
     "slow member": ("Check that machine, and the network between it and the leader.", Section.SLOW),
     f"{ACK_POLICY} recovering": (

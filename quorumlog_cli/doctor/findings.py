@@ -11,6 +11,7 @@ class Section(Enum):
     """The part of the manual that explains a state: a page below docs/, and a heading in it."""
 
     SLOW = "operations/disks.md", "Writes are slow"
+    THIN_LINK = "operations/disks.md", "A link is too thin"
     COMPILED = "install.md", "Compiled modules"
     CONNECTIONS = "operations/deploy.md", "Connections and open files"
     TRANSACTIONS = "operations/stuck-transactions.md", "When a transaction needs attention"

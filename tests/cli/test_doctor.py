@@ -13,6 +13,7 @@ import pytest
 from kvstore.client import Client, Header, Member
 from kvstore.errors import ALARM_ACTIVATED, DISK_LOST, LOG_STALLED, MISSING, RECOVERING
 from kvstore.server.differences import Differences
+from kvstore.server.maintenance import OUTPACED
 from kvstore.server.room import Shortage
 from kvstore.server.room import reason as shortage_reason
 from quorumlog_cli.doctor.cluster import diagnose
@@ -274,6 +275,7 @@ def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
         ("ack policy degraded", Section.ACKS),
         ("slow disk: a sync of the log takes 2 s", Section.SLOW),
         ("slow member recovering-2: it has a write on its disk after 2 s", Section.SLOW),
+        (f"recovering-2: {OUTPACED}", Section.THIN_LINK),
         ("recovering-2: no space for new writes", Section.NO_SPACE),
         ("8378625e483b2a95: no space for new writes", Section.NO_SPACE),
         (f"recovering-2: {Differences(frozenset({2}), frozenset()).about(2)}", Section.DIFFERS),

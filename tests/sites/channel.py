@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from functools import partial
 
 import ngrpc
 from kvstore import ApiError, Code
@@ -18,12 +17,19 @@ class Channel:
         """`running`: the members that are up, by name."""
         self._running, self._name = running, endpoint.partition(":")[0]
 
+    @property
+    def is_ready(self):
+        return self._name in self._running
+
     async def channel_ready(self):
-        if self._name not in self._running:
+        if not self.is_ready:
             raise ConnectionRefusedError("connection refused")
 
     def unary_unary(self, path, request_serializer, response_deserializer):
-        return partial(_Call, self._running.get(self._name), path, response_deserializer)
+        def call(*arguments, **options):
+            return _Call(self._running.get(self._name), path, response_deserializer, *arguments, **options)
+
+        return call
 
     stream_stream = unary_unary
 

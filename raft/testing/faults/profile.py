@@ -262,7 +262,11 @@ def draw_profile(random: Random) -> Profile:
         profile = _logs_grow_apart(profile, random)
     elif kind >= 0.71:
         profile = _states_are_lost(profile, random)
-    # Drawn last, so that runs without changes of members stay the same runs.
+    return _draw_optional_faults(profile, random)
+
+
+def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
+    """Add the faults that only some seeds have. Append new ones: then seeds without them keep their runs."""
     if random.random() < 0.5:
         profile = replace(profile, membership=_draw_membership(random))
         environment = random.random()

@@ -58,6 +58,6 @@ PLANTED_BUGS: Final = {
     ),
     # The first attempt was committed, and its member died before it answered.
     "a write that is retried in its session is executed again": PlantedBug(
-        Sessions, "are_new", lambda sessions, tags, index: True, "", 20
+        Sessions, "are_new", lambda sessions, tags, index: True, "was applied at .* and at", 20
     ),
 }

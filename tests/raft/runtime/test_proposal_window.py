@@ -10,7 +10,7 @@ from raft.core.ready import Proposed
 from raft.runtime.deadlines import Deadlines
 from raft.runtime.proposal_window import ProposalWindow
 from raft.runtime.proposals import ORIGIN
-from tests.raft.runtime.test_proposals import Table
+from tests.raft.runtime.proposal_table import Table
 
 MIB = 1 << 20
 TICK_S, PERIOD_TICKS = 0.05, 20

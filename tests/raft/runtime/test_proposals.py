@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -21,82 +20,8 @@ from raft.core.errors import (
     Stopping,
 )
 from raft.core.ready import Proposed
-from raft.runtime.acks.waits import AckWaits
-from raft.runtime.deadlines import Deadlines
-from raft.runtime.proposal_window import ProposalWindow
-from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, Proposals
-from raft.runtime.state_machine import Command
-from raft.runtime.stats import NodeStats
-
-RUN_ID = 4711
-
-
-Answer: TypeAlias = Callable[[list[int]], Proposed]
-
-
-class Table:
-    def __init__(self, **limits: Any) -> None:
-        self.stats = NodeStats()
-        settings = {
-            "count_max": 1000,
-            "bytes_max": 1 << 20,
-            "batch_count_max": 100,
-            "batch_bytes_max": 1 << 16,
-            "window": ProposalWindow(1 << 20, period_ticks=20),
-            "tick_s": 0.05,
-            "deadlines": Deadlines(1.0, 0.0),
-            **limits,
-        }
-        self.acks = AckWaits(
-            own_id=1,
-            clock=lambda: 0.0,
-            deadlines=Deadlines(1.0, 0.0),
-            want=lambda _: None,
-            want_ticks=1,
-        )
-        self.table = Proposals(
-            run_id=RUN_ID,
-            acks=self.acks,
-            stats=self.stats,
-            propose=self._propose,
-            wake=lambda: None,
-            **settings,
-        )
-        self._offered: list[tuple[list[int], Sequence[bytes]]] = []
-        self._answer: Answer = self.not_now
-
-    def submit(
-        self, command: bytes = b"x", due_s: float = 5.0, patience_s: float = 0.0
-    ) -> asyncio.Future[object]:
-        return self.table.submit(command, due_s, asyncio.get_running_loop(), None, patience_s)
-
-    def _propose(self, payloads: Sequence[bytes], patience_us: int) -> Proposed:
-        """Stand for the core."""
-        sequences = [ORIGIN.unpack_from(payload)[1] for payload in payloads]
-        self._offered.append((sequences, payloads))
-        self.patience_us = patience_us
-        return self._answer(sequences)
-
-    @staticmethod
-    def not_now(sequences: list[int]) -> Proposed:
-        raise NotLeader
-
-    def offer(self, answer: Answer = not_now) -> list[tuple[list[int], Sequence[bytes]]]:
-        """Offer the core what is fresh. Return (sequences, payloads) of each batch."""
-        self._offered, self._answer = [], answer
-        if self.table.fresh:
-            self.table.feed()
-        return self._offered
-
-    def hand(self, term: int, *, ticket: int = 0, first_index: int = 1) -> list[int]:
-        [(sequences, _)] = self.offer(lambda _: Proposed(term, 0 if ticket else first_index, ticket))
-        return sequences
-
-    def applied(self, sequence: int, result: object, index: int = 1, term: int = 1) -> None:
-        self.table.applied(sequence, result, Command(index, term, b""))
-
-    def expire(self, now_s: float) -> None:
-        self.table.expire(now_s)
+from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES
+from tests.raft.runtime.proposal_table import RUN_ID, Table
 
 
 def outcome(future: asyncio.Future[object]) -> Any:
