@@ -32,6 +32,11 @@ def printable_lines(text: str) -> str:
     return text if text.isprintable() else re.sub(_IN_LINES, _escaped, text)
 
 
+def abbreviated(data: bytes, bytes_max: int) -> str:
+    """Return the beginning of a key or a value as one printable line. "..." marks a cut."""
+    return printable(data[:bytes_max].decode(errors="surrogateescape")) + "..." * (len(data) > bytes_max)
+
+
 def _escaped(match: re.Match[str]) -> str:
     code = ord(match[0])
     if 0xDC80 <= code <= 0xDCFF:  # a byte that is not UTF-8, in a file name or an argument

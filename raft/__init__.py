@@ -54,6 +54,7 @@ from raft.runtime.acks.stats import WAIT_BUCKETS_MS, AckCounters, AckStats, Memb
 from raft.runtime.applier import StateMachineError
 from raft.runtime.config import NodeConfig
 from raft.runtime.json_machine import JsonMachine
+from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
 from raft.runtime.membership.leader_changes import LeaderChange
 from raft.runtime.membership.members import (
@@ -147,6 +148,7 @@ __all__ = [
     "LinkFaultStats",
     "LinkRule",
     "ListenError",
+    "LogEntry",
     "LogIndex",
     "LogStalled",
     "LoggedCommand",

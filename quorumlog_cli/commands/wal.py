@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,9 +20,9 @@ if TYPE_CHECKING:
 
 _INSPECT_HELP = """\
 Print what the data directory DIR of a member holds: its owner, hard state, high-water mark, configurations,
-segments, entries (index, term, kind and size, but no values), every problem with its location, and what the
-member would do at startup. Nothing is modified. You can inspect a running member, but its log changes
-meanwhile. The state (DIR/state) is not read.
+segments, entries, every problem with its location, and what the member would do at startup. Entries are
+described as in `put greeting`: with their keys, but without values. Nothing is modified. You can inspect a
+running member, but its log changes meanwhile. The state (DIR/state) is not read.
 
 For each segment, WHOLE is the offset up to which its records are complete, and WRITTEN its last nonzero byte.
 If they differ, something is incomplete or damaged. CHAIN is a checksum that must equal NEXT CHAIN of the
@@ -90,10 +89,16 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_inspect(args: argparse.Namespace) -> Exit:
+    from quorumlog_server.entry_descriptions import describe
+    from raft import LogEntry
+
     found = inspect(args.dir)
-    entries: Iterator[Any] = found.entries(args.first, args.last)
+    entries = found.entries_with_data(args.first, args.last)
     try:
-        shown = list(islice(entries, args.limit))
+        shown = [
+            (entry, describe(LogEntry(entry.index, entry.term, entry.kind, data)).text)
+            for entry, data in islice(entries, args.limit)
+        ]
         is_cut = next(entries, None) is not None
     except OSError as error:
         raise UsageError(f"cannot read {args.dir}: {error.strerror or error}") from None
@@ -101,7 +106,7 @@ def run_inspect(args: argparse.Namespace) -> Exit:
     def show(output: Output) -> None:
         if output.is_json:
             fields = _json(found)
-            fields["entries"] = [entry._asdict() for entry in shown]
+            fields["entries"] = [entry._asdict() | {"description": text} for entry, text in shown]
             fields["more_entries"] = is_cut
             output.json(fields)
             return
@@ -272,13 +277,13 @@ def _ids(ids: Any) -> str:
     return ",".join(f"{node_id:x}" for node_id in sorted(ids))
 
 
-def _print_entries(output: Output, shown: list[Any], is_cut: bool) -> None:
+def _print_entries(output: Output, shown: list[tuple[Any, str]], is_cut: bool) -> None:
     if not shown:
         return
     output.line("")
     states = {True: "", False: "replaced or dropped", None: "not judged"}
     output.table(
-        ("INDEX", "TERM", "KIND", "BYTES", "SEGMENT", "BYTE", "STATE"),
+        ("INDEX", "TERM", "KIND", "BYTES", "SEGMENT", "BYTE", "DESCRIPTION", "STATE"),
         [
             (
                 str(entry.index),
@@ -287,9 +292,10 @@ def _print_entries(output: Output, shown: list[Any], is_cut: bool) -> None:
                 str(entry.data_bytes),
                 f"{entry.generation:x}",
                 str(entry.offset),
+                description,
                 states[entry.is_current],
             )
-            for entry in shown
+            for entry, description in shown
         ],
     )
     if is_cut:

@@ -12,16 +12,14 @@ from itertools import takewhile
 from typing import Final, NamedTuple
 
 from raft.core.errors import StorageError
-from raft.core.types import EntryKind, LogIndex, Term
-from raft.runtime.proposals import ORIGIN_BYTES
+from raft.core.types import LogIndex, Term
+from raft.runtime.log_entries import LogEntry
 from raft.runtime.state_machine import StateMachine, UnawaitedCommand, finish_write
 from raft.storage.inspection import Inspection, Verdict
 from raft.storage.log_index import TermRuns
 
 GROUP_ENTRIES_MAX: Final = 256
 GROUP_BYTES_MAX: Final = 1024 * 1024
-
-_COMMAND = EntryKind.COMMAND.name.lower()
 
 
 class LoggedCommand(NamedTuple):
@@ -42,8 +40,8 @@ def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[Logge
         raise ValueError(f"the log of {found.path} cannot be read as a whole")
     for facts, data in found.entries_with_data(after + 1):
         if facts.is_current:
-            command = data[ORIGIN_BYTES:] if facts.kind == _COMMAND else None
-            yield LoggedCommand(facts.index, facts.term, command)
+            entry = LogEntry(facts.index, facts.term, facts.kind, data)
+            yield LoggedCommand(entry.index, entry.term, entry.command)
 
 
 class ReplayedLog(NamedTuple):

@@ -172,7 +172,7 @@ class Inspection:
     def entries_with_data(
         self, first: LogIndex = 0, last: LogIndex | None = None, *, disk: Disk | None = None
     ) -> Iterator[tuple[EntryFacts, bytes]]:
-        """Like `entries`, with the data of each. For checkers, which must not show it."""
+        """Like `entries`, with the data of each. Callers must not show the values in it."""
         disk = disk or ReadOnlyDisk()
         for facts in self.segments:
             if not facts.first_index or facts.last_index < first or (last and facts.first_index > last):

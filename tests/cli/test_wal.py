@@ -10,9 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.commands import CommandKind, encode_command
+from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.main import main
 from raft import DataDirectory, InitialMember
-from raft.core.types import HardState
+from raft.core.types import Entry, EntryKind, HardState
+from raft.runtime.proposals import ORIGIN_BYTES
 from raft.storage import LogStore, open_log
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.support.raft.logs import SMALL, make_append, make_entries, write
@@ -84,6 +87,22 @@ def test_as_json(data_dir: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> N
     assert [entry["index"] for entry in found["entries"]] == [1, 2] and found["more_entries"]
     assert found["segments"][1]["previous_crc"] == found["segments"][0]["last_crc"]
     assert found["in_use_by"] is None and found["initial_members"] == {"a1": "n1"}
+
+
+def test_entries_are_described_without_values(
+    tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    put = encode_command(
+        CommandKind.PUT, PutRequest(key=b"greeting", value=SECRET.encode()).SerializeToString()
+    )
+    with opened(tmp_path) as log:
+        write(
+            log,
+            make_append([Entry(1, 1, EntryKind.COMMAND, bytes(ORIGIN_BYTES) + put)], HardState(1, 0xA1, 1)),
+        )
+    assert "put greeting" in run(capfdbinary, "inspect", str(tmp_path))[1]
+    [entry] = json.loads(run(capfdbinary, "inspect", str(tmp_path), "-o", "json")[1])["entries"]
+    assert entry["description"] == "put greeting"
 
 
 def test_damage_is_status_1(data_dir: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:

@@ -1,0 +1,131 @@
+"""Says in a few words what a log entry does, such as `put greeting` or `saga order-7 submitted`.
+
+A description names keys and transactions, but never has a value, a user or a password. Its length is limited,
+and so is the work for it: of a batch, only the first requests are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from coordinator.storage import encoding, keys
+from kvstore.commands import KIND_BYTES, CommandKind
+from kvstore.key_ranges import prefix_range
+from kvstore.pb import command_pb2, rpc_pb2
+from kvstore.pb.auth_state_pb2 import AuthCommand
+from kvstore.printable import abbreviated, printable
+from raft import LogEntry, Membership
+
+KEY_BYTES_MAX: Final = 60
+BATCH_READ_MAX: Final = 8
+"""So many txns of a batch are searched for one that is not bookkeeping."""
+
+_RECORDS: Final = keys.PREFIX.encode()
+_STATUSES: Final = {"succeed": "succeeded", "failed": "rolled back", "aborting": "rolling back"}
+"""The stored statuses that are not plain English."""
+
+
+class Description(NamedTuple):
+    text: str
+    is_bookkeeping: bool = False
+    """The cluster wrote it for itself, as it does heartbeats and clocks."""
+
+
+def describe(entry: LogEntry) -> Description:
+    """Describe any entry, even a malformed one."""
+    try:
+        if (command := entry.command) is not None:
+            return _command(command)
+        if (membership := entry.membership) is not None:
+            return _configuration(membership)
+    except (DecodeError, ValueError, IndexError, RecursionError):
+        return Description(f"unreadable {entry.kind}")
+    if entry.kind == "noop" and entry.data:
+        return Description(f"term {entry.term} begins")
+    return Description(entry.kind, is_bookkeeping=True)
+
+
+def _configuration(membership: Membership) -> Description:
+    parts = [f"voters {len(membership.voters)}"]
+    if membership.learners:
+        parts.append(f"learners {len(membership.learners)}")
+    if membership.ack.policy.is_on:
+        parts.insert(0, f"ack policy {membership.ack.state.value}")
+    return Description(f"config: {', '.join(parts)}")
+
+
+def _command(command: bytes) -> Description:
+    """Raises what `describe` catches, if the command is malformed."""
+    if command[0] == CommandKind.SESSION:
+        command = command_pb2.SessionCommand.FromString(command[KIND_BYTES:]).command
+    body = command[KIND_BYTES:]
+    match command[0]:
+        case CommandKind.PUT:
+            return _put(rpc_pb2.PutRequest.FromString(body))
+        case CommandKind.PUTS:
+            puts = command_pb2.PutsRequest.FromString(body).puts
+            return _first_of([_put(rpc_pb2.PutRequest.FromString(puts[0]))], len(puts))
+        case CommandKind.DELETE_RANGE:
+            return _delete(rpc_pb2.DeleteRangeRequest.FromString(body))
+        case CommandKind.TXN | CommandKind.OVERLAPPING_TXN:
+            return _txn(rpc_pb2.TxnRequest.FromString(body))
+        case CommandKind.TXNS:
+            txns = command_pb2.TxnsRequest.FromString(body).txns
+            return _first_of(
+                [_txn(rpc_pb2.TxnRequest.FromString(t)) for t in txns[:BATCH_READ_MAX]], len(txns)
+            )
+        case CommandKind.LEASE:
+            action = command_pb2.LeaseCommand.FromString(body).WhichOneof("command")
+            return Description(f"lease {action}", is_bookkeeping=action in ("renew", "time"))
+        case CommandKind.COMPACT:
+            return Description(f"compact to revision {rpc_pb2.CompactionRequest.FromString(body).revision}")
+        case CommandKind.AUTH:
+            return Description(f"auth {AuthCommand.FromString(body).WhichOneof('command')}".replace("_", " "))
+        case CommandKind.ALARM:
+            return Description("alarm")
+        case CommandKind.PUBLISH:
+            name = abbreviated(command_pb2.PublishRequest.FromString(body).name.encode(), KEY_BYTES_MAX)
+            return Description(f"{name} publishes its attributes", is_bookkeeping=True)
+    return Description(f"command of kind {command[0]}")
+
+
+def _first_of(descriptions: Sequence[Description], count: int) -> Description:
+    """Describe `count` writes by the first that matters. Raises IndexError if there is none."""
+    first = next((each for each in descriptions if not each.is_bookkeeping), descriptions[0])
+    return first._replace(text=f"{first.text} and {count - 1} more") if count > 1 else first
+
+
+def _put(put: rpc_pb2.PutRequest) -> Description:
+    return Description(f"put {abbreviated(put.key, KEY_BYTES_MAX)}", put.key.startswith(_RECORDS))
+
+
+def _delete(delete: rpc_pb2.DeleteRangeRequest) -> Description:
+    key, end = delete.key, delete.range_end
+    what = "delete" if not end else "delete prefix" if (key, end) == prefix_range(key) else "delete from"
+    return Description(f"{what} {abbreviated(key, KEY_BYTES_MAX)}", key.startswith(_RECORDS))
+
+
+def _txn(txn: rpc_pb2.TxnRequest) -> Description:
+    writes = [op for op in (*txn.success, *txn.failure) if not op.HasField("request_range")]
+    if not writes or writes[0].HasField("request_txn"):
+        return Description("txn")
+    is_put = writes[0].HasField("request_put")
+    first = _put(writes[0].request_put) if is_put else _delete(writes[0].request_delete_range)
+    if first.is_bookkeeping and (step := next(_transaction_steps(txn), None)):
+        return step
+    return first._replace(text=f"txn: {_first_of([first], len(writes)).text}")
+
+
+def _transaction_steps(txn: rpc_pb2.TxnRequest) -> Iterator[Description]:
+    """Describe the states of distributed transactions that the coordinator writes in this txn."""
+    for op in txn.success:
+        key = op.request_put.key.decode(errors="replace")
+        if key.startswith(keys.GROUP) and key.endswith(keys.STATE_END):
+            gid = abbreviated(keys.gid_of_state(key).encode(), KEY_BYTES_MAX)
+            match encoding.decode(op.request_put.value):
+                case {"model": str(model), "status": str(status)} as state:
+                    word = "stopped" if state.get("stopped") else _STATUSES.get(status, status)
+                    yield Description(printable(f"{model:.20} {gid} {word:.20}"))

@@ -1,0 +1,29 @@
+"""The entries of the log, decoded for tools that show them to people."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raft.core.membership_codec import decode_membership
+from raft.core.types import EntryKind, LogIndex, Membership, Term
+from raft.runtime.proposals import ORIGIN_BYTES
+
+
+class LogEntry(NamedTuple):
+    """One entry of a log, which need not be committed."""
+
+    index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
+    term: Term
+    kind: str
+    """command, noop, membership or control."""
+    data: bytes
+
+    @property
+    def command(self) -> bytes | None:
+        """The command as it was given to `propose`. None for the library's internal entries."""
+        return self.data[ORIGIN_BYTES:] if self.kind == EntryKind.COMMAND.name.lower() else None
+
+    @property
+    def membership(self) -> Membership | None:
+        """The configuration that this entry sets, if it sets one. Raises ValueError if it is malformed."""
+        return decode_membership(self.data) if self.kind == EntryKind.MEMBERSHIP.name.lower() else None
