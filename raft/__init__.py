@@ -48,7 +48,7 @@ from raft.core.ready import Role
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
 from raft.runtime.acks.health import AckHealth
 from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate
-from raft.runtime.acks.policy import AckView, Judgement, judge
+from raft.runtime.acks.policy import AckView, Judgement, judge, policy_index
 from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.runtime.acks.stats import WAIT_BUCKETS_MS, AckCounters, AckStats, MemberLag
 from raft.runtime.applier import StateMachineError
@@ -63,6 +63,7 @@ from raft.runtime.membership.members import (
     logged_members,
     logged_membership,
 )
+from raft.runtime.membership.role_changes import RoleChange
 from raft.runtime.node import Node, NodeStatus
 from raft.runtime.offline_log import LoggedCommand, ReplayedLog, logged_commands, replay_log
 from raft.runtime.state_machine import (
@@ -176,6 +177,7 @@ __all__ = [
     "RaftError",
     "ReplayedLog",
     "Role",
+    "RoleChange",
     "SnapshotChunk",
     "SnapshotMachine",
     "SnapshotSink",
@@ -208,6 +210,7 @@ __all__ = [
     "logged_membership",
     "machine_s",
     "members_at",
+    "policy_index",
     "replay_log",
     "sync_file",
     "sync_path",

@@ -84,7 +84,7 @@ class PendingRequest:
         """Send the request. Raises NotRunning."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._timeout_s = timeout_s
-        self._changes_nothing = request.get("op") == "show"
+        self._changes_nothing = request.get("op") in ("show", "observe")
         self._socket.settimeout(timeout_s)
         try:
             with socket_path(data_dir) as path:

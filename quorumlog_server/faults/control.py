@@ -5,6 +5,7 @@ owner may use it (mode 0600), and it is reachable through no network. Each reque
 gets a line as its answer:
 
     {"op": "show"}
+    {"op": "observe", "after": 120}
     {"op": "heal"}
     {"op": "set", "links": [{"peers": ["n2", "http://127.0.0.1:2400"], "direction": "both", "cut": true},
                             {"peers": "all", "delay_ms": 100, "loss_percent": 5}]}
@@ -14,6 +15,7 @@ gets a line as its answer:
 
 `set` changes what it names, link by link in the given order, and leaves the rest. If anything in it is
 wrong, it changes nothing. A member is named by its name, its id (in hexadecimal) or a peer URL.
+`observe` is `show` with one more field, "raft": see observation.py.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from dataclasses import asdict, replace
 from typing import Any, Final, NamedTuple
 
 from quorumlog_server.faults.client import LINE_BYTES_MAX, SOCKET_NAME, peer_name, socket_path
-from raft import Direction, FaultyTransport, Link, LinkRule, ListenError, NodeId
+from raft import Direction, FaultyTransport, Link, LinkRule, ListenError, LogIndex, NodeId, StorageError
 
 SOCKET_MODE: Final = 0o600
 
@@ -36,6 +38,8 @@ CLIENTS_MAX: Final = 16
 """Connections at a time. Others are refused: a script that leaks connections must not fill the memory."""
 
 LINKS_MAX: Final = 256
+
+_ARGUMENTS: Final = {"set": ("links",), "observe": ("after",)}
 
 _DIRECTIONS: Final[Mapping[str, tuple[Direction, ...]]] = {
     "both": tuple(Direction),
@@ -61,9 +65,14 @@ class FaultControl:
     """Carries out the requests."""
 
     def __init__(
-        self, own: NodeId, transport: FaultyTransport, members: Callable[[], Iterable[MemberName]]
+        self,
+        own: NodeId,
+        transport: FaultyTransport,
+        members: Callable[[], Iterable[MemberName]],
+        observe: Callable[[LogIndex], dict[str, Any]],
     ) -> None:
-        """`members` returns all members known now, including this one."""
+        """`members` returns all members known now, including this one. `observe` answers that request."""
+        self._observe = observe
         self._own = own
         self._transport = transport
         self._members = members
@@ -73,27 +82,32 @@ class FaultControl:
         try:
             # Numbers may be too large for Python, and brackets nested too deeply.
             request = json.loads(line)
-            self._carry_out(request)
-        except FaultRequestError as error:
+            more = self._carry_out(request)
+        except (FaultRequestError, StorageError) as error:
             return failure(str(error))
         except (ValueError, OverflowError, RecursionError):
             return failure(
                 "not a request: one JSON object on one line, as `quorumlog manual partition-tests` shows"
             )
-        return self._state()
+        return self._state() | more
 
-    def _carry_out(self, request: Any) -> None:
+    def _carry_out(self, request: Any) -> dict[str, Any]:
+        """Return the fields that only the answer to this operation has."""
         if not isinstance(request, dict):
             raise FaultRequestError("a request is a JSON object")
         op = request.get("op")
-        allowed = {"op", "links"} if op == "set" else {"op"}
-        _check_keys(request, allowed)
+        _check_keys(request, {"op", *_ARGUMENTS.get(_text(op), ())})
+        if op == "observe":
+            if type(after := request.get("after", 0)) is not int:
+                raise FaultRequestError("after: an index of the log")
+            return {"raft": self._observe(after)}
         if op == "heal":
             self._transport.set_rules({})
         elif op == "set":
             self._set(request.get("links"))
         elif op != "show":
-            raise FaultRequestError(f"no operation {op!r}: show, set or heal")
+            raise FaultRequestError(f"no operation {op!r}: show, observe, set or heal")
+        return {}
 
     def _set(self, changes: Any) -> None:
         if not isinstance(changes, list) or not 0 < len(changes) <= LINKS_MAX:

@@ -67,6 +67,7 @@ from quorumlog_server.compiled import CONSEQUENCE, REMEDY, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.faults.client import SOCKET_NAME
 from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName
+from quorumlog_server.faults.observation import observe
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from quorumlog_server.member import full_disk
@@ -416,7 +417,8 @@ class Member:
                 name = published[node_id].name if node_id in published else ""
                 yield MemberName(node_id, name, tuple(map(self._shown_url, member.peer_urls)))
 
-        faults_socket = FaultSocket(self._config.data_dir, FaultControl(node.node_id, faults, members))
+        control = FaultControl(node.node_id, faults, members, partial(observe, node, store))
+        faults_socket = FaultSocket(self._config.data_dir, control)
         await faults_socket.start()
         stack.push_async_callback(faults_socket.stop)
         logger.warning(

@@ -38,7 +38,7 @@ from raft.core.errors import (
 )
 from raft.core.placement import LeaderReason
 from raft.core.ready import Role
-from raft.core.types import NO_NODE, LogIndex, MembershipChange, NodeId, Term
+from raft.core.types import NO_NODE, EntryKind, LogIndex, MembershipChange, NodeId, Term
 from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate, fate_of
 from raft.runtime.acks.policy import AckView
 from raft.runtime.acks.requests import AckedResult, AckRequest
@@ -47,6 +47,7 @@ from raft.runtime.config import NodeConfig
 from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
 from raft.runtime.json_machine import CommandData, encode_command
+from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
 from raft.runtime.membership.leader_changes import LeaderChange
 from raft.runtime.membership.members import (
@@ -54,6 +55,7 @@ from raft.runtime.membership.members import (
     check_peer_urls,
     encode_details,
 )
+from raft.runtime.membership.role_changes import RoleChange
 from raft.runtime.parts import Closing, Parts, open_parts
 from raft.runtime.shared_rounds import PATIENCE_S_MAX
 from raft.runtime.state_machine import Command, StateMachine, check_machine
@@ -114,6 +116,8 @@ class NodeStatus:
     outgrows its limit first."""
     leader_reason: LeaderReason = LeaderReason.UNKNOWN
     """Why the leader was elected."""
+    stable_index: LogIndex = 0
+    """The last entry that is durable here."""
 
 
 class Node:
@@ -376,6 +380,20 @@ class Node:
         return self._driver.group.leader_changes.follow()
 
     @property
+    def role_changes(self) -> tuple[RoleChange, ...]:
+        """The latest changes of this node's role, term or leader since its start, oldest first."""
+        return tuple(self._driver.group.role_changes)
+
+    def log_entry(self, index: LogIndex) -> LogEntry | None:
+        """Return an entry of this node's log, committed or not; None if it has none at `index`. For
+        inspection only: an old entry is read from the disk, which blocks. Raises StorageError."""
+        log = self._core.log
+        if not log.first_index <= index <= log.last_index:
+            return None
+        [entry] = log.entries(index, index + 1, 0)
+        return LogEntry(index, entry.term, EntryKind(entry.kind).name.lower(), entry.data)
+
+    @property
     def is_slow(self) -> bool:
         """Whether this member's log writes have been much slower than a majority's for some seconds. Its
         callers then wait longer than they would at another member. Cheap enough to read for every request."""
@@ -402,6 +420,7 @@ class Node:
             flushed_index=self._driver.applier.flushed_index,
             first_index=status.first_index,
             last_index=status.last_index,
+            stable_index=status.stable_index,
             connected=transport.connected(),
             is_log_stalled=self._driver.stall_detector.is_stalled,
             is_recovering=status.is_recovering,

@@ -48,7 +48,7 @@ class Target:
         self.path = self.data_dir / "faults.sock"
         self.transport = FaultyTransport(MemoryNetwork().transport(0xA1), random.Random(0))
         self.members = list(MEMBERS)
-        control = FaultControl(0xA1, self.transport, lambda: self.members)
+        control = FaultControl(0xA1, self.transport, lambda: self.members, lambda after: {"after": after})
         self.socket = FaultSocket(str(self.data_dir), control)
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -222,6 +222,13 @@ async def test_too_many_clients_are_refused(target: Target) -> None:
     assert await reader.read() == b""
     for each in (*clients, writer):
         each.close()
+
+
+async def test_observe_adds_the_state_of_raft(target: Target) -> None:
+    assert await target.ask({"op": "observe", "after": 7}) == await target.ask({"op": "show"}) | {
+        "raft": {"after": 7}
+    }
+    assert "after: an index" in (await target.ask({"op": "observe", "after": "7"}))["error"]
 
 
 async def test_members_are_named_in_three_ways(target: Target) -> None:

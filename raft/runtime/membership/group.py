@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -21,6 +23,7 @@ from raft.runtime.config import NodeConfig
 from raft.runtime.membership.changes import MembershipChanges
 from raft.runtime.membership.leader_changes import LeaderChange, LeaderChanges
 from raft.runtime.membership.members import Members, encode_details
+from raft.runtime.membership.role_changes import ROLE_CHANGES_MAX, RoleChange
 from raft.runtime.membership.transfers import TransferWaiters
 from raft.transport.interface import ClusterDescription, Transport
 
@@ -60,6 +63,7 @@ class Group:
         self._transfers = TransferWaiters()
         self._soft_state = SoftState(core.role, core.leader, core.term)
         self.leader_changes = LeaderChanges(LeaderChange(core.term, core.leader))
+        self.role_changes: deque[RoleChange] = deque(maxlen=ROLE_CHANGES_MAX)
         self._was_slow = False
         self._greeted: dict[NodeId, int] = {}
         self._logged_members = ""
@@ -130,6 +134,8 @@ class Group:
         """Handle a change of role, leader or term."""
         self._soft_state = state
         self.leader_changes.publish(LeaderChange(state.term, state.leader))
+        vote, reason = self._core.voted_for, self._core.leader_reason
+        self.role_changes.append(RoleChange(time.time(), state.term, state.role, state.leader, vote, reason))
         if state.role is Role.LEADER and (why := self._core.leader_reason.explanation):
             logger.info("this member leads because %s", why)
         if self.members.view.committed.removed:
