@@ -8,7 +8,7 @@ export QUORUMLOG_CLUSTER_DIR=${QUORUMLOG_CLUSTER_DIR:-$top/.cluster}
 
 [[ $# -gt 0 ]] || set -- help
 case $1 in
-    start | restore | restart | add | replace | demo | bench) "$top/setup.sh" ;; # they start nodes, which need the current packages
+    start | restore | restart | add | replace | ui | demo | bench) "$top/setup.sh" ;; # they start nodes, which need the current packages
     # The others work without a network, even after an update. They find the nodes with psutil.
     *) [[ -x $top/.venv/bin/python ]] && compgen -G "$top/.venv/lib/*/site-packages/psutil" >/dev/null || "$top/setup.sh" ;;
 esac

@@ -25,10 +25,10 @@ class File(NamedTuple):
     media_type: str
 
 
-def files() -> dict[str, File]:
+def files(directory: Path = _STATIC) -> dict[str, File]:
     """Return the files by the paths under which to serve them, with `HEADERS`."""
     return {
         f"/{file.name}".removesuffix("index.html"): File(file.read_bytes(), f"{media_type}; charset=utf-8")
-        for file in _STATIC.iterdir()
+        for file in directory.iterdir()
         if (media_type := _MEDIA_TYPES.get(file.suffix))
     }

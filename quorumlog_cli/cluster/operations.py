@@ -32,6 +32,16 @@ _HEADER: Final = ("NODE", "STATE", "PID", "CLIENT", "PEER", "ROLE", "TERM", "APP
 
 
 def start(cluster: Cluster, output: Output, size: int | None = None) -> None:
+    """Start the nodes, and say what to do next."""
+    is_new = cluster.size == 0
+    start_nodes(cluster, output, size)
+    if sys.stderr is not None:  # standard output has only the table, for programs
+        with suppress(OSError):  # the cluster runs, even if nobody reads this
+            print("", *map(printable, _next_steps(cluster, is_new)), sep="\n", file=sys.stderr)
+    _warn_if_slow(cluster)
+
+
+def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
     """Start a new cluster, or everything that does not run in an existing one."""
     is_new = cluster.size == 0
     if is_new:
@@ -50,10 +60,6 @@ def start(cluster: Cluster, output: Output, size: int | None = None) -> None:
             _say(output, f"resuming {node.name}")
     wait_until_serving(cluster, cluster.nodes, linearizable=read_is_linearizable)
     status(cluster, output)
-    if sys.stderr is not None:  # standard output has only the table, for programs
-        with suppress(OSError):  # the cluster runs, even if nobody reads this
-            print("", *map(printable, _next_steps(cluster, is_new)), sep="\n", file=sys.stderr)
-    _warn_if_slow(cluster)
 
 
 def _how_to_resize(cluster: Cluster, size: int) -> str:
@@ -69,6 +75,7 @@ def _how_to_resize(cluster: Cluster, size: int) -> str:
 def _next_steps(cluster: Cluster, is_new: bool) -> Iterator[str]:
     url = cluster.nodes[0].coordinator_url
     yield f"The web page is at {url}/"
+    yield f"For a live view of the nodes and their logs: {cluster.program} ui"
     if cluster.port != FIRST_PORT:
         yield f"Commands need {PORT_VARIABLE}={cluster.port} in their environment"
     if cluster.coordinator_port != FIRST_COORDINATOR_PORT:

@@ -20,8 +20,8 @@ import grpc.aio
 
 from kvstore.checking.history import Operation, Put, Range, Request
 from kvstore.pb.rpc_pb2 import PutResponse
-from quorumlog_cli.cluster.node import ClusterError
-from quorumlog_cli.cluster.temporary import Nodes, wait_until
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.record import Answer, Kind, Outcome, Recording, Role, RoleSample
 from quorumlog_cli.history.calls import perform
 from quorumlog_cli.history.rpc import Rpc
@@ -57,10 +57,16 @@ class TrailerRpc(Rpc):
 class Clients:
     """Three clients at each node, which work from `start` to `stop`. Times count from the construction."""
 
-    def __init__(self, cluster: Nodes, recording: Recording, *, deadline_s: float) -> None:
+    def __init__(
+        self, nodes: Sequence[Node], recording: Recording, *, deadline_s: float, prefix: bytes = b""
+    ) -> None:
+        """All their keys begin with `prefix`."""
         self.history = recording.history
         self.deadline_s = deadline_s
-        self._cluster = cluster
+        self.token = ""
+        """For a cluster with authentication. It may be replaced at any time."""
+        self._nodes = nodes
+        self._prefix = prefix
         self._recording = recording
         self._begun_s = time.monotonic()
         self._processes = 0
@@ -71,7 +77,7 @@ class Clients:
         return time.monotonic() - self._begun_s
 
     def start(self) -> None:
-        for index in range(len(self._cluster.members)):
+        for index in range(len(self._nodes)):
             self._tasks.append(asyncio.create_task(self._watch(index)))
             self._tasks += [asyncio.create_task(self._run(index, kind)) for kind in THINK_TIMES_S]
 
@@ -117,20 +123,21 @@ class Clients:
 
     async def call(self, rpc: Rpc, index: int, process: int, request: Request) -> Operation:
         """Make one call, and record it in the history."""
-        node = self._cluster.members[index].name
+        node = self._nodes[index].name
         operation = Operation(len(self.history.operations), process, node, request, time.monotonic_ns())
         self.history.operations.append(operation)
+        rpc.token = self.token
         await perform(rpc, operation, self.deadline_s)
         return operation
 
     async def write_at_once(self, index: int, number: int) -> None:
         """Send this many writes to a node at once, each from a client of its own. They count like all
         others."""
-        async with TrailerRpc(self._cluster.members[index].endpoint) as rpc:
+        async with TrailerRpc(self._nodes[index].endpoint) as rpc:
 
             async def write(process: int, key: int) -> None:
                 begin_s = self.now_s()
-                request = Put(b"key-%02d" % (key % KEYS), b"client-%d-burst" % process)
+                request = Put(self._key(key), b"client-%d-burst" % process)
                 operation = await self.call(rpc, index, process, request)
                 self._record(operation, "write", begin_s, rpc.trailers)
 
@@ -145,7 +152,7 @@ class Clients:
         return outcome
 
     async def _run(self, index: int, kind: Kind) -> None:
-        member = self._cluster.members[index]
+        member = self._nodes[index]
         process, number = self.new_process(), 0
         rpc = TrailerRpc(member.endpoint)
         async with rpc:
@@ -153,12 +160,21 @@ class Clients:
             while not self._stopping.is_set():
                 number += 1
                 begin_s = self.now_s()
-                operation = await self.call(rpc, index, process, _request(kind, process, number))
+                operation = await self.call(rpc, index, process, self._request(kind, process, number))
                 outcome = self._record(operation, kind, begin_s, rpc.trailers)
                 if operation.return_ns is None:  # it may still take effect, so continue as a new client
                     process = self.new_process()
                 is_done = outcome in ("acknowledged", "degraded")
                 await self._pause(THINK_TIMES_S[kind] if is_done else AFTER_ERROR_S)
+
+    def _request(self, kind: Kind, process: int, number: int) -> Request:
+        key = self._key(process * 7 + number)
+        if kind == "write":
+            return Put(key, b"client-%d-write-%d" % (process, number))
+        return Range(key, serializable=kind == "stale read")
+
+    def _key(self, number: int) -> bytes:
+        return b"%skey-%02d" % (self._prefix, number % KEYS)
 
     async def _pause(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -166,7 +182,7 @@ class Clients:
                 await self._stopping.wait()
 
     async def _watch(self, index: int) -> None:
-        member = self._cluster.members[index]
+        member = self._nodes[index]
         async with Rpc(member.endpoint, timeout_s=POLL_TIMEOUT_S) as rpc:
             while not self._stopping.is_set():
                 role, term = await role_and_term(rpc)
@@ -183,13 +199,6 @@ async def role_and_term(rpc: Rpc) -> tuple[Role, int]:
     if not status.leader:
         return "no leader", status.raftTerm
     return ("leader" if status.leader == status.header.member_id else "follower"), status.raftTerm
-
-
-def _request(kind: Kind, process: int, number: int) -> Request:
-    key = b"key-%02d" % ((process * 7 + number) % KEYS)
-    if kind == "write":
-        return Put(key, b"client-%d-write-%d" % (process, number))
-    return Range(key, serializable=kind == "stale read")
 
 
 def _classify(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, Outcome]:

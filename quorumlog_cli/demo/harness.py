@@ -124,7 +124,7 @@ async def running_harness(recording: Recording, screen: Screen, times: Times) ->
             for index in indices:
                 cluster.start(index)
             await cluster.wait_serving(indices, START_TIMEOUT_S)
-            clients = Clients(cluster, recording, deadline_s=times.deadline_s)
+            clients = Clients(cluster.members, recording, deadline_s=times.deadline_s)
             recording.conditions = conditions()
             try:
                 yield Harness(cluster, clients, recording, screen, times)

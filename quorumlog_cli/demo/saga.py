@@ -77,6 +77,14 @@ class Service:
             await runner.cleanup()
 
 
+def order(gid: str, stock: Service, wallet: Service, *, apples: int) -> Saga:
+    """Return the saga that takes the apples, and then two euros for each."""
+    saga = Saga(gid=gid, retry_interval_s=1)
+    for service, count in ((stock, apples), (wallet, 2 * apples)):
+        saga.step(f"{service.url}/take", compensate=f"{service.url}/give_back", payload=count)
+    return saga
+
+
 async def run_saga(screen: Screen) -> bool:
     """Run the demo. Return whether every service has the right amount at the end. Raises ClusterError."""
     os.environ.pop(SECRET_VARIABLE, None)  # the nodes of the demo do not have the user's secret
@@ -118,12 +126,6 @@ class Shop:
         self._client = CoordinatorClient(self._urls, token="", timeout_s=TIMEOUT_S)
         self.is_good = True
 
-    def _order(self, gid: str, apples: int) -> Saga:
-        saga = Saga(gid=gid, retry_interval_s=1)
-        for service, count in ((self.stock, apples), (self.wallet, 2 * apples)):
-            saga.step(f"{service.url}/take", compensate=f"{service.url}/give_back", payload=count)
-        return saga
-
     async def _found(self) -> Json:
         """Return the coordinator's state of the first order."""
         return await asyncio.to_thread(self._client.transaction, "order-1")
@@ -143,7 +145,7 @@ class Shop:
             "database of its own. The customer orders three apples for six euros. But the wallet is down."
         )
         async with Coordinator(self._urls) as coordinator:
-            await coordinator.submit(self._order("order-1", 3))
+            await coordinator.submit(order("order-1", self.stock, self.wallet, apples=3))
 
         async def has_failed() -> bool:
             return any(call["failures"] for call in (await self._found())["calls"])
@@ -165,7 +167,7 @@ class Shop:
         self._screen.say("The customer orders five more apples, for ten euros. The wallet has only four.")
         try:
             async with Coordinator(self._urls) as coordinator:
-                await coordinator.run(self._order("order-2", 5))
+                await coordinator.run(order("order-2", self.stock, self.wallet, apples=5))
         except RolledBack as error:
             self._check(7, 4, f"refused ({error.reason}), and the compensation returned the apples")
         else:

@@ -62,6 +62,8 @@ class Rpc:
     def __init__(self, endpoint: str, *, timeout_s: float = 5.0) -> None:
         self.endpoint = endpoint
         self.timeout_s = timeout_s
+        self.token = ""
+        """For a cluster with authentication."""
         self._channel = grpc.aio.insecure_channel(endpoint, options=CHANNEL_OPTIONS)
         self._calls: dict[tuple[str, Any], Any] = {}
 
@@ -105,6 +107,8 @@ class Rpc:
                 ),
                 response_deserializer=reply,
             )
+        if self.token:
+            metadata = (*(metadata or ()), ("token", self.token))
         return call(request, timeout=timeout_s or self.timeout_s, metadata=metadata)
 
     async def _call(self, method: str, request: Any, kind: type[Reply], timeout_s: float | None) -> Reply:

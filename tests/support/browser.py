@@ -9,10 +9,12 @@ import json
 import os
 import shutil
 from base64 import b64decode
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
 
 CHROMIUM = shutil.which("chromium")
 
@@ -169,6 +171,15 @@ class Browser:
         scheme = {"name": "prefers-color-scheme", "value": "dark" if is_dark else "light"}
         await self.send("Emulation.setEmulatedMedia", features=[scheme])
 
-    async def screenshot(self, path: Path) -> None:
-        image = await self.send("Page.captureScreenshot", captureBeyondViewport=True)
+    async def screenshot(self, path: Path, *, is_whole: bool = True) -> None:
+        """Save the whole page, or only what the window shows."""
+        image = await self.send("Page.captureScreenshot", captureBeyondViewport=is_whole)
         path.write_bytes(b64decode(image["data"]))
+
+
+@pytest.fixture
+async def browser(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Browser]:
+    if CHROMIUM is None:
+        pytest.skip("chromium is not installed")
+    async with Browser(tmp_path_factory.mktemp("browser")) as browser:
+        yield browser

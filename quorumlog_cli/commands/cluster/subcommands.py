@@ -40,7 +40,7 @@ class Command(NamedTuple):
     changes: bool = True
     """Whether it changes the cluster, and so holds the lock that other such commands wait for."""
     logs_in: bool = False
-    """Whether it lists or changes the members, which needs a user if authentication is on."""
+    """Whether it sends requests that need a user if authentication is on."""
 
     def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
         """Return the arguments for `run`. Raises UsageError, and ClusterError if there is no leader."""
@@ -139,6 +139,25 @@ def _bench(_: Cluster, __: Output, *arguments: str) -> int:
     return main(["bench", *arguments])
 
 
+def _ui(cluster: Cluster, output: Output, size: int | None = None) -> None:
+    import asyncio
+
+    from quorumlog_cli.ui.server import serve
+
+    def announce(address: str) -> None:
+        output.line(f"The live view is at {address}")
+        output.line(f"Ctrl-C ends it. The nodes go on until `{cluster.program} stop`.")
+        output.flush()
+
+    with locked(cluster.directory):
+        now = load(Settings(cluster.directory, cluster.port, cluster.coordinator_port, cluster.program))
+        # A node that somebody has killed or paused is what the view is for.
+        if size not in (None, len(now.numbers)) or all(node.state == "stopped" for node in now.nodes):
+            operations.start_nodes(now, output, size)
+    now.login = cluster.login
+    asyncio.run(serve(now, announce))
+
+
 def _faults(make: Callable[..., faults.Requests]) -> Callable[..., int]:
     def run(cluster: Cluster, output: Output, *arguments: Any) -> int:
         return faults.send_and_report(make(cluster, *arguments), output, cluster.name)
@@ -170,6 +189,14 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "show a table of the nodes; exit status 1 unless all of them are running",
         operations.status,
         changes=False,
+    ),
+    "ui": Command(
+        "[N]",
+        "serve a live view of the nodes, their links and their logs, in which you can put, get and inject "
+        "faults. It prints its address, and runs until Ctrl-C. If no node is running, it starts N first",
+        _ui,
+        changes=False,
+        logs_in=True,
     ),
     "stop": Command("[NODE]", "stop a node cleanly (SIGTERM), or all nodes", operations.stop),
     "kill": Command("NODE", "kill a node (SIGKILL)", _kill),
@@ -274,8 +301,8 @@ Start, stop and break a cluster of nodes on this machine.
 
 NODE, FROM and TO are numbers (2), names (n2) or `leader`.
 
-If authentication is on, add, remove and replace need `--user root`, and ctl needs any suitable --user. The
-password comes from a prompt, --password-file, or the environment.
+If authentication is on, add, remove and replace need `--user root`, ui needs a user who may read all keys,
+and ctl any suitable --user. The password comes from a prompt, --password-file, or the environment.
 
 examples:
   {program} start
@@ -367,7 +394,7 @@ def _cluster(settings: Settings, name: str) -> Cluster:
             f"with {settings.program} wipe; or keep it, and set QUORUMLOG_CLUSTER_DIR and "
             "QUORUMLOG_CLUSTER_PORT for another one"
         )
-    if cluster.size == 0 and name not in ("start", "restore", "demo", "bench"):
+    if cluster.size == 0 and name not in ("start", "restore", "ui", "demo", "bench"):
         raise ClusterError(
             f"there is no cluster in {settings.directory}; create one with: {settings.program} start"
         )

@@ -1,0 +1,189 @@
+"""The routes of the live view. They are internal to it, and may change with any release.
+
+A request is a POST with a JSON object, and so is its response. It can name nodes of this cluster and choose
+among fixed commands, but no address, path or program.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final, TypeAlias, TypeVar
+
+import orjson
+
+from coordinator import page
+from ngrpc.http_messages import HttpError, Request, Response
+from quorumlog import TransactionError
+from quorumlog_cli.cluster.names import no_such_node
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.tx.client import AskError
+from quorumlog_cli.ui import commands, store
+from quorumlog_cli.ui.access import Access
+from quorumlog_cli.ui.load import Load
+from quorumlog_cli.ui.saga import GuidedSaga
+from quorumlog_cli.ui.sampler import Sampler
+from quorumlog_cli.ui.states import Json
+
+ACTIONS_MAX: Final = 8
+"""In flight at once. Each may start a process, or wait for seconds."""
+EXPECTED_ERRORS: Final = (ClusterError, AskError, TransactionError)
+
+_STATIC: Final = Path(__file__).parent / "static"
+_SHARED_FILES: Final = ("/page.css", "/dialog.js", "/dom.js", "/refresh.js", "/time.js")
+_NODE_COMMANDS: Final = ("isolate", "pause", "resume", "kill", "restart")
+_WAIT_TIMEOUT: Final = "1s"
+"""Of the ack policy: long enough for a slowed node, and short enough to watch it end."""
+
+T = TypeVar("T")
+Route: TypeAlias = Callable[[Json], Awaitable[Json]]
+
+
+class Api:
+    def __init__(self, sampler: Sampler, access: Access, load: Load, saga: GuidedSaga) -> None:
+        self._cluster = sampler.cluster
+        self._sampler = sampler
+        self._timeline = sampler.timeline
+        self._access = access
+        self._load = load
+        self._actions_in_flight = 0
+        self._files = {path: page.files()[path] for path in _SHARED_FILES} | page.files(_STATIC)
+        self._views: Mapping[str, Route] = {"/api/view": self._view, "/api/frame": self._frame}
+        self._actions: Mapping[str, Route] = {
+            "/api/put": self._put,
+            "/api/get": self._get,
+            "/api/keys": self._keys,
+            "/api/fault": self._fault,
+            "/api/policy": self._policy,
+            "/api/load": self._switch_load,
+            "/api/check": lambda _: load.check(),
+            "/api/saga/begin": lambda _: saga.begin(),
+            "/api/saga/finish": lambda _: saga.finish(),
+        }
+
+    def begin(self, request: Request) -> Callable[[Request], Awaitable[Response]]:
+        """Admit a request by its headers. Raises HttpError."""
+        self._access.check_origin(request)
+        if request.method == "GET" and request.path in self._files:
+            return self._file
+        self._access.check_secret(request)
+        if request.method != "POST" or request.path not in {*self._views, *self._actions}:
+            raise HttpError(HTTPStatus.NOT_FOUND, "there is no such route")
+        return self._call
+
+    async def _file(self, request: Request) -> Response:
+        file = self._files[request.path]
+        return Response(file.body, media_type=file.media_type)
+
+    async def _call(self, request: Request) -> Response:
+        body = _parse(request.body)
+        await self._sampler.watch()
+        if not self._sampler.is_same_cluster:
+            raise HttpError(HTTPStatus.GONE, f"the cluster was wiped: run `{self._cluster.program} ui` again")
+        await self._access.check_login(self._timeline.states.values())
+        if view := self._views.get(request.path):
+            return Response(orjson.dumps(await view(body)))
+        if self._actions_in_flight >= ACTIONS_MAX:
+            raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, f"{ACTIONS_MAX} actions are in flight: retry later")
+        self._actions_in_flight += 1
+        try:
+            return Response(orjson.dumps(await self._actions[request.path](body)))
+        finally:
+            self._actions_in_flight -= 1
+
+    async def _view(self, body: Json) -> Json:
+        after = _field(body, "after", int)
+        events = [event for event in self._timeline.events if event["id"] > after]
+        first = self._timeline.events[0]["id"]
+        return {
+            "frame": self._timeline.present(),
+            "events": events,
+            "first_event": first,
+            "load": self._load.status(),
+        }
+
+    async def _frame(self, body: Json) -> Json:
+        if (found := self._timeline.frame_of(_field(body, "event", int))) is None:
+            raise HttpError(HTTPStatus.NOT_FOUND, "the timeline no longer has this event")
+        return found
+
+    async def _put(self, body: Json) -> Json:
+        key, value = _field(body, "key", str), _field(body, "value", str)
+        node, isolates = self._node(body.get("node")), body.get("isolates") is True
+        return await store.put(self._cluster, self._timeline.states, node, key, value, isolates=isolates)
+
+    async def _get(self, body: Json) -> Json:
+        node, key = self._node(body.get("node")), _field(body, "key", str)
+        is_serializable = _field(body, "is_serializable", bool)
+        return await store.get(
+            self._cluster, self._timeline.states, node, key, is_serializable=is_serializable
+        )
+
+    async def _keys(self, body: Json) -> Json:
+        return await store.keys(self._cluster, self._node(body.get("node")), _field(body, "prefix", str))
+
+    async def _fault(self, body: Json) -> Json:
+        match name := _field(body, "name", str):
+            case "heal" | "start":
+                arguments = []
+            case "partition":
+                arguments = [",".join(self._node(each).name for each in _field(body, "nodes", list))]
+            case "slow":
+                arguments = [self._node(body.get("node")).name, f"{_field(body, 'delay_ms', int)}ms"]
+            case _ if name in _NODE_COMMANDS:
+                arguments = [self._node(body.get("node")).name]
+            case _:
+                raise HttpError(HTTPStatus.BAD_REQUEST, "name: there is no such fault")
+        return await commands.run(self._cluster, [name, *arguments])
+
+    async def _policy(self, body: Json) -> Json:
+        flags = ["--off"]
+        if replicas := _field(body, "replicas", int):
+            on_timeout = "degrade" if _field(body, "degrades", bool) else "fail"
+            flags = [
+                f"--replicas={replicas}",
+                f"--on-timeout={on_timeout}",
+                f"--wait-timeout={_WAIT_TIMEOUT}",
+            ]
+        if (leader := self._timeline.present()["leader"]) is not None:
+            flags.append(f"--endpoints={self._node(leader).endpoint}")
+        return await commands.run(self._cluster, ["ctl", "ack", "set", *flags])
+
+    async def _switch_load(self, body: Json) -> Json:
+        if _field(body, "is_on", bool):
+            self._load.start()
+        else:
+            await self._load.stop()
+        return self._load.status()
+
+    def _node(self, name: object) -> Node:
+        for node in self._cluster.nodes:
+            if node.name == name and name in self._timeline.states:
+                return node
+        raise HttpError(HTTPStatus.BAD_REQUEST, no_such_node(f"{name!s:.20}", self._cluster))
+
+
+def answer_error(error: Exception, _: Request) -> Response:
+    """A request that this server refuses has had no effect. Of any other failure, that is not known."""
+    status = error.status if isinstance(error, HttpError) else HTTPStatus.BAD_GATEWAY
+    applied = "no" if status < HTTPStatus.INTERNAL_SERVER_ERROR else "unknown"
+    return Response(json.dumps({"error": str(error), "applied": applied}).encode(), status)
+
+
+def _parse(data: bytes) -> Json:
+    try:
+        body = orjson.loads(data)  # which refuses text that is not Unicode
+    except orjson.JSONDecodeError:
+        body = None
+    if not isinstance(body, dict):
+        raise HttpError(HTTPStatus.BAD_REQUEST, "the body must be a JSON object")
+    return body
+
+
+def _field(body: Json, name: str, kind: type[T]) -> T:
+    value = body.get(name)
+    if type(value) is not kind:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"{name}: expected a value of type {kind.__name__}")
+    return value

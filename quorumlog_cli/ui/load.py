@@ -1,0 +1,105 @@
+"""The background load: the clients of the demos, at every node, and the check of their history."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from dataclasses import replace
+from typing import Final
+
+import grpc.aio
+
+from kvstore.checking.linearizability import check_linearizable
+from kvstore.checking.revision_checker import Undecided
+from kvstore.pb import rpc_pb2
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.demo.clients import Clients
+from quorumlog_cli.demo.record import Recording
+from quorumlog_cli.history.rpc import Rpc
+from quorumlog_cli.ui.logs import LOAD_PREFIX
+from quorumlog_cli.ui.states import Json
+
+CALLS_MAX: Final = 30_000
+"""The load ends after so many calls, since all of them are kept for the check."""
+CALL_TIMEOUT_S: Final = 2.0
+LOOK_INTERVAL_S: Final = 0.1
+LOGIN_INTERVAL_S: Final = 30.0
+"""Well below the lifetime of a token."""
+
+
+class Load:
+    """Each run has keys of its own, so that its history begins with an empty store."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._recording = Recording("", "", ())
+        self._task: asyncio.Task[None] | None = None
+        self._writes: Counter[str] = Counter()
+
+    @property
+    def is_running(self) -> bool:
+        return self._task is not None and not self._task.done()
+
+    def status(self) -> Json:
+        calls = len(self._recording.history.operations)
+        return {"is_running": self.is_running, "calls": calls, "writes": self._writes}
+
+    def start(self) -> None:
+        """Begin a new history, unless the load is running."""
+        if not self.is_running:
+            self._recording, self._writes = Recording("", "", ()), Counter()
+            self._task = asyncio.create_task(self._run())
+
+    async def stop(self) -> None:
+        """The calls in flight stay in the history, with an unknown outcome."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    async def check(self) -> Json:
+        """Check the history so far. The verdict is linearizable, violated or undecided."""
+        history = self._recording.history.operations
+        operations = [one if one.return_ns else replace(one) for one in history]  # those may still change
+        try:
+            violations = await asyncio.to_thread(check_linearizable, operations)
+        except Undecided as error:
+            return {"verdict": "undecided", "calls": len(operations), "detail": str(error)}
+        detail = str(violations[0]) if violations else ""
+        return {
+            "verdict": "violated" if violations else "linearizable",
+            "calls": len(operations),
+            "detail": detail,
+        }
+
+    async def _run(self) -> None:
+        recording, prefix = self._recording, f"{LOAD_PREFIX}{secrets.token_hex(3)}/".encode()
+        clients = Clients(self._cluster.nodes, recording, deadline_s=CALL_TIMEOUT_S, prefix=prefix)
+        clients.token, login_s = await self._token(), clients.now_s()
+        clients.start()
+        try:
+            while len(recording.history.operations) < CALLS_MAX:
+                await asyncio.sleep(LOOK_INTERVAL_S)
+                clients.raise_failed()
+                self._writes.update(answer.outcome for answer in recording.answers if answer.kind == "write")
+                recording.answers.clear()
+                recording.samples.clear()
+                if clients.now_s() - login_s > LOGIN_INTERVAL_S:
+                    clients.token, login_s = await self._token() or clients.token, clients.now_s()
+        finally:
+            await clients.abandon()
+
+    async def _token(self) -> str:
+        """Return "" if there is no user, or if no node gives a token."""
+        login = self._cluster.login
+        request = rpc_pb2.AuthenticateRequest(name=login.user, password=login.password)
+        for node in self._cluster.nodes if login.user else ():
+            async with Rpc(node.endpoint, timeout_s=CALL_TIMEOUT_S) as rpc:
+                try:
+                    reply = await rpc.start(
+                        "Auth/Authenticate", request, rpc_pb2.AuthenticateResponse.FromString
+                    )
+                except grpc.aio.AioRpcError:
+                    continue
+                return str(reply.token)
+        return ""

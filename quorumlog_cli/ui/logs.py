@@ -1,0 +1,150 @@
+"""The recent entries of each node's log, and the rows of a table in which they stand side by side."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Collection, Mapping, MutableSequence, Sequence
+from itertools import pairwise
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from quorumlog_cli.ui.states import Entry, Json, NodeState
+
+LOAD_PREFIX: Final = "ui-load/"
+"""The keys of the background load. Its entries are folded, as bookkeeping is."""
+
+SPANS_MAX: Final = 256
+"""Of each log, so that the memory does not grow with the load."""
+REPLACED_MAX: Final = 64
+ROWS_MAX: Final = 11
+OWN_ROWS_MAX: Final = 3
+"""So many of a node's last rows are shown even if the other logs are far ahead."""
+
+
+Fold: TypeAlias = Literal["", "bookkeeping", "load"]
+"""Why entries are folded. Bookkeeping between entries of the load counts as load."""
+
+
+class Span(NamedTuple):
+    """One entry, or consecutive entries of one term that are folded."""
+
+    first: int
+    last: int
+    term: int
+    text: str = ""
+    fold: Fold = ""
+
+
+class LogTail:
+    """What was seen of one node's log. It has gaps where the log grew faster than it was sampled."""
+
+    def __init__(self) -> None:
+        self.commit_index = 0
+        """Entries up to here never change, so the node is asked only for later ones."""
+        self.replaced: dict[int, Entry] = {}
+        """Uncommitted entries that a later leader has overwritten, by index."""
+        self._committed: deque[Span] = deque(maxlen=SPANS_MAX)
+        self._uncommitted: list[Entry] = []
+        self._configuration = ""
+
+    def update(self, state: NodeState, entries: Sequence[Entry]) -> list[Entry]:
+        """Take the node's entries after `commit_index`. Return those that they have replaced."""
+        terms = {entry.index: entry.term for entry in entries}
+        lost: list[Entry] = []
+        for old in self._uncommitted:
+            if lost or terms.get(old.index, old.term) != old.term:  # a conflict removes all that follows
+                lost.append(old)
+        self.replaced = dict([*self.replaced.items(), *((old.index, old) for old in lost)][-REPLACED_MAX:])
+        for entry in entries:
+            if self.commit_index < entry.index <= state.commit_index:
+                _append(self._committed, self._unless_repeated(entry))
+        self.commit_index = max(self.commit_index, state.commit_index)
+        self._uncommitted = [entry for entry in entries if entry.index > self.commit_index]
+        return lost
+
+    def _unless_repeated(self, entry: Entry) -> Entry:
+        """A configuration that reads like the last one is bookkeeping, as when a member adds its labels."""
+        if not entry.text.startswith("config: "):
+            return entry
+        last, self._configuration = self._configuration, entry.text
+        return entry._replace(is_bookkeeping=entry.text == last)
+
+    def spans(self) -> list[Span]:
+        spans = list(self._committed)
+        for entry in self._uncommitted:
+            _append(spans, entry)
+        return spans
+
+
+def _fold_of(entry: Entry) -> Fold:
+    if entry.is_bookkeeping:
+        return "bookkeeping"
+    return "load" if entry.text.startswith(f"put {LOAD_PREFIX}") else ""
+
+
+def _append(spans: MutableSequence[Span], entry: Entry) -> None:
+    if not (fold := _fold_of(entry)):
+        spans.append(Span(entry.index, entry.index, entry.term, entry.text))
+    elif spans and (last := spans[-1]).fold and (last.last + 1, last.term) == (entry.index, entry.term):
+        spans[-1] = last._replace(last=entry.index, fold=fold if fold == "load" else last.fold)
+    else:
+        spans.append(Span(entry.index, entry.index, entry.term, fold=fold))
+
+
+def rows(
+    states: Sequence[NodeState], tails: Mapping[str, LogTail], pinned: Collection[int] = ()
+) -> list[Json]:
+    """Return the last rows of the logs, and those with the `pinned` indexes. A row has a range of indexes,
+    and a cell for each node."""
+    spans = {state.name: tails[state.name].spans() for state in states}
+    end = max((state.last_index for state in states), default=0) + 1
+    starts = {end, *(index for state in states for index in _starts(spans[state.name], tails[state.name]))}
+    bounds = sorted(index for index in starts if index <= end)
+    ranges = [range(*pair) for pair in pairwise(bounds)]
+    shown = {*range(len(ranges))[-ROWS_MAX:], *(bisect_right(bounds, index) - 1 for index in pinned)}
+    for state in states:
+        shown.update(range(bisect_right(bounds, state.last_index))[-OWN_ROWS_MAX:])
+    return [
+        {
+            "first": indexes[0],
+            "last": indexes[-1],
+            "cells": [_cell(indexes, state, spans[state.name], tails[state.name]) for state in states],
+        }
+        for number, indexes in enumerate(ranges)
+        if number in shown
+    ]
+
+
+def _starts(spans: Sequence[Span], tail: LogTail) -> set[int]:
+    """Return the indexes at which this log needs a new row. A fold at its end needs none after it: the same
+    fold may be longer at another node."""
+    starts = {span.first for span in spans}
+    starts.update(span.last + 1 for span in spans if not span.fold or span is not spans[-1])
+    for index, old in tail.replaced.items():
+        if not _fold_of(old):
+            starts.update((index, index + 1))
+    return starts
+
+
+def _cell(indexes: range, state: NodeState, spans: Sequence[Span], tail: LogTail) -> Json | None:
+    """Return what a node has at these indexes; None if nothing. Without a term, they were not sampled."""
+    last = min(indexes[-1], state.last_index)
+    if last < indexes[0]:
+        return None
+    cell: Json = {
+        "state": _entry_state(last, state),
+        "count": last - indexes[0] + 1,
+        "uncommitted": max(0, last - max(state.commit_index, indexes[0] - 1)),
+    }
+    at = bisect_left(spans, indexes[0], key=lambda span: span.last)
+    if at < len(spans) and (span := spans[at]).first <= indexes[0]:
+        cell |= {"term": span.term, "text": span.text, "fold": span.fold}
+    if (old := tail.replaced.get(indexes[0])) is not None:
+        cell["replaced"] = {"term": old.term, "text": old.text}
+    return cell
+
+
+def _entry_state(index: int, state: NodeState) -> str:
+    if index <= state.commit_index:
+        return "applied" if index <= state.applied_index else "committed"
+    return "stored" if index <= state.stable_index else "received"

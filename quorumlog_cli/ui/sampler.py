@@ -1,0 +1,131 @@
+"""Polls the nodes for the timeline, but only while somebody watches."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.numbering import SIZE_MAX
+from quorumlog_cli.cluster.record import Cluster, load
+from quorumlog_cli.cluster.settings import Settings
+from quorumlog_cli.ui.states import NodeState, Report, observe
+from quorumlog_cli.ui.timeline import Timeline
+from quorumlog_server.faults.client import AskError
+
+INTERVAL_S: Final = 0.1
+SILENT_AFTER_S: Final = 1.0
+IDLE_AFTER_S: Final = 10.0
+"""Sampling goes on for this long after the page's last request, so that a reload misses nothing."""
+
+
+class _Question(NamedTuple):
+    answer: asyncio.Task[Report]
+    asked_s: float
+
+
+class Sampler:
+    """Each node has one question in flight at most, so a slow node delays no other."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.is_same_cluster = True
+        """False once the cluster has been wiped."""
+        self.timeline = Timeline()
+        self._questions: dict[Node, _Question] = {}
+        self._answered_s: dict[Node, float] = {}
+        self._problems: dict[Node, str] = {}
+        self._member_ids: dict[Node, int] = {}
+        self._threads = ThreadPoolExecutor(SIZE_MAX, "sampler")
+        self._wanted_s = 0.0
+        self._is_wanted = asyncio.Event()
+        self._is_current = asyncio.Event()
+
+    async def watch(self) -> None:
+        """Note that somebody watches. Return when the timeline is up to date."""
+        self._wanted_s = time.monotonic()
+        self._is_wanted.set()
+        await self._is_current.wait()
+
+    async def run(self) -> None:
+        try:
+            while True:
+                await self._is_wanted.wait()
+                await self._sample(SILENT_AFTER_S)
+                self._is_current.set()
+                while time.monotonic() - self._wanted_s < IDLE_AFTER_S:
+                    await asyncio.gather(self._sample(INTERVAL_S), asyncio.sleep(INTERVAL_S))
+                self._is_wanted.clear()
+                self._is_current.clear()
+                self.timeline.interrupt()
+        finally:
+            for question in self._questions.values():
+                question.answer.cancel()
+            self._threads.shutdown(wait=False)
+
+    async def _sample(self, timeout_s: float) -> None:
+        self._follow_members()
+        nodes, now_s = self.cluster.nodes, time.monotonic()
+        for node in nodes:
+            if node not in self._questions and node.state == "running":
+                asking = observe(node, nodes, self.timeline.tails[node.name].commit_index, self._threads)
+                self._questions[node] = _Question(asyncio.create_task(asking), now_s)
+        if answers := [question.answer for question in self._questions.values() if question.asked_s == now_s]:
+            await asyncio.wait(answers, timeout=timeout_s)
+        taken = {node: self._take_report(node) for node in nodes}
+        states = {node.name: self._state(node, report) for node, report in taken.items()}
+        reports = [report for report in taken.values() if report is not None]
+        if reports:
+            members = max(reports, key=lambda report: report.state.commit_index).members
+            states = {name: replace(state, **members.get(name, {})) for name, state in states.items()}
+        self.timeline.add(states, reports, time.time())
+
+    def _follow_members(self) -> None:
+        """Notice nodes that commands have added or removed, and a wipe."""
+        with suppress(ClusterError, OSError):  # the nodes run even if the file is damaged
+            now = load(Settings(self.cluster.directory))
+            self.is_same_cluster = now.token == self.cluster.token
+            if self.is_same_cluster:
+                self.cluster.numbers = now.numbers
+
+    def _take_report(self, node: Node) -> Report | None:
+        """Return the node's answer, if it has arrived."""
+        question = self._questions.get(node)
+        if question is None or not question.answer.done():
+            return None
+        del self._questions[node]
+        try:
+            report = question.answer.result()
+        except AskError as error:
+            self._problems[node] = str(error)
+            return None
+        self._answered_s[node] = time.monotonic()
+        self._problems.pop(node, None)
+        if self._member_ids.setdefault(node, report.member_id) != report.member_id:  # it was replaced
+            self._member_ids[node] = report.member_id
+            del self.timeline.tails[node.name]
+            return None
+        return report
+
+    def _state(self, node: Node, report: Report | None) -> NodeState:
+        """The process is looked at after the answers, so that a kill is never seen later than its effects."""
+        old = self.timeline.states.get(node.name) or NodeState(node.name, "silent")
+        state = replace(report.state, zone=old.zone, is_voter=old.is_voter) if report else old
+        match node.state:
+            case "stopped":
+                return replace(state, process="stopped", problem="", faults=())
+            case "paused":
+                return replace(state, process="paused", problem="")
+        if old.process == "stopped" and report is None:  # it is starting
+            return replace(state, process="silent", role="")
+        if old.process == "paused":  # it has just been resumed
+            self._answered_s[node] = time.monotonic()
+            return replace(state, process="running")
+        if time.monotonic() - self._answered_s.get(node, -math.inf) > SILENT_AFTER_S:
+            return replace(state, process="silent", problem=self._problems.get(node, ""))
+        return state

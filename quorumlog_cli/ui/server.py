@@ -1,0 +1,74 @@
+"""Serves the live view on loopback until the process is interrupted."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Final
+
+from coordinator import page
+from ngrpc.http_messages import HttpError, Request
+from ngrpc.http_server import HttpServer, HttpSettings
+from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.ui.access import HOST, Access
+from quorumlog_cli.ui.api import EXPECTED_ERRORS, Api, answer_error
+from quorumlog_cli.ui.load import Load
+from quorumlog_cli.ui.saga import GuidedSaga
+from quorumlog_cli.ui.sampler import Sampler
+
+PORT_OFFSET: Final = 3
+"""From the first client port. The first node has the three ports before it."""
+CLOSE_TIMEOUT_S: Final = 1.0
+
+_HTTP: Final = HttpSettings(body_bytes_max=64 * 1024, connections_max=64, headers=(*page.HEADERS.items(),))
+
+
+async def serve(cluster: Cluster, announce: Callable[[str], None]) -> None:
+    """Pass the page's address to `announce`, and serve until SIGINT or SIGTERM. Raises ClusterError."""
+    loop, interrupted = asyncio.get_running_loop(), asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, interrupted.set)
+    sampler, load, saga = Sampler(cluster), Load(cluster), GuidedSaga(cluster)
+    async with AsyncExitStack() as stack:
+        listener = stack.enter_context(_listen(cluster.port + PORT_OFFSET))
+        access = Access(cluster, listener.getsockname()[1])
+        sampling = asyncio.create_task(sampler.run())
+        sampling.add_done_callback(lambda _: interrupted.set())
+        stack.push_async_callback(_cancel, sampling)
+        stack.push_async_callback(saga.close)
+        stack.push_async_callback(load.stop)
+        await sampler.watch()
+        try:
+            await access.check_login(sampler.timeline.states.values())
+        except HttpError as error:
+            raise ClusterError(str(error)) from None
+        http = HttpServer(
+            Api(sampler, access, load, saga).begin,
+            _HTTP,
+            request_type=Request,
+            answer_error=answer_error,
+            expected_errors=EXPECTED_ERRORS,
+        )
+        stack.push_async_callback(http.close, CLOSE_TIMEOUT_S)
+        stack.callback((await loop.create_server(http, sock=listener)).close)
+        announce(access.address)
+        await interrupted.wait()
+
+
+def _listen(port: int) -> socket.socket:
+    """Listen at `port`, or at any other if it is taken, as by a second view of this cluster."""
+    try:
+        return socket.create_server((HOST, port))
+    except OSError:
+        return socket.create_server((HOST, 0))
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    """Raises the error of the task, if it has failed."""
+    task.cancel()
+    with suppress(asyncio.CancelledError):
+        await task

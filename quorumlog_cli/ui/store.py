@@ -1,0 +1,151 @@
+"""Put, get and the list of keys, at the one node that the user has chosen.
+
+Each returns an `outcome`, and the `command` that does the same. A write is sent once, so that the page shows
+what that node answered, and not what a retry has made of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import nullcontext, suppress
+from typing import Final
+
+from kvstore.client import Client, ClientError, KeyValue, PolicyUnmet, RangeResult
+from kvstore.key_ranges import prefix_range
+from kvstore.printable import abbreviated
+from quorumlog_cli.cluster import faults
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.ui.commands import command_line
+from quorumlog_cli.ui.states import Json, NodeState
+from quorumlog_cli.ui.write_trace import WriteTrace
+from quorumlog_server.entry_descriptions import KEY_BYTES_MAX
+
+KEYS_MAX: Final = 20
+"""In one list. The node sends their whole values."""
+SHOWN_BYTES_MAX: Final = 200
+COMPARISON_TIMEOUT_S: Final = 0.5
+
+_OUTCOMES: Final = {"no": "refused", "unknown": "unknown", "yes": "committed"}
+
+
+async def put(
+    cluster: Cluster, states: Mapping[str, NodeState], node: Node, key: str, value: str, *, isolates: bool
+) -> Json:
+    """The outcome is acknowledged, degraded, unmet, committed (with another error), refused or unknown.
+
+    With `isolates`, the node is cut off just before the write is sent: a leader would step down before
+    anybody could do both. Raises ClusterError if that fails."""
+    leader = _running(cluster, states).get(states[node.name].leader)
+    description = f"put {abbreviated(key.encode(), KEY_BYTES_MAX)}"
+    trace = WriteTrace(leader, cluster.nodes, description) if leader else None
+    try:
+        async with _client(cluster, node) as client:
+            # Connecting and logging in must not count as replication. And until a node has served one
+            # linearizable request, it asks a majority before each write, which it cannot once cut off.
+            with suppress(ClientError):
+                await client.range(
+                    key, count_only=True, serializable=not isolates, timeout_s=COMPARISON_TIMEOUT_S
+                )
+            if isolates:
+                await _isolate(cluster, node)
+            async with trace.running() if trace else nullcontext():
+                result = await client.put(key, value)
+    except ClientError as error:
+        answer = _failure(error)
+    else:
+        is_met = result.ack is None or result.ack.met == "yes"
+        answer = {"outcome": "acknowledged" if is_met else "degraded", "revision": result.header.revision}
+    commands = [command_line(cluster, ["isolate", node.name])] if isolates else []
+    commands.append(_command(cluster, node, ["put"], key, value))
+    return answer | {"trace": trace and trace.result(), "command": " && ".join(commands)}
+
+
+async def _isolate(cluster: Cluster, node: Node) -> None:
+    answers = await asyncio.to_thread(faults.ask, faults.isolate(cluster, node))
+    if not any(isinstance(answer, dict) and answer.get("ok") for answer in answers.values()):
+        raise ClusterError(f"{node.name} could not be isolated: no node has accepted the fault")
+
+
+async def get(
+    cluster: Cluster, states: Mapping[str, NodeState], node: Node, key: str, *, is_serializable: bool
+) -> Json:
+    """The outcome is current, local, stale or refused. A serializable read is stale if another node had a
+    later version of the key before the read began."""
+    flags = ["--consistency=s"] if is_serializable else []
+    answer: Json = {"command": _command(cluster, node, ["get", *flags], key)}
+    other = _furthest(cluster, states, node) if is_serializable else None
+    newer = None
+    if other is not None:
+        with suppress(ClientError):  # then nothing is claimed
+            async with _client(cluster, other) as client:
+                newer = await client.range(key, serializable=True, timeout_s=COMPARISON_TIMEOUT_S)
+    try:
+        async with _client(cluster, node) as client:
+            found = await client.range(key, serializable=is_serializable)
+    except ClientError as error:
+        return answer | _failure(error)
+    answer |= {"outcome": "local" if is_serializable else "current", "found": _first(found)}
+    if (
+        other
+        and newer is not None
+        and newer.header.revision > found.header.revision
+        and newer.kvs != found.kvs
+    ):
+        answer |= {"outcome": "stale", "newer_at": other.name, "newer": _first(newer)}
+    return answer
+
+
+async def keys(cluster: Cluster, node: Node, prefix: str) -> Json:
+    """List the node's own copy, which works without a majority."""
+    flags = ["--prefix", "--consistency=s", f"--limit={KEYS_MAX}"]
+    answer: Json = {"command": _command(cluster, node, ["get", *flags], prefix)}
+    try:
+        async with _client(cluster, node) as client:
+            found = await client.range(*prefix_range(prefix.encode()), limit=KEYS_MAX, serializable=True)
+    except ClientError as error:
+        return answer | _failure(error)
+    return answer | {"outcome": "listed", "keys": [*map(_shown, found.kvs)], "count": found.count}
+
+
+def _client(cluster: Cluster, node: Node) -> Client:
+    login = cluster.login
+    return Client(node.client_url, user=login.user, password=login.password, exactly_once=False)
+
+
+def _running(cluster: Cluster, states: Mapping[str, NodeState]) -> dict[str, Node]:
+    return {node.name: node for node in cluster.nodes if states[node.name].process == "running"}
+
+
+def _furthest(cluster: Cluster, states: Mapping[str, NodeState], besides: Node) -> Node | None:
+    """Return the other node that has applied the most."""
+    others = [node for node in _running(cluster, states).values() if node != besides]
+    return max(
+        others, key=lambda node: (states[node.name].term, states[node.name].applied_index), default=None
+    )
+
+
+def _command(cluster: Cluster, node: Node, command: list[str], *texts: str) -> str:
+    separator = ["--"] if any(text.startswith("-") for text in texts) else []
+    return command_line(cluster, ["ctl", *command, f"--endpoints={node.endpoint}", *separator, *texts])
+
+
+def _failure(error: ClientError) -> Json:
+    return {
+        "outcome": "unmet" if isinstance(error, PolicyUnmet) else _OUTCOMES[error.applied],
+        "error": str(error),
+    }
+
+
+def _first(found: RangeResult) -> Json | None:
+    return _shown(found.kvs[0]) if found.kvs else None
+
+
+def _shown(kv: KeyValue) -> Json:
+    return {
+        "key": abbreviated(kv.key, SHOWN_BYTES_MAX),
+        "value": abbreviated(kv.value, SHOWN_BYTES_MAX),
+        "value_bytes": len(kv.value),
+        "revision": kv.mod_revision,
+    }

@@ -1,0 +1,102 @@
+"""Turns samples of the nodes into events, each with the frame that shows the cluster just after it.
+
+Several things may happen between two samples. They are put in the order of cause and effect: faults, then
+the role changes by the times that the nodes recorded, then what became of the logs and the ack policy. The
+frames of the first two have the logs of the earlier sample.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from quorumlog_cli.ui import logs
+from quorumlog_cli.ui.frames import frame, policy_of
+from quorumlog_cli.ui.network import link_faults, sides
+from quorumlog_cli.ui.states import Json, NodeState, Report, RoleChange
+
+EVENTS_MAX: Final = 200
+"""An election of seven nodes makes about twenty. The frame of each takes up to some 100 kB."""
+REPLACED_NAMED_MAX: Final = 3
+
+
+class Timeline:
+    """The present state of the cluster, and the events that have led to it."""
+
+    def __init__(self) -> None:
+        self.states: dict[str, NodeState] = {}
+        self.tails: defaultdict[str, logs.LogTail] = defaultdict(logs.LogTail)
+        self.events: deque[Json] = deque(maxlen=EVENTS_MAX)
+        self._frames: deque[Json] = deque(maxlen=EVENTS_MAX)
+        self._rows: list[Json] = []
+        self._sampled_s = 0.0
+        self._begun_s: float | None = None
+        self._last_changes: dict[str, RoleChange] = {}
+
+    def present(self) -> Json:
+        return frame([*self.states.values()], self._rows)
+
+    def frame_of(self, event_id: int) -> Json | None:
+        """Return None if the event is not, or no longer, known."""
+        pairs = zip(self.events, self._frames, strict=True)
+        return next((found for event, found in pairs if event["id"] == event_id), None)
+
+    def interrupt(self) -> None:
+        """Note that sampling has stopped. The next sample is compared with nothing."""
+        self._begun_s = None
+
+    def add(self, states: Mapping[str, NodeState], reports: Sequence[Report], now_s: float) -> None:
+        """Take a sample: the states of all nodes, and the reports that have arrived since the last one."""
+        is_first, policy = self._begun_s is None, policy_of([*self.states.values()])
+        if not is_first:
+            self._add_faults(states)
+            self._add_role_changes(change for report in reports for change in report.role_changes)
+        self.states, self._sampled_s = dict(states), now_s
+        lost = {
+            each.state.name: self.tails[each.state.name].update(each.state, each.entries) for each in reports
+        }
+        self._rows = logs.rows([*states.values()], self.tails)
+        if is_first:
+            self._begun_s = now_s
+            self._note(now_s, "watching")
+        elif (new_policy := policy_of([*states.values()])) != policy:
+            self._note(now_s, "policy", policy=new_policy)
+        for name, entries in lost.items():
+            if named := entries[:REPLACED_NAMED_MAX]:
+                rows = logs.rows([*states.values()], self.tails, pinned=[entry.index for entry in named])
+                texts = [entry.text for entry in named]
+                self._note(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
+
+    def _add_faults(self, states: Mapping[str, NodeState]) -> None:
+        """Nobody records when a fault began. It gets the time of the last sample without it."""
+        faults = link_faults(self.states.values())
+        for name in sorted(self.states.keys() & states.keys()):
+            old, new = self.states[name], states[name]
+            if new.process != old.process:
+                role = "" if old.process == "stopped" else old.role
+                self.states[name] = replace(old, process=new.process, role=role, faults=new.faults)
+                self._note(self._sampled_s, "process", node=name, process=new.process)
+        for name in self.states.keys() & states.keys():
+            self.states[name] = replace(self.states[name], faults=states[name].faults)
+        if (new_faults := link_faults(self.states.values())) != faults:
+            groups = sides([*self.states.values()])
+            self._note(self._sampled_s, "network", sides=groups, faults=[f._asdict() for f in new_faults])
+
+    def _add_role_changes(self, changes: Iterable[RoleChange]) -> None:
+        assert self._begun_s is not None
+        for change in sorted(changes, key=lambda change: change.unix_s):
+            last, old = self._last_changes.get(change.node), self.states.get(change.node)
+            if old is None or change.unix_s <= max(self._begun_s, last.unix_s if last else 0):
+                continue  # a node repeats its recent changes in every report
+            self._last_changes[change.node] = change
+            new = replace(old, role=change.role, term=change.term, leader=change.leader, replication=None)
+            self.states[change.node] = new
+            fields = change._asdict()
+            self._note(fields.pop("unix_s"), "role", was_leader=old.role == "leader", **fields)
+
+    def _note(self, unix_s: float, kind: str, rows: list[Json] | None = None, **fields: Any) -> None:
+        event_id = self.events[-1]["id"] + 1 if self.events else 1
+        self.events.append({"id": event_id, "unix_s": unix_s, "kind": kind, **fields})
+        self._frames.append(frame([*self.states.values()], rows or self._rows))

@@ -1,0 +1,84 @@
+"""Finds out when each node had a write, by polling the leader while the write is in flight.
+
+The times count from when the write was sent, and are upper bounds: something has happened by the time that
+it is seen. Nothing is reported of a write whose entry cannot be told from those of other clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from quorumlog_cli.cluster.node import Node
+from quorumlog_cli.ui.states import Entry, Json, Replication, observe
+from quorumlog_server.faults.client import AskError
+
+INTERVAL_S_MIN: Final = 0.002
+INTERVAL_SHARE: Final = 0.05
+"""Of the time since the write was sent. So a write that takes five seconds needs about 120 samples."""
+
+
+class WriteTrace:
+    def __init__(self, leader: Node, nodes: Sequence[Node], description: str) -> None:
+        """`description` is what the write's entry will have."""
+        self._leader = leader
+        self._nodes = nodes
+        self._description = description
+        self._after = sys.maxsize
+        self._begun_s = 0.0
+        self._entries: set[Entry] = set()
+        self._samples: list[tuple[float, int, Replication]] = []
+        """Each with its time, and the leader's term."""
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Trace the write that the body makes."""
+        await self._sample()
+        self._begun_s = time.monotonic()
+        polling = asyncio.create_task(self._poll())
+        try:
+            yield
+        finally:
+            polling.cancel()
+            await asyncio.wait([polling])
+            await self._sample()
+
+    async def _poll(self) -> None:
+        while True:
+            await asyncio.sleep(max(INTERVAL_S_MIN, (time.monotonic() - self._begun_s) * INTERVAL_SHARE))
+            await self._sample()
+
+    async def _sample(self) -> None:
+        with suppress(AskError):  # then the answer of the write is all that is known
+            report = await observe(self._leader, self._nodes, self._after)
+            self._after = report.state.last_index
+            self._entries.update(entry for entry in report.entries if entry.text == self._description)
+            if (replication := report.state.replication) is not None:
+                self._samples.append((time.monotonic() - self._begun_s, report.state.term, replication))
+
+    def result(self) -> Json | None:
+        if len(self._entries) != 1:
+            return None
+        [entry] = self._entries
+
+        def first_ms(index_of: Callable[[Replication], int | None]) -> int | None:
+            for took_s, term, replication in self._samples:
+                if term == entry.term and (index_of(replication) or 0) >= entry.index:
+                    return math.ceil(took_s * 1000)
+            return None
+
+        def stored_ms(node: Node) -> int | None:
+            return first_ms(lambda replication: replication.persisted.get(node.name))
+
+        return {
+            "index": entry.index,
+            "term": entry.term,
+            "stored_ms": {node.name: ms for node in self._nodes if (ms := stored_ms(node)) is not None},
+            "majority_ms": first_ms(lambda replication: replication.majority_index),
+            "policy_ms": first_ms(lambda replication: replication.policy_index),
+        }

@@ -1,0 +1,75 @@
+"""From the nodes' reports to frames and events."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from quorumlog_cli.ui.logs import OWN_ROWS_MAX, ROWS_MAX, SPANS_MAX
+from quorumlog_cli.ui.network import sides
+from quorumlog_cli.ui.states import Entry, LinkFault, NodeState, Report, RoleChange
+from quorumlog_cli.ui.timeline import EVENTS_MAX, Timeline
+
+
+def report(name: str, commit_index: int, *entries: Entry) -> Report:
+    last = entries[-1].index if entries else commit_index
+    state = NodeState(
+        name, last_index=last, stable_index=last, commit_index=commit_index, applied_index=commit_index
+    )
+    return Report(state, entries=entries)
+
+
+def add(timeline: Timeline, *reports: Report, now_s: float = 1) -> None:
+    timeline.add({each.state.name: each.state for each in reports}, reports, now_s)
+
+
+def test_an_uncommitted_entry_is_replaced() -> None:
+    timeline, first, winner = Timeline(), Entry(1, 1, "put a"), Entry(2, 2, "put c")
+    add(timeline, report("n1", 1, first, Entry(2, 1, "put b")), report("n2", 2, first, winner))
+    cells = timeline.present()["rows"][-1]["cells"]
+    assert [(cell["text"], cell["state"]) for cell in cells] == [("put b", "stored"), ("put c", "applied")]
+    add(timeline, report("n1", 2, winner), report("n2", 2))
+    cell = timeline.present()["rows"][-1]["cells"][0]
+    assert (cell["text"], cell["replaced"]) == ("put c", {"term": 1, "text": "put b"})
+    assert (timeline.events[-1]["kind"], timeline.events[-1]["texts"]) == ("replaced", ["put b"])
+
+
+def test_bookkeeping_is_folded_and_a_gap_is_not_filled_in() -> None:
+    timeline = Timeline()
+    add(timeline, report("n1", 9, *(Entry(i, 1, "clock", True) for i in (1, 2, 3)), Entry(9, 1, "put a")))
+    rows = [(row["first"], row["last"], row["cells"][0].get("fold")) for row in timeline.present()["rows"]]
+    assert rows == [(1, 3, "bookkeeping"), (4, 8, None), (9, 9, "")]
+
+
+def test_a_configuration_is_shown_if_it_differs() -> None:
+    timeline = Timeline()
+    entries = [Entry(i, 1, f"config: voters {voters}") for i, voters in enumerate((3, 3, 3, 4), 1)]
+    add(timeline, report("n1", 4, *entries))
+    texts = [row["cells"][0]["text"] for row in timeline.present()["rows"]]
+    assert texts == ["config: voters 3", "", "config: voters 4"]
+
+
+def test_an_election_between_two_samples_has_a_frame_for_each_step() -> None:
+    timeline = Timeline()
+    add(timeline, report("n1", 0))
+    changes = [RoleChange(1.1, "n1", "candidate", 2), RoleChange(1.2, "n1", "leader", 2)]
+    for now_s in (2, 3):  # a node repeats its changes
+        add(timeline, replace(report("n1", 0), role_changes=changes), now_s=now_s)
+    frames = [timeline.frame_of(event["id"]) for event in timeline.events if event["kind"] == "role"]
+    assert [frame and frame["nodes"][0]["role"] for frame in frames] == ["candidate", "leader"]
+
+
+def test_memory_is_bounded() -> None:
+    timeline = Timeline()
+    for index in range(1, 2 * SPANS_MAX):
+        one = report("n1", index, Entry(index, 1, "put a"))
+        add(timeline, replace(one, state=replace(one.state, process="paused" if index % 2 else "running")))
+    assert len(timeline.tails["n1"].spans()) == SPANS_MAX
+    assert len(timeline.present()["rows"]) <= ROWS_MAX + OWN_ROWS_MAX
+    assert len(timeline.events) == EVENTS_MAX
+    assert timeline.frame_of(1) is None
+
+
+def test_a_stopped_node_does_not_join_two_sides() -> None:
+    cut = NodeState("n1", faults=(LinkFault("n1", "n2", is_cut=True),))
+    assert sides([cut, NodeState("n2"), NodeState("n3")]) == [["n1", "n2", "n3"]]
+    assert sides([cut, NodeState("n2"), NodeState("n3", "stopped")]) == [["n1", "n3"], ["n2"]]
