@@ -6,9 +6,9 @@ export const clusterView = {
   id: "cluster",
   title: () => "Cluster",
   load: async () => null, // `showCluster` fills this view, more often than the others are refreshed
-  show(_, { executors, version }) {
+  show(_, { executors, unfinished, version }) {
     fillFacts("coordinator", [
-      ["Executors", executors.join(", ") || urgent("none")],
+      ["Executors", executors.join(", ") || (unfinished ? urgent("none") : minor("none, and no transaction needs one"))],
       ["Release", version],
     ]);
   },
@@ -60,7 +60,7 @@ function memberCells(member, isThisNode) {
   const { name, role, is_reachable: isReachable, lag_entries: lag, labels, problems } = member;
   return [
     isThisNode ? [name, minor(" this node")] : (pageLink(member) ?? name),
-    role,
+    role === "voter" ? "follower" : role,
     stateCell(isReachable),
     lag === null ? minor("unknown") : counted(lag, "entry", "entries"),
     Object.entries(labels).map((pair) => pair.join("=")).join(" "),

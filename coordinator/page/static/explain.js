@@ -11,7 +11,9 @@ const STATUSES = {
   prepared: ["…", "idle", "begun, and not decided yet"],
   submitted: ["→", "busy", "going forward"],
   aborting: ["←", "warn", "being rolled back"],
-  succeed: ["✓", "good", "everything was done"],
+  succeeded: ["✓", "good", "everything was done"],
+  "rolled back": ["↩", "warn", "nothing more will be done"],
+  stopped: ["✕", "bad", "by an operator, and nothing was compensated"],
   failed: ["✕", "bad", "nothing more will be done"],
   running: ["→", "busy", "a worker runs it"],
   waiting: ["…", "idle", "suspended, without a worker"],
@@ -22,8 +24,11 @@ const STATUSES = {
 export const isOver = (transaction) => ["succeed", "failed"].includes(transaction.status);
 export const stepName = ({ branch, op }) => `${branch}/${op}`;
 
-/** The state of a workflow says more than its status, unless it is being rolled back. */
-function shownStatus({ status, runs_in: runsIn }) {
+/** The state of a workflow says more than its status, unless it is being rolled back. The status "failed" is shown
+ * only where the API does not say whether an operator has stopped it. */
+function shownStatus({ status, stopped, runs_in: runsIn }) {
+  if (status === "succeed") return "succeeded";
+  if (status === "failed" && stopped !== undefined) return stopped ? "stopped" : "rolled back";
   return status !== "aborting" && runsIn?.state ? runsIn.state : status;
 }
 
@@ -34,7 +39,12 @@ export function statusBadge(transaction) {
 }
 
 export function statusMeaning(transaction) {
-  return transaction.stopped ? "stopped by an operator, nothing was compensated" : STATUSES[shownStatus(transaction)][2];
+  return STATUSES[shownStatus(transaction)][2];
+}
+
+/** Return why a transaction needs attention. A worker reports its count of failures once, and goes on retrying. */
+export function attentionReason({ attention, runs_in: runsIn }) {
+  return runsIn ? attention.replace(/: (\d+ failures in a row), the last one:/, ": at least $1, such as") : attention;
 }
 
 /** Say for which participant a transaction waits, and why; "" if it waits for none. */

@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { actOnAll } from "./bulk.js";
 import { $, badge, counted, fill, fillList, link, make, minor, urgent } from "./dom.js";
-import { holdUp, nextEvent, statusBadge } from "./explain.js";
+import { attentionReason, holdUp, nextEvent, statusBadge } from "./explain.js";
 import { act } from "./notice.js";
 import { showParticipants } from "./participants.js";
 import { reload } from "./refresh.js";
@@ -70,7 +70,7 @@ function transactionItem(transaction) {
     statusBadge(transaction),
     make("span", {}, (type === "workflow" && transaction.tags[0]) || type), // a workflow's first tag is its function
     minor(`begun ${ago(created)}`),
-    attention ? urgent(attention) : minor(next),
+    attention ? urgent(attentionReason(transaction)) : minor(next),
   );
 }
 

@@ -43,6 +43,7 @@ export function showStory(story, parameters) {
   fill("function-failures", ...failures(gid, story.failures, true));
   const rows = story.steps.map((step) => stepCells(gid, step));
   fillTable("story", ["Step", "Name", "State", "Begun", "Took", "Outcome"], rows);
+  $("story-gaps").hidden = !hasGaps(story.steps);
   fill("story-pages", ...joined(pageLinks(story, parameters), " · "));
 }
 
@@ -94,6 +95,12 @@ function shortened(lines, total) {
   return rest.length ? [...first, disclosure("more", false, [`${total - first.length} more`], ...rest, omitted)] : first;
 }
 
+/** Whether a wait follows a number that no step has. */
+function hasGaps(steps) {
+  const numbers = new Set([0, ...steps.map(({ id }) => Number(id))]);
+  return steps.some(({ id, type }) => ["event", "message"].includes(type) && Number(id) > 0 && !numbers.has(id - 1));
+}
+
 function stepLabel({ op, type, name }) {
   return op === "compensate" ? `undo: ${name}` : name || type;
 }
@@ -111,10 +118,11 @@ function stepCells(gid, step) {
 }
 
 function outcome(gid, step) {
-  const { id, op, state, result, reason, failures_total: total } = step;
+  const { id, op, type, state, result, reason, failures_total: total } = step;
   const key = `${gid} ${id}/${op}`;
   const parts = [];
-  if (result && result !== "null") parts.push(value(key, result));
+  if (type === "now" && /^\d{1,15}$/.test(result)) parts.push(code(new Date(Number(result)).toISOString()));
+  else if (result && result !== "null") parts.push(value(key, result));
   if (step.truncated) parts.push(link({ tx: gid, step: `${id}/${op}` }, "Show the whole result"));
   if (reason) parts.push(make("div", {}, reason));
   if (state === "waiting" && step.until) parts.push(minor(`until ${clock(step.until)}`));

@@ -41,7 +41,7 @@ function showSummary(transaction, story) {
   const hasNext = !explain.isOver(transaction) && (!waits || runsIn?.process);
   fillFacts("summary", [
     ["Status", [explain.statusBadge(transaction), ` ${explain.statusMeaning(transaction)}`]],
-    ["Attention", attention && urgent(attention)],
+    ["Attention", attention && urgent(explain.attentionReason(transaction))],
     ["Waits for", waits || holdUp.replace("waits for ", "")],
     [ahead.length ? "Wants lock" : "Holds lock", locks.join(", ")],
     ["Blocks", blocks.length && joined(blocks.map((tx) => link({ tx }, tx)))],

@@ -25,6 +25,7 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await browser.wait_for_text("KeyError", "#attention")
         await browser.click("#attention a")
         await browser.wait_for_text("TARIFFS[country]", "#story")
+        await browser.wait_for_text(": at least ", "#summary")
         await browser.wait_for_text('"tea", 4, "CH"', "#values")
 
         await browser.click("#complete")
@@ -55,7 +56,10 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await browser.wait_for_text("Roll back: 3 transactions?", "#question")
         await browser.click("#question-yes")
         await browser.wait_for_text("done for 3 of 3", "#notice")
-        await browser.wait("document.querySelectorAll('#found .badge.bad').length === 3")
+        await browser.wait(
+            "[...document.querySelectorAll('#found .badge')]"
+            ".filter((badge) => badge.innerText.includes('rolled back')).length === 3"
+        )
         assert browser.console == []
 
 

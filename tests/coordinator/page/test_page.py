@@ -239,6 +239,29 @@ async def test_the_values_of_a_workflow_stay_text(browser: Browser) -> None:
 
 
 @pytest.mark.slow
+async def test_the_page_uses_the_words_of_the_terminal_and_the_library(browser: Browser) -> None:
+    done = {"op": "action", "state": "done", "failures": [], "failures_total": 0}
+    steps = [
+        done | {"id": "01", "type": "now", "name": "the time", "result": "1798356579500"},
+        done | {"id": "03", "type": "event", "name": "approval"},
+    ]
+    with FakeCoordinator() as fake:
+        fake.add(
+            transaction("w", type="workflow", status="failed", stopped=False, finished=at(9)),
+            transaction("s", status="failed", stopped=True, finished=at(9)),
+        )
+        fake.stories["w"] = story("w", steps=steps, steps_total=2)
+        await browser.open(f"{fake.url}/#tx=w")
+        await browser.wait_for_text("rolled back", "#summary .badge")
+        await browser.wait_for_text("2026-12-27T07:29:39.500Z", "#story")
+        await browser.wait("document.getElementById('story-gaps').checkVisibility()")
+        await browser.open(f"{fake.url}/#tx=s")
+        await browser.wait_for_text("stopped", "#summary .badge")
+        await browser.open(f"{fake.url}/#view=cluster")
+        await browser.wait_for_text("follower", "#members")
+
+
+@pytest.mark.slow
 async def test_the_members_of_etcd_are_not_taken_for_nodes(browser: Browser) -> None:
     members = [
         Member(name="e1", role="leader", is_reachable=True),
