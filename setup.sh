@@ -177,7 +177,8 @@ top = pathlib.Path(sys.argv[1])
 settings = tomllib.loads((top / "pyproject.toml").read_text("utf-8"))
 settings["tool"] = settings["tool"]["setuptools"]  # the settings of other tools do not affect the build
 sources = sorted(top.glob("*/*.pyx"))
-print("built", digest(top, sys.version, settings, *(path.read_bytes() for path in [top / "setup.py", *sources])))
+inputs = [top / "setup.py", *sources, *sorted(top.glob("*/*.pxi"))]
+print("built", digest(top, sys.version, settings, *(path.read_bytes() for path in inputs)))
 for source in sources:
     is_compiled = source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX")).exists()
     print("compiled" if is_compiled else "uncompiled", source.name)

@@ -105,14 +105,14 @@ def run_at_once(work: Sliced[T]) -> T:
             return result
 
 
-async def run_in_background(work: Sliced[T]) -> T:
+async def run_in_background(work: Sliced[T], share: float = BACKGROUND_SHARE) -> T:
     """Run `work` in a small share of the loop's time."""
     try:
         while True:
             began = perf_counter()
             while (spent_s := perf_counter() - began) < QUANTUM_SECONDS:
                 next(work)
-            await asyncio.sleep(spent_s / BACKGROUND_SHARE)
+            await asyncio.sleep(spent_s / share)
     except StopIteration as stop:
         result: T = stop.value
         return result

@@ -1,9 +1,9 @@
 """The read side of the store, and how it handles storage failures.
 
 Reads
-    Reading the latest version of one key is one LevelDB get. Every other read runs on a point-in-time view,
-    in slices between which the event loop runs. A read finishes on the database on which it started, even if
-    a snapshot replaces the state meanwhile.
+    The latest versions of a few keys are read at once, by gets. Every other read runs on a point-in-time
+    view, in slices between which the event loop runs. A read finishes on the database on which it started,
+    even if a snapshot replaces the state meanwhile.
 
 When LevelDB's files turn out to be corrupt
     At open: StateCorrupt. While running: the store leaves a marker, raises the failure at every later call,
@@ -44,15 +44,16 @@ from kvstore.mvcc.keys import (
     FORMAT,
     FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
+    INDEXED,
     LATEST,
-    LATEST_END,
     META_MEMBER,
     Span,
+    request_span,
 )
-from kvstore.mvcc.known_keys import learn
+from kvstore.mvcc.known_keys import learn_slice
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import PageCounts, RangeResult, check_revision, range_over
-from kvstore.mvcc.view import Overlay, SnapshotView
+from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
@@ -65,8 +66,11 @@ from raft import SnapshotSource
 
 logger = logging.getLogger(__name__)
 
-KEY_LOADING_BYTES_MAX = 1 << 30
-"""Larger states (latest versions, with values) skip loading the key filter, which would take minutes."""
+KEY_LOADING_SHARE = 0.2
+"""Share of the loop's time for loading the index of keys, without which requests are slower."""
+
+SMALL_RANGE_KEYS = 128
+"""The most keys that the compiled code returns for a range."""
 
 T = TypeVar("T")
 Part = TypeVar("Part")
@@ -169,6 +173,29 @@ class State(ABC):
             if is_deleted(self._range_tombstones, record, stored):
                 return None
         return stored
+
+    def looks_small(self, request: RangeRequest) -> bool:
+        """Whether `range_nowait` will probably answer `request`."""
+        known = self._database.known_keys
+        if request.revision or known is None or not known.is_complete:
+            return False
+        if request.count_only or 0 < request.limit <= SMALL_RANGE_KEYS:
+            return True
+        return known.count(*request_span(request.key, request.range_end).latest()) <= SMALL_RANGE_KEYS
+
+    def range_nowait(self, request: bytes) -> bytes | None:
+        """Answer a serialized RangeRequest for a few keys as of now, with a RangeResponse without a header.
+        Return None if the request needs `range`, or may be invalid."""
+        if self._failure is not None or self._closed or self.is_lost:
+            self._check_usable()
+        if txn.compiled is None or self._range_tombstones:
+            return None
+        pending = {} if self._delayed is None else self._delayed.pending
+        try:
+            response: bytes | None = txn.compiled.read(self._db, self._database.known_keys, pending, request)
+        except plyvel.Error as error:
+            raise self._failed(error, self._database) from error
+        return response
 
     async def range(
         self, request: RangeRequest, share: AnswerShare | None = None, hidden: Span | None = None
@@ -305,12 +332,20 @@ class State(ABC):
         return task
 
     async def learn_keys(self) -> None:
-        """Load the state's keys into the Bloom filter, in the background (kvstore.mvcc.known_keys)."""
+        """Load the index of keys, in the background (kvstore.mvcc.known_keys)."""
         known = self._database.known_keys
-        if known.is_complete or self._db.approximate_size(LATEST, LATEST_END) > KEY_LOADING_BYTES_MAX:
-            return
-        with suppress(ApiError, StateError), _Reading(self) as view:
-            await run_in_background(self._full_scan(view, learn(known, view), HASH_ENDED))
+        if known is not None and not known.is_complete:
+            with suppress(ApiError, StateError):
+                await run_in_background(self._learn(known), KEY_LOADING_SHARE)
+
+    def _learn(self, known: KnownKeys) -> Sliced[None]:
+        for start, stop in INDEXED:
+            while start < stop and known is self._database.known_keys and not known.has_overflowed:
+                with _Reading(self) as view:
+                    start = learn_slice(known, view, start, stop)
+                yield
+        if known is self._database.known_keys:
+            known.finish_learning()
 
     # -- the whole state: backups, and snapshots for other members ----------------------------------------
 
@@ -344,6 +379,7 @@ class State(ABC):
         self, view: SnapshotView, work: Generator[Part, None, T], ended: Fault
     ) -> Generator[Part, None, T]:
         """Run `work`, a full scan of `view`. Raises `ended` if the scan is aborted to free disk space."""
+        view.ignore_index()  # a hash must notice if LevelDB has lost or gained a record
         self._full_scans.add(view)
         try:
             while True:

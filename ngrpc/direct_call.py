@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ngrpc import _http2
 from ngrpc.call import EOF, UNSENT_BYTES_MAX, Call
-from ngrpc.server_call import status_headers
+from ngrpc.server_call import ServerContext, status_headers
 from ngrpc.status import CODES, Metadata, StatusCode, number_of
 
 if TYPE_CHECKING:
@@ -35,7 +35,11 @@ class DirectCall(Call):
     _stream: _http2.Stream
     _sending: asyncio.Task[None] | None = None
 
-    def __init__(self, link: ServerLink, stream: _http2.Stream, timeout_s: float | None) -> None:
+    def __init__(
+        self, link: ServerLink, stream: _http2.Stream, handler: Any, timeout_s: float | None, request: bytes
+    ) -> None:
+        self._handler = handler
+        self._request = request
         self._link = link
         self._stream = stream
         self.timeout_s = timeout_s
@@ -111,18 +115,24 @@ class DirectCall(Call):
         self.when_over = None
         self._end(StatusCode.OK)
 
+    def fall_back(self, waited_s: float) -> None:
+        """Start the ordinary handler for a call that was taken `waited_s` ago, and is not over."""
+        self.withdraw()
+        timeout_s = None if self.timeout_s is None else self.timeout_s - waited_s
+        ServerContext(self._link, self._stream, self._handler, timeout_s, self._request)
+
 
 def answer_directly(
-    direct: Callable[[bytes, DirectCall], bool],
+    handler: Any,
     request: bytes,
     link: ServerLink,
     stream: _http2.Stream,
     timeout_s: float | None,
 ) -> bool:
-    """Return whether `direct` has taken the call."""
-    call = DirectCall(link, stream, timeout_s)
+    """Return whether the handler's `direct` has taken the call."""
+    call = DirectCall(link, stream, handler, timeout_s, request)
     try:
-        if direct(request, call):
+        if handler.direct(request, call):
             return True
     except Exception as error:
         # It may have begun the work, so the ordinary handler must not run as well.

@@ -23,6 +23,9 @@ logger = logging.getLogger(__name__)
 _TASK_NAME: Final = "ngrpc call"
 """Without it asyncio would generate a name for each task, which is slower."""
 
+_PREFIX_BYTES: Final = 5
+"""gRPC's framing of each message."""
+
 _UNREAD: Final = "too much data on this connection waits for the client to read it"
 
 
@@ -83,6 +86,16 @@ class ServerContext(Call, Identities):
             raise UsageError("the call is over")
         data = convert(self._handler.response_serializer, message)
         await self._send(data if not self._compression else self._compressed(data))
+
+    def write_nowait(self, message: bytes) -> bool:
+        """Send a serialized message if `write` would do so without waiting. Return whether it was sent."""
+        stream = self._stream
+        if stream.unsent_bytes + len(message) + _PREFIX_BYTES > UNSENT_BYTES_MAX or self._writer is not None:
+            return False
+        if stream.is_answered or stream.is_closed or self._compression:
+            return False
+        stream.send(message)
+        return True
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
         """End the call with a status. Always raises, which ends the handler."""

@@ -327,7 +327,7 @@ class ServerLink(Link):
                 headers = stream.headers
                 if headers == self._plain_headers or self._is_plain(headers):
                     request = stream.take()
-                    if type(request) is bytes and answer_directly(direct, request, self, stream, timeout_s):
+                    if type(request) is bytes and answer_directly(handler, request, self, stream, timeout_s):
                         return
             ServerContext(self, stream, handler, timeout_s, request)
 

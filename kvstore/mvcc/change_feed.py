@@ -13,6 +13,7 @@ the feed costs one comparison per group.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, AnyStr, Generic, NamedTuple, TypeAlias
 
 from kvstore.key_ranges import prefix_range
@@ -53,6 +54,8 @@ class AppliedGroup(NamedTuple):
     """The approximate size of the values in `records`."""
     range_tombstones: Sequence[RangeTombstone]
     """Large deletes. Their events are not among `records`: only history has them all."""
+    previous: Mapping[bytes, bytes] = MappingProxyType({})
+    """By `r` record, the versions that some of the events have replaced. History has all of them."""
 
     def events(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the `r` records among `records`, in their order."""
@@ -74,6 +77,8 @@ class Feed:
 
     def __init__(self) -> None:
         self.subscribers: list[GroupReceiver] = []
+        self.previous_wanted = 0
+        """How many watches want `AppliedGroup.previous`, which costs a read for each change."""
 
     def follow(
         self, prefix: AnyStr, receive: Receiver[AnyStr], ignored: Sequence[AnyStr] = ()

@@ -460,9 +460,11 @@ def remove_deleted_slice(
             _, revision, _, lease_id = unpack_header(stored)
             if revision < deleted.revision:
                 batch.delete(record)
-                if lease_id:
-                    batch.delete(leased_meta(lease_id, record[len(LATEST) :]))
                 removed.append((record, len(record) + len(stored)))
+                if lease_id:
+                    name = leased_meta(lease_id, record[len(LATEST) :])
+                    batch.delete(name)
+                    removed.append((name, len(name)))
             if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
                 start = record + b"\x00"
                 rest = deleted._replace(start=start) if start < deleted.stop else None

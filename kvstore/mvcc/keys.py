@@ -52,6 +52,10 @@ META_SESSIONS = META + b"session"
 META_SESSION_FLOOR = META_SESSIONS + b"-floor"
 META_SESSION = META_SESSIONS + b"/"
 
+INDEXED = ((LATEST, LATEST_END), (META + b"lease", META + b"leasf"))
+"""The ranges of records that kvstore.mvcc.known_keys has in memory: keys, and everything about leases."""
+INDEXED_PREFIXES = tuple(start for start, _ in INDEXED)
+
 FORMAT = 2
 """Stored under META_FORMAT; incremented when the layout changes.
 

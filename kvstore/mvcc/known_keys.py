@@ -1,67 +1,65 @@
-"""An in-memory filter of the keys in a state, and a small value cache, to avoid LevelDB reads.
+"""An ordered in-memory index of the live keys in a state, and a small value cache.
 
-LevelDB counts the reads that miss in a table. After a few hundred, it compacts that table into the next level
-(a seek compaction). Each put of a new key would be such a read, so LevelDB would rewrite a large part of the
-state after each flush.
+LevelDB keeps a deleted key as a marker, and an overwritten one with all its versions, until it happens to
+compact their table. A scan steps over all of them. So without an index, a lock or a queue would get slower
+with each use. And a count, or the header that a put needs of the previous version, would have to read values.
 
-This is a Bloom filter. After a false positive, LevelDB is read. A false negative would make the members'
-states diverge, so every write is added, and until the existing keys are loaded as well (`learn`), any key
-counts as possibly present.
+The index has the `c` records and those of leases (`keys.INDEXED`), each with its *head*: the first 32 bytes
+of its value, which for a key are its header. An entry takes about 45 bytes besides the key.
 
-The cache holds the records that were last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
-A txn compares a key and then changes it, and a distributed transaction does so again a moment later. A stale
-value would also make the states diverge. So any code that changes a `c` record in LevelDB must call
-`note_write` or `forget_values`. Changes that are still in a delayed batch are not reflected here.
+    loading       after a start or a snapshot, in the background (`learn_slice`). Writes are noted meanwhile
+    complete      it equals LevelDB, and is used
+    overflowed    it has outgrown `INDEX_BYTES_MAX`, and is dropped until the next start
+
+Unless it is complete, LevelDB is read instead, with the same results. The cache holds the records that were
+last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
+
+A wrong entry would make the members' states diverge. So any code that changes an indexed record in LevelDB
+must call `note_write`. Changes that are still in a delayed batch are not reflected here.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+import logging
+from typing import Final
 
-from kvstore.mvcc.keys import LATEST, LATEST_END
-from kvstore.mvcc.txn import compiled
+from kvstore.extensions import load_known_keys
 from kvstore.mvcc.view import KnownKeys, SnapshotView
-from kvstore.slices import Sliced
+from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
 
-WORDS_MIN: Final = 1 << 17
-WORDS_MAX: Final = 1 << 23
-"""64 MiB. With 5 million keys the false positive rate is 1 in 150, and it rises with more keys."""
-LOADED_AT_ONCE: Final = 256
-"""Keys that `learn` adds between two yield points."""
+logger = logging.getLogger(__name__)
 
+INDEX_BYTES_MAX: Final = 512 * 1024 * 1024
+"""Enough for five million keys of 60 bytes."""
 
-class _Uncompiled:
-    """The fallback without compiled code: always reads LevelDB, since a Python filter would be no faster."""
-
-    is_complete = False
-
-    def add(self, record: bytes) -> None:
-        pass
-
-    def read(self, db: Any, record: bytes) -> bytes | None:
-        stored: bytes | None = db.get(record, verify_checksums=True)
-        return stored
-
-    def note_write(self, record: bytes, stored: bytes | None) -> None:
-        pass
-
-    def forget_values(self) -> None:
-        pass
+compiled = load_known_keys()
 
 
-def known_keys(*, is_complete: bool) -> KnownKeys:
-    """Create the filter for a state. `is_complete`: the state is empty, so no keys need loading."""
+def known_keys(*, is_empty: bool) -> KnownKeys | None:
+    """Create the index for a state; None without compiled code. An empty state needs no loading."""
     if compiled is None:
-        return _Uncompiled()
-    known: KnownKeys = compiled.KnownKeys(WORDS_MIN, WORDS_MAX, is_complete=is_complete)
+        return None
+    known: KnownKeys = compiled.KnownKeys(INDEX_BYTES_MAX, _warn_of_overflow)
+    if is_empty:
+        known.finish_learning()
     return known
 
 
-def learn(known: KnownKeys, view: SnapshotView) -> Sliced[None]:
-    """Add all keys of `view` to the filter, in slices. `view` must have been opened after `known` was
-    created."""
-    for number, record in enumerate(view.keys(LATEST, LATEST_END), 1):
-        known.add(record)
-        if number % LOADED_AT_ONCE == 0:
-            yield
-    known.is_complete = True
+def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) -> bytes:
+    """Add the first few records in [start, stop) to the index, and return where to continue. `view` must show
+    what LevelDB holds right now."""
+    worked = 0
+    for record, stored in view.items(start, stop):
+        known.learn(record, stored)
+        worked += len(stored) + RECORD_COST_BYTES
+        if worked >= SLICE_BYTES:
+            return record + b"\x00"
+    return stop
+
+
+def _warn_of_overflow() -> None:
+    logger.warning(
+        "the index of keys has outgrown %d MiB, and is dropped. Requests stay correct, but counts, locks and "
+        "puts are slower until this member is restarted with fewer keys",
+        INDEX_BYTES_MAX >> 20,
+    )

@@ -162,6 +162,11 @@ def clock_ms(view: View) -> int:
     return 0 if shown is None else int(META_NUMBER.unpack(shown)[0])
 
 
+def is_quick(command: LeaseCommand) -> bool:
+    """Whether a command deletes no keys, and so has no yield points."""
+    return command.WhichOneof("command") in ("grant", "renew", "time")
+
+
 def deletes_many(view: View, command: LeaseCommand) -> bool:
     """Whether a command may revoke a lease with so many keys that it needs a range tombstone."""
     ended = [command.revoke] if command.revoke else command.expire.ids

@@ -10,17 +10,29 @@ The rules are those of etcd 3.5, including its quirks, since clients rely on the
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeAlias
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE
+from kvstore.extensions import load_apply
 from kvstore.mvcc.answer_limits import AnswerShare
-from kvstore.mvcc.history import COUNT_CHUNK, alive_at, count_all, gap_end, lookup, stored_at
+from kvstore.mvcc.history import (
+    COUNT_CHUNK,
+    alive_at,
+    changed_since,
+    count_all,
+    gap_end,
+    lookup,
+    stored_at,
+    version_at,
+)
 from kvstore.mvcc.keys import (
     HEADER_BYTES,
     LATEST,
+    LATEST_END,
     REVISION_BYTES,
     Span,
     index_key,
@@ -32,6 +44,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
+compiled = load_apply()
+
 Item: TypeAlias = tuple[bytes, bytes]
 """A key, and header and value as stored. With keys_only the value is cut off."""
 
@@ -40,6 +54,9 @@ RESPONSE_BYTES_MAX = 512 * 1024 * 1024
 times in memory while it is sent. Not configurable: a txn that exceeds it must fail on every member."""
 
 SORT_RUN = 2048
+
+REWOUND_MAX = 1024
+"""A read at an old revision takes the latest versions, and undoes up to this many events."""
 
 PAGE_COUNTS_MAX = 1024
 PAGE_KEY_BYTES_MAX = 4096
@@ -127,12 +144,20 @@ def range_over(
         raise COMPACTED.error()
     if span.is_empty:
         return RangeResult([], 0, False, view.revision)
+    as_of = revision or view.revision
+    known = changed = None
     if span.overlaps(hidden):
         pages = None  # its counts include the hidden keys
+    elif span.end is not None:
+        known, changed = yield from _count_by_index(view, span, revision, request.limit)
+        if known is None and pages is not None:
+            known = pages.of(as_of, span)
     if request.count_only:
-        count = yield from _count_visible(view, span, hidden, revision)
+        count = (yield from _count_visible(view, span, hidden, revision)) if known is None else known
         return RangeResult([], count, False, view.revision)
     order, target = request.sort_order, request.sort_target
+    if order == RangeRequest.ASCEND and target == RangeRequest.KEY:
+        order = RangeRequest.NONE
     wanted = _filter(request)
     limit = max(request.limit, 0)
     cut_first = order == RangeRequest.NONE and wanted is None
@@ -144,11 +169,16 @@ def range_over(
     late_values = sorts and not by_value and limit > 0 and not revision and not request.keys_only
     headers_only = late_values or (request.keys_only and not by_value)
     fetch = limit + 1 if cut_first and limit else 0
-    as_of = revision or view.revision
-    known = pages.of(as_of, span) if pages is not None else None
-    items, count = yield from _collect(
-        view, span, hidden, revision, fetch, headers_only, wanted, known, share
-    )
+    if changed is None:
+        found: Iterator[Item | None] = chain.from_iterable(
+            _stored(view, part, revision) for part in span.without(hidden)
+        )
+    else:
+        found = _rewound(view, span, revision, changed)
+    items, count = yield from _collect(found, fetch, headers_only, wanted, share)
+    if fetch and len(items) == fetch and span.end is not None:
+        rest = Span(items[-1][0] + b"\x00", span.end)
+        count = count + (yield from _count_visible(view, rest, hidden, revision)) if known is None else known
     if sorts:
         items = yield from _sort(items, target, order == RangeRequest.DESCEND, limit + 1 if limit else 0)
     more = bool(limit) and len(items) > limit
@@ -183,20 +213,16 @@ def _filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
 
 
 def _collect(
-    view: View,
-    span: Span,
-    hidden: Span | None,
-    revision: int,
+    candidates: Iterator[Item | None],
     fetch: int,
     headers_only: bool,
     wanted: Callable[[bytes], bool] | None,
-    known_count: int | None,
     share: AnswerShare | None,
 ) -> Sliced[tuple[list[Item], int]]:
-    """Return the first `fetch` (0: all) items that are `wanted`, and the count of all in `span`."""
+    """Return the first `fetch` (0: all) items that are `wanted`, and how many candidates that took."""
     items: list[Item] = []
     count = collected = shared = worked = 0
-    for found in chain.from_iterable(_stored(view, part, revision) for part in span.without(hidden)):
+    for found in candidates:
         if found is None:
             yield
             continue
@@ -218,10 +244,6 @@ def _collect(
             raise RESPONSE_TOO_LARGE.error()
         items.append((key, stored))
         if len(items) == fetch:
-            if known_count is not None:
-                count = known_count
-            elif span.end is not None:
-                count += yield from _count_visible(view, Span(key + b"\x00", span.end), hidden, revision)
             break
     return items, count
 
@@ -244,6 +266,36 @@ def _stored(view: View, span: Span, revision: int) -> Iterator[Item | None]:
             yield key, stored_at(view, version, key)
 
 
+def _rewound(view: View, span: Span, revision: int, changed: list[bytes]) -> Iterator[Item | None]:
+    """Like `_stored`, but read history only for the keys that have `changed` since `revision`."""
+    keys, is_changed = deque(changed), set(changed).__contains__
+    for item in chain(view.items(*span.latest()), [(LATEST_END, b"")]):
+        while keys and LATEST + keys[0] <= item[0]:
+            key = keys.popleft()
+            if (stored := lookup(view, key, revision)) is not None:
+                yield key, stored
+        if item[1] and not is_changed(key := item[0][1:]):
+            yield key, item[1]
+
+
+def _count_by_index(
+    view: View, span: Span, revision: int, limit: int
+) -> Sliced[tuple[int | None, list[bytes] | None]]:
+    """Return how many keys a range had at `revision` (0: now), and which have changed since. Return None for
+    both if that takes a scan."""
+    count = view.count(*span.latest())
+    if count is None or not revision:
+        return count, None
+    # Reading an event costs less than reading a key's history.
+    changed = changed_since(view, *span.latest(), revision, min(limit if limit > 0 else count, REWOUND_MAX))
+    if changed is None:
+        return None, None
+    for key in changed:
+        count += (version_at(view, key, revision) is not None) - (view.get(LATEST + key) is not None)
+        yield
+    return count, changed
+
+
 def _count_visible(view: View, span: Span, hidden: Span | None, revision: int) -> Sliced[int]:
     count = 0
     for part in span.without(hidden):
@@ -262,6 +314,8 @@ def _count(view: View, span: Span, revision: int) -> Sliced[int]:
             else:
                 count += 1
         return count
+    if (known := view.count(*span.latest())) is not None:
+        return known
     if view.may_hide(*span.latest()):
         for passed, item in enumerate(view.latest(*span.latest()), 1):
             count += item is not None
@@ -382,10 +436,17 @@ def encode_items(items: list[Item], parts: list[bytes]) -> Sliced[None]:
     encoded in one turn of the loop.
     """
     for chunk in _chunks(items):
-        piece = RangeResponse()
-        add_items(piece, chunk)
-        parts.append(piece.SerializeToString())
+        parts.append(encoded_items(chunk))
         yield
+
+
+def encoded_items(items: list[Item]) -> bytes:
+    """Return a serialized RangeResponse with only `kvs`."""
+    if compiled is not None:
+        return compiled.encode_items(items)  # type: ignore[no-any-return]
+    piece = RangeResponse()
+    add_items(piece, items)
+    return piece.SerializeToString()
 
 
 def _chunks(items: list[Item]) -> Iterator[list[Item]]:

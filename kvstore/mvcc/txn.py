@@ -6,16 +6,15 @@ the command and changes nothing: a txn checks the branch that it will run before
 
 If one command makes several changes, each has its own sub-revision: 0, 1, 2, ... in order.
 
-There are three implementations, with the same results. Compiled code (kvstore/_apply.pyx) handles plain puts
-and txns, which are most of what clients send. `plain_txn` handles the same txns if the extension is not
-built, and `txn` handles any txn.
+There are three implementations, with the same results. Compiled code (kvstore/_apply.pyx) handles nearly all
+that clients send: whatever changes single keys and reads few. `txn` handles any txn. `plain_txn` defines the
+txns that a TXNS command may hold.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from importlib import import_module
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -28,6 +27,7 @@ from kvstore.errors import (
     LEASE_NOT_FOUND,
     ApiError,
 )
+from kvstore.extensions import load_apply
 from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.deletes import delete_keys, delete_range, tombstones_bytes
 from kvstore.mvcc.history import COUNT_CHUNK, lookup
@@ -48,6 +48,7 @@ from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
 from kvstore.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
+    DeleteRangeResponse,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -57,6 +58,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.slices import Sliced
 from kvstore.validation import is_known
+from raft import Command
 
 PUTS_AT_ONCE = 64
 """How many puts of a txn are applied between two yield points."""
@@ -64,16 +66,13 @@ PUTS_AT_ONCE = 64
 PUT, DELETED, NOTHING_THERE = range(3)
 """The outcomes of an op in a plain txn. The compiled code uses the same numbers."""
 
-_COMPILED_VERSION = 7
+compiled = load_apply()
 
-compiled: Any
-"""The extension module kvstore/_apply.pyx; None if it is not built, or was built from other sources."""
-try:
-    compiled = import_module("kvstore._apply")
-except ImportError:
-    compiled = None
-if getattr(compiled, "VERSION", 0) != _COMPILED_VERSION:
-    compiled = None
+_RESPONSES: dict[int, type[PutResponse | DeleteRangeResponse | TxnResponse]] = {
+    CommandKind.PUT: PutResponse,
+    CommandKind.DELETE_RANGE: DeleteRangeResponse,
+    CommandKind.TXN: TxnResponse,
+}
 
 
 def put(state: Overlay, request: PutRequest) -> PutResponse | None:
@@ -185,14 +184,22 @@ def split_batch(command: bytes) -> Sequence[bytes]:
     return TxnsRequest.FromString(body).txns if kind == CommandKind.TXNS else ()
 
 
-def compiled_txn(state: Overlay, command: bytes) -> PlainOutcome | None:
-    """Apply a txn with the compiled fast path.
+def compiled_write(state: Overlay, command: Command) -> object:
+    """Apply a put, delete or txn with the compiled code, and return its result.
 
-    Returns None, with nothing changed, if the extension is missing or does not support `command`.
+    Returns None, with nothing changed, if the extension is missing or does not take `command`.
     """
-    before = state.base_revision
-    became = None if compiled is None else compiled.txn(state, command)
-    return None if became is None else PlainOutcome(before, became)
+    result = None if compiled is None else compiled.write(state, command.data, command.is_awaited)
+    return _RESPONSES[command.data[0]].FromString(result) if type(result) is bytes else result
+
+
+def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved: bytes) -> bool | None:
+    """Check a serialized put, delete or txn with the compiled code, and return whether it is plain.
+
+    Returns None unless it is certainly valid, may write, and changes only single keys that do not begin with
+    `reserved`.
+    """
+    return None if compiled is None else compiled.check_write(kind, request, ops_max, reserved)
 
 
 def txns(state: Overlay, command: bytes) -> Sequence[PlainOutcome | ApiError]:

@@ -12,6 +12,9 @@ and drop it, which resurrects the key.
 Views use iterators instead. An iterator is also a point-in-time view, but does not affect compactions: it
 pins the tables and the memtable of that moment until it is closed.
 
+Where they can, both kinds ask the index (kvstore.mvcc.known_keys) which records exist, so that they do not
+step over deleted and overwritten ones.
+
 Both kinds read with `verify_checksums`: without it a flipped bit in a table comes back as a value.
 """
 
@@ -20,6 +23,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import islice
+from time import perf_counter
 from typing import Any, Protocol
 
 from kvstore.mvcc.keys import (
@@ -27,6 +31,8 @@ from kvstore.mvcc.keys import (
     INDEX,
     INDEX_PUT,
     INDEX_TOMBSTONE,
+    INDEXED,
+    INDEXED_PREFIXES,
     LATEST,
     NO_COMPACTION,
     REVISION_BYTES,
@@ -44,6 +50,12 @@ from kvstore.mvcc.range_tombstones import (
 DELETED_AT_ONCE_MAX = 256
 """Deleted records that a scan skips before a yield point."""
 
+SOUGHT_MIN = 16
+SOUGHT_MAX = 1024
+"""How many records a scan takes from the index at a time, and reads one by one."""
+SLOW_STEP_S = 100e-6
+"""A step of an iterator that takes this long has skipped hundreds of deleted or overwritten records."""
+
 
 class View(Protocol):
     """Raw records of one state. For their keys see kvstore.mvcc.keys."""
@@ -60,6 +72,10 @@ class View(Protocol):
 
     def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
         """Yield the live `c` records in [start, stop); None at yield points."""
+        ...
+
+    def count(self, start: bytes, stop: bytes) -> int | None:
+        """Return the number of live `c` records in [start, stop); None if that would take a scan."""
         ...
 
     def may_hide(self, start: bytes, stop: bytes) -> bool:
@@ -86,25 +102,39 @@ class View(Protocol):
 
 
 class KnownKeys(Protocol):
-    """An in-memory filter and cache of a state's `c` records (kvstore.mvcc.known_keys)."""
+    """The in-memory index and cache of a state (kvstore.mvcc.known_keys). `head`, `count` and `records` may
+    be used only while it `is_complete`."""
 
     is_complete: bool
-    """Whether a record that was never added is certainly missing."""
+    has_overflowed: bool
+    size_bytes: int
+    changes: int
+    """Rises whenever a record is added or removed."""
 
-    def add(self, record: bytes) -> None: ...
+    def head(self, record: bytes) -> bytes | None:
+        """Return the first 32 bytes of a record's value; None if there is no such record."""
+        ...
+
+    def count(self, start: bytes, stop: bytes) -> int: ...
+
+    def records(self, start: bytes, stop: bytes, limit: int, backwards: bool = False) -> list[bytes]:
+        """Return the first `limit` records in [start, stop), or the last ones in reverse order."""
+        ...
 
     def read(self, db: Any, record: bytes) -> bytes | None:
-        """Return the value of a `c` record in `db`, without reading `db` if possible."""
+        """Return the value of an indexed record in `db`, without reading `db` if possible."""
         ...
 
-    def note_write(self, record: bytes, stored: bytes | None) -> None:
-        """Record a change of a `c` record. `stored`: None if it is deleted."""
+    def note_write(self, record: bytes, stored: bytes | None) -> bool:
+        """Record a change. `stored`: None if the record is deleted. Return False if that certainly changes
+        nothing."""
         ...
 
-    def forget_values(self) -> None:
-        """Clear the value cache. Call this after changes without `note_write`, which may only be
-        deletions."""
+    def learn(self, record: bytes, stored: bytes) -> None:
+        """Add a record that LevelDB has."""
         ...
+
+    def finish_learning(self) -> None: ...
 
 
 class SnapshotView:
@@ -112,6 +142,8 @@ class SnapshotView:
     thread."""
 
     __slots__ = (
+        "_known_changes",
+        "_known_keys",
         "_points",
         "_released",
         "_scan",
@@ -130,9 +162,12 @@ class SnapshotView:
         *,
         is_swept: bool,
         range_tombstones: Sequence[RangeTombstone] = (),
+        known_keys: KnownKeys | None = None,
         released: Callable[[], None] | None = None,
     ) -> None:
         """`released` is called when it is closed."""
+        self._known_keys = known_keys
+        self._known_changes = 0 if known_keys is None else known_keys.changes
         # A long scan must not evict hot blocks from the cache.
         self._scans = db.iterator(verify_checksums=True, fill_cache=False)
         self._points = db.raw_iterator(verify_checksums=True)
@@ -145,7 +180,21 @@ class SnapshotView:
         self.is_swept = is_swept
         """Whether all history compacted at `compact_revision` has been physically removed."""
 
+    def ignore_index(self) -> None:
+        """From now on, read only LevelDB."""
+        self._known_keys = None
+
+    def _index(self, record: bytes) -> KnownKeys | None:
+        """Return the index, if it covers `record` and still has the same records as this view. Their heads
+        may be newer."""
+        known = self._known_keys
+        if known is None or not known.is_complete or known.changes != self._known_changes:
+            return None
+        return known if record.startswith(INDEXED_PREFIXES) else None
+
     def get(self, record: bytes) -> bytes | None:
+        if (index := self._index(record)) is not None and index.head(record) is None:
+            return None
         points = self._points
         points.seek(record)
         if not points.valid() or points.key() != record:
@@ -167,7 +216,11 @@ class SnapshotView:
     def latest_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
         """Like `latest`, in reverse order. Call no other method of this view while iterating."""
         range_tombstones = overlapping(self.range_tombstones, start, stop)
-        return _without_deleted(_backwards(self._points, start, stop), range_tombstones, {})
+        return _without_deleted(self._items_backwards(start, stop), range_tombstones, {})
+
+    def count(self, start: bytes, stop: bytes) -> int | None:
+        index = self._index(start)
+        return None if index is None or self.may_hide(start, stop) else index.count(start, stop)
 
     def may_hide(self, start: bytes, stop: bytes) -> bool:
         return bool(overlapping(self.range_tombstones, start, stop))
@@ -176,6 +229,54 @@ class SnapshotView:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        index = self._index(start) if _is_indexed(start, stop) else None
+        if index is None:
+            return self._stepped(start, stop)
+        last = index.records(start, stop, 1, backwards=True)
+        return self._indexed(start, last[0]) if last else iter(())
+
+    def _indexed(self, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records from `start` through `last`, which exists. Seek a few, then step for as long as
+        that is cheap, then seek more."""
+        stop, sought = last + b"\x00", SOUGHT_MIN
+        while start < stop:
+            index = self._index(start)
+            records = [] if index is None else index.records(start, stop, sought + 1)
+            for record in records[:sought]:
+                yield record, self._sought(record)
+            if 0 < len(records) <= sought:
+                return
+            began_s = perf_counter()
+            for item in self._stepped(records[-1] if records else start, stop):
+                took_s = perf_counter() - began_s
+                yield item
+                start = item[0] + b"\x00"
+                if start == stop or (records and took_s > SLOW_STEP_S and item[0] != records[-1]):
+                    break
+                began_s = perf_counter()
+            else:
+                return
+            sought = min(2 * sought, SOUGHT_MAX)
+
+    def _items_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        while _is_indexed(start, stop) and (index := self._index(start)) is not None:
+            records = index.records(start, stop, SOUGHT_MIN, backwards=True)
+            for record in records:
+                yield record, self._sought(record)
+            if len(records) < SOUGHT_MIN:
+                return
+            stop = records[-1]
+        yield from _backwards(self._points, start, stop)
+
+    def _sought(self, record: bytes) -> bytes:
+        """Return the value of a record that is in the index."""
+        points = self._points
+        points.seek(record)
+        if not points.valid() or points.key() != record:
+            raise AssertionError("the index has a record that LevelDB lacks")
+        return points.value()  # type: ignore[no-any-return]
+
+    def _stepped(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         scans = self._scans
         scan = self._scan = object()
         scans.seek(start)
@@ -215,7 +316,7 @@ class SnapshotView:
         return (record for record, _ in self.items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
-        return next(_backwards(self._points, start, stop), None)
+        return next(self._items_backwards(start, stop), None)
 
     def close(self) -> None:
         """Release the tables that this view pins. Idempotent."""
@@ -249,6 +350,7 @@ class Overlay:
         "new_range_tombstones",
         "pending",
         "pending_bytes",
+        "previous",
         "range_tombstones",
         "sub",
     )
@@ -278,6 +380,8 @@ class Overlay:
         self.pending: dict[bytes, bytes | None] = {}
         self.pending_bytes = 0
         """Size of the values that were set: at least what `pending` holds."""
+        self.previous: dict[bytes, bytes] | None = None
+        """For watches that want them: by `r` record, the versions that some of the changes have replaced."""
         self.committed_records = self.committed_bytes = 0
         """The length of `pending`, and `pending_bytes`, before the group under way."""
         self.lease_records: set[bytes] = set()
@@ -298,12 +402,11 @@ class Overlay:
     def get(self, record: bytes) -> bytes | None:
         if record in self.pending:
             return self.pending[record]
-        is_latest = record[:1] == LATEST
-        if is_latest and self.known_keys is not None:
+        if self.known_keys is not None and record.startswith(INDEXED_PREFIXES):
             value = self.known_keys.read(self.db, record)
         else:
             value = self.db.get(record, verify_checksums=True)
-        if self.range_tombstones and is_latest and value is not None:
+        if self.range_tombstones and value is not None and record.startswith(LATEST):
             return None if is_deleted(self.range_tombstones, record, value) else value
         return value
 
@@ -312,6 +415,14 @@ class Overlay:
         items = self.items(start, stop)
         return _without_deleted(items, range_tombstones, self.pending) if range_tombstones else items
 
+    def count(self, start: bytes, stop: bytes) -> int | None:
+        index = self._index(start, stop)
+        if index is None or self.may_hide(start, stop):
+            return None
+        changed = self._changed(start, stop)
+        added = sum((self.pending[each] is not None) - (index.head(each) is not None) for each in changed)
+        return index.count(start, stop) + added
+
     def may_hide(self, start: bytes, stop: bytes) -> bool:
         return bool(overlapping(self.range_tombstones, start, stop))
 
@@ -319,11 +430,27 @@ class Overlay:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        stored = self.db.iterator(start=start, stop=stop, verify_checksums=True)
+        stored = self._stored(start, stop)
         changed = self._changed(start, stop)
-        if not changed:
-            return stored  # type: ignore[no-any-return]
-        return self._merge(iter(stored), changed)
+        return self._merge(stored, changed) if changed else stored
+
+    def _index(self, start: bytes, stop: bytes) -> KnownKeys | None:
+        known = self.known_keys
+        return known if known is not None and known.is_complete and _is_indexed(start, stop) else None
+
+    def _stored(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield what LevelDB holds in [start, stop). The sweeper may remove deleted records meanwhile."""
+        while (index := self._index(start, stop)) is not None:
+            records = index.records(start, stop, SOUGHT_MAX)
+            for record in records:
+                if (value := index.read(self.db, record)) is not None:
+                    yield record, value
+            if len(records) < SOUGHT_MAX:
+                return
+            start = records[-1] + b"\x00"
+            if index.count(start, stop) > SOUGHT_MAX:  # stepping is faster
+                break
+        yield from self.db.iterator(start=start, stop=stop, verify_checksums=True)
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
         return (record for record, _ in self.items(start, stop))
@@ -392,8 +519,11 @@ class Overlay:
     def leave_lease(self, lease_id: int, key: bytes) -> None:
         """Remove `key` from this lease's index. If the deferred revocation of an earlier lease with this id
         still needs the entry, leave it for that work to remove."""
-        if not is_lease_index_needed(self.range_tombstones, lease_id, LATEST + key):
+        if self.may_leave_lease(lease_id, key):
             self.set(leased_meta(lease_id, key), None)
+
+    def may_leave_lease(self, lease_id: int, key: bytes) -> bool:
+        return not is_lease_index_needed(self.range_tombstones, lease_id, LATEST + key)
 
     def change(self, latest: bytes, stored: bytes | None, at: bytes, event: bytes, index: bytes) -> None:
         """Write a change of one key at the next sub-revision: its `c` record, its event at the packed
@@ -439,6 +569,10 @@ class Overlay:
         self._order = []
         self._journal = None
         self.sub = 0
+
+
+def _is_indexed(start: bytes, stop: bytes) -> bool:
+    return any(low <= start and stop <= high for low, high in INDEXED)
 
 
 def _without_deleted(

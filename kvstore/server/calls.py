@@ -83,6 +83,10 @@ class DirectCall(Protocol):
 
     def fail(self, failure: ApiError) -> None: ...
 
+    def fall_back(self, waited_s: float) -> None:
+        """Let the method's ordinary handler answer after all. The request arrived `waited_s` ago."""
+        ...
+
     def when_cancelled(self, callback: Callable[[], None]) -> None:
         """Call `callback` if the client cancels before there is an answer."""
         ...

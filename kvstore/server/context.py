@@ -30,7 +30,7 @@ from kvstore.errors import (
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.ack_pb2 import Recovery
-from kvstore.pb.rpc_pb2 import PutRequest, ResponseHeader, TxnRequest
+from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader, TxnRequest
 from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s, is_slow
 from kvstore.server import alarms, command_kinds
 from kvstore.server.access import Access
@@ -138,6 +138,7 @@ class ApiContext:
         self.publishing = asyncio.Lock()
         """Held while what this member publishes changes (kvstore.tasks.publication)."""
         self._answers = AnswerMemory()
+        self._header, self._header_facts = b"", (-1, -1)
         self.write_batches = WriteBatches(replica, self.settings.max_request_bytes)
         self.watches = WatchHub(store, self.settings.reply_bytes_max, lambda: bool(replica.leader))
         """The watches of all clients. Consumers within this process follow `store.feed` instead."""
@@ -163,6 +164,15 @@ class ApiContext:
         header.raft_term = replica.term
         if revision:
             header.revision = revision
+
+    def encoded_header(self, revision: int) -> bytes:
+        """Return a serialized answer of any type with only its header. Protobuf merges concatenated messages,
+        so the other fields may follow."""
+        facts = revision, self.replica.term
+        if facts != self._header_facts:
+            self._header = self.with_header(PutResponse(), revision).SerializeToString()
+            self._header_facts = facts
+        return self._header
 
     def with_header(self, answer: Answer, revision: int = 0) -> Answer:
         """Complete the header of `answer`, and return it."""

@@ -1,27 +1,33 @@
-"""The fast path: answers plain puts and gets without an asyncio task for each.
+"""The fast path: answers small reads, and writes of single keys, without an asyncio task for each.
 
-They are most of what clients send, and a task with its coroutines costs more than the put or get itself. What
+They are most of what clients send, and a task with its coroutines costs more than the request itself. What
 arrives in one iteration of the event loop is proposed, or read, together. All other requests take the general
 path (kv.py), which gives the same answers.
 
-While authentication is enabled, puts wait at the read barrier too, together with the gets (access.py).
+While authentication is enabled, this path takes only plain puts and gets. The puts then wait at the read
+barrier too (access.py).
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.state import Auth
+from kvstore.commands import CommandKind
 from kvstore.errors import PERMISSION_DENIED, SESSION_EXPIRED, TIMEOUT, ApiError
-from kvstore.mvcc.ranges import add_items
+from kvstore.mvcc.ranges import encoded_items
+from kvstore.mvcc.txn import check_small_write
 from kvstore.pb.rpc_pb2 import (
+    DeleteRangeResponse,
     PutRequest,
     PutResponse,
     RangeRequest,
     RangeResponse,
+    TxnResponse,
 )
 from kvstore.server.ack_metadata import trailers_of
 from kvstore.server.calls import DirectCall
@@ -29,10 +35,10 @@ from kvstore.server.context import ApiContext
 from kvstore.server.dispatch import as_api_error
 from kvstore.server.sessions import tag_of
 from kvstore.server.write_batches import REQUEST_BYTES_MAX, TIMEOUT_SPREAD_MAX
+from kvstore.slices import Sliced, run_sliced
 from kvstore.validation import (
     check_range,
     is_plain_get,
-    is_plain_put,
 )
 from raft import AckedResult, RaftError
 
@@ -43,53 +49,52 @@ WAITING_MAX: Final = 65_536
 """The limit for requests that wait at the read barrier, including cancelled ones. It equals
 NodeConfig.reads_waiting_max."""
 
+_COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
+
 
 class DirectKv:
-    """The fast-path handlers. `put`, `put_in_session` and `get` have the signature of Method.direct."""
+    """The fast-path handlers. They have the signature of Method.direct; the writes take their kind first."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
+        self._request_bytes_max = min(REQUEST_BYTES_MAX, context.settings.max_request_bytes)
         self._open: _Batch | None = None
         """The batch of this iteration of the event loop."""
         self._waiting = 0
         """How many requests wait at the read barrier."""
         self._reading: set[asyncio.Task[None]] = set()
 
-    def put_in_session(self, data: bytes, call: DirectCall) -> bool:
+    def write_in_session(self, kind: CommandKind, data: bytes, call: DirectCall) -> bool:
+        if len(data) > REQUEST_BYTES_MAX:
+            return False
         try:
-            return len(data) <= REQUEST_BYTES_MAX and self.put(data, call, tag_of(self._context, data, call))
+            tag = tag_of(self._context, data, call)
         except ApiError:
             return False
+        return self.write(kind, data, call, tag)
 
-    def put(self, data: bytes, call: DirectCall, tag: bytes = b"") -> bool:
-        context = self._context
-        if len(data) > REQUEST_BYTES_MAX or not context.room.is_plenty or context.replica.is_learner:
+    def write(self, kind: CommandKind, data: bytes, call: DirectCall, tag: bytes = b"") -> bool:
+        context, replica = self._context, self._context.replica
+        if len(data) > self._request_bytes_max or not context.room.is_plenty or replica.is_learner:
             return False
-        if context.store.alarms or context.differing:
+        if context.store.alarms or context.differing or not replica.leader:
+            return False
+        is_plain = check_small_write(kind, data, context.settings.max_txn_ops, context.reserved.prefix)
+        if is_plain is None:
             return False
         try:
-            request = PutRequest.FromString(data)
             timeout_s = context.write_timeout_s(call)
-        except (ApiError, DecodeError):
+        except ApiError:
             return False
-        if request.key.startswith(context.reserved.prefixes):
+        if context.access.is_open:
+            self._propose(kind, data, tag, timeout_s, call, is_plain=is_plain)
+            return True
+        if not (context.store.auth.is_enabled and kind == CommandKind.PUT and is_plain):
             return False
-        if not context.access.is_open:
-            return self._put_checked(request, data, tag, timeout_s, call)
-        if not context.write_batches.join(request, data, timeout_s, _Put(context, call), tag):
+        key = PutRequest.FromString(data).key
+        if self._refusal(call, key, is_write=True) or (batch := self._join(timeout_s)) is None:
             return False
-        call.when_cancelled(context.write_batches.forget_cancelled)
-        return True
-
-    def _put_checked(
-        self, request: PutRequest, data: bytes, tag: bytes, timeout_s: float, call: DirectCall
-    ) -> bool:
-        context = self._context
-        if not (context.store.auth.is_enabled and context.replica.leader and is_plain_put(request)):
-            return False
-        if self._refusal(call, request.key, is_write=True) or (batch := self._join(timeout_s)) is None:
-            return False
-        batch.puts.append((request, data, tag, call))
+        batch.puts.append((key, data, tag, call))
         return True
 
     def get(self, data: bytes, call: DirectCall) -> bool:
@@ -103,15 +108,24 @@ class DirectKv:
         except (ApiError, DecodeError):
             return False
         if not is_plain_get(request):
-            return False
+            return self._range(request, data, timeout_s, call)
         if context.store.auth.is_enabled and self._refusal(call, request.key):
             return False
         if request.serializable:
-            self._answer(request.key, call, self._header())
+            self._answer(request.key, call)
             return True
         if (batch := self._join(timeout_s)) is None:
             return False
         batch.gets.append((request.key, call))
+        return True
+
+    def _range(self, request: RangeRequest, data: bytes, timeout_s: float, call: DirectCall) -> bool:
+        store = self._context.store
+        if request.serializable or store.auth.is_enabled or not store.looks_small(request):
+            return False
+        if (batch := self._join(timeout_s)) is None:
+            return False
+        batch.ranges.append((data, call))
         return True
 
     def _refusal(
@@ -142,36 +156,54 @@ class DirectKv:
         return batch
 
     async def _handle(self, batch: _Batch) -> None:
-        """Answer the gets and propose the puts, as of a moment after the last of them came."""
+        """Propose the puts and answer the gets, as of a moment after the last of them came."""
         if self._open is batch:
             self._open = None
         now_s = asyncio.get_running_loop().time
-        deadline_s = now_s() + batch.timeout_s
+        began_s = now_s()
         failure = await self._wait_for_log(batch.timeout_s)
         self._waiting -= batch.size
-        has_changed = self._context.store.auth is not batch.auth
-        header = self._header()
+        for key, data, tag, call in batch.puts:
+            left_s = began_s + batch.timeout_s - now_s()
+            if error := failure or self._refusal_since(batch, call, key, is_write=True):
+                call.fail(error)
+            elif left_s <= 0:
+                call.fail(TIMEOUT.error())
+            else:
+                self._propose(CommandKind.PUT, data, tag, left_s, call, is_plain=True)
         for key, call in batch.gets:
-            if error := failure or (has_changed and self._refusal(call, key, may_have_expired=True)):
+            if error := failure or self._refusal_since(batch, call, key):
                 call.fail(error)
-            elif not call.is_over:
-                self._answer(key, call, header)
-        for put, data, tag, call in batch.puts:
-            if error := failure or (
-                has_changed and self._refusal(call, put.key, is_write=True, may_have_expired=True)
-            ):
-                call.fail(error)
-            elif not call.is_over:
-                self._propose(put, data, tag, deadline_s - now_s(), call)
+            else:
+                self._answer(key, call)
+        if failure:
+            for _, call in batch.ranges:
+                call.fail(failure)
+        elif batch.ranges:
+            await run_sliced(self._answer_ranges(batch, lambda: now_s() - began_s))
 
-    def _propose(self, put: PutRequest, data: bytes, tag: bytes, timeout_s: float, call: DirectCall) -> None:
-        if timeout_s <= 0:
-            call.fail(TIMEOUT.error())
-            return
-        batches, waiter = self._context.write_batches, _Put(self._context, call)
-        if not batches.join(put, data, timeout_s, waiter, tag):
-            batches.propose_alone(data, timeout_s, waiter, tag)
-        call.when_cancelled(batches.forget_cancelled)
+    def _refusal_since(
+        self, batch: _Batch, call: DirectCall, key: bytes, *, is_write: bool = False
+    ) -> ApiError | None:
+        """Check a request again, if users or roles have changed while it waited."""
+        if self._context.store.auth is batch.auth:
+            return None
+        return self._refusal(call, key, is_write=is_write, may_have_expired=True)
+
+    def _propose(
+        self,
+        kind: CommandKind,
+        data: bytes,
+        tag: bytes,
+        timeout_s: float,
+        call: DirectCall,
+        *,
+        is_plain: bool,
+    ) -> None:
+        if not call.is_over:
+            batches = self._context.write_batches
+            batches.propose(kind, data, timeout_s, _Write(self._context, call), tag, is_plain=is_plain)
+            call.when_cancelled(batches.forget_cancelled)
 
     async def _wait_for_log(self, timeout_s: float) -> ApiError | None:
         """Wait at the read barrier. Return None on success, and otherwise the error for the clients."""
@@ -183,18 +215,28 @@ class DirectKv:
             return as_api_error("a get", error)
         return None
 
-    def _header(self) -> bytes:
-        """Serialize the header once for a batch of gets. Protobuf merges concatenated messages."""
+    def _answer(self, key: bytes, call: DirectCall) -> None:
         context = self._context
-        return context.with_header(RangeResponse(), context.store.revision).SerializeToString()
-
-    def _answer(self, key: bytes, call: DirectCall, header: bytes) -> None:
         try:
-            reply = header + get_now(self._context, key).SerializeToString()
+            reply = context.encoded_header(context.store.revision) + get_now(context, key)
         except Exception as error:
             call.fail(error if isinstance(error, ApiError) else as_api_error("a get", error))
         else:
-            call.answer(reply, self._context.hints())
+            call.answer(reply, context.hints())
+
+    def _answer_ranges(self, batch: _Batch, waited_s: Callable[[], float]) -> Sliced[None]:
+        context, store = self._context, self._context.store
+        for data, call in batch.ranges:
+            try:
+                reply = None if store.auth.is_enabled or call.is_over else store.range_nowait(data)
+            except Exception as error:
+                call.fail(error if isinstance(error, ApiError) else as_api_error("a range", error))
+                continue
+            if reply is None:
+                call.fall_back(waited_s())
+            else:
+                call.answer(context.encoded_header(store.revision) + reply, context.hints())
+            yield
 
 
 class _Batch:
@@ -206,11 +248,13 @@ class _Batch:
         """The users and roles against which the first of them was checked."""
         self.size = 0
         self.gets: list[tuple[bytes, DirectCall]] = []
-        self.puts: list[tuple[PutRequest, bytes, bytes, DirectCall]] = []
+        self.ranges: list[tuple[bytes, DirectCall]] = []
+        self.puts: list[tuple[bytes, bytes, bytes, DirectCall]] = []
+        """The key, the request, the tag of its session, and the call."""
 
 
-class _Put:
-    """Answers a put with its result. Implements kvstore.server.write_batches.Waiter."""
+class _Write:
+    """Answers a write with its result. Implements kvstore.server.write_batches.Waiter."""
 
     __slots__ = ("_call", "_context")
 
@@ -222,13 +266,16 @@ class _Put:
         return self._call.is_over
 
     def set_result(self, result: AckedResult) -> None:
-        if not isinstance(result.result, int):  # the stored response of another request with its fingerprint
+        context, response = self._context, result.result
+        if isinstance(response, int):
+            reply = context.encoded_header(response)
+        elif isinstance(response, PutResponse | DeleteRangeResponse | TxnResponse):
+            reply = context.with_header(response).SerializeToString()
+        else:  # the stored response of another request with its fingerprint
             self._call.fail(SESSION_EXPIRED.error())
             return
-        response = PutResponse()
-        self._context.fill_header(response.header, result.result)
         acks = () if result.state is None else trailers_of(result)
-        self._call.answer(response.SerializeToString(), acks + self._context.hints())
+        self._call.answer(reply, acks + context.hints())
 
     def set_exception(self, exception: Exception) -> None:
         if isinstance(exception, RaftError):
@@ -236,14 +283,10 @@ class _Put:
         elif isinstance(exception, ApiError):
             self._call.fail(exception)
         else:
-            self._call.fail(as_api_error("a put", exception))
+            self._call.fail(as_api_error("a write", exception))
 
 
-def get_now(context: ApiContext, key: bytes) -> RangeResponse:
-    """Return the answer for one key as of now, except for its header: one get of LevelDB, without a view."""
-    response = RangeResponse()
+def get_now(context: ApiContext, key: bytes) -> bytes:
+    """Return the serialized answer for one key as of now, without its header."""
     stored = context.store.get_nowait(key)
-    if stored is not None:
-        response.count = 1
-        add_items(response, [(key, stored)])
-    return response
+    return b"" if stored is None else encoded_items([(key, stored)]) + _COUNT_OF_ONE

@@ -55,7 +55,7 @@ async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[byte
             yield reply
 
 
-async def answer_bidi(
+def answer_bidi(
     method: BidiMethod, requests: AsyncIterator[bytes], call: Call
 ) -> AsyncGenerator[bytes, None]:
     """Like `answer_stream`, for a stream of requests. The caller must close the generator."""
@@ -64,9 +64,7 @@ async def answer_bidi(
         async for request in requests:
             yield _parse(method, request)
 
-    async with aclosing(_replies(method, method.handler(parsed(), call))) as replies:
-        async for reply in replies:
-            yield reply
+    return _replies(method, method.handler(parsed(), call))
 
 
 async def _replies(method: AnyMethod, handled: AsyncGenerator[Reply, None]) -> AsyncGenerator[bytes, None]:

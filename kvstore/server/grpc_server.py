@@ -161,6 +161,11 @@ class GrpcDirectCall:
     def fail(self, failure: ApiError) -> None:
         self._call.fail(_STATUS[failure.code], failure.message, error_trailers(failure))
 
+    def fall_back(self, waited_s: float) -> None:
+        if not self._call.is_over:
+            self._calls.started -= 1
+            self._call.fall_back(waited_s)
+
     def when_cancelled(self, callback: Callable[[], None]) -> None:
         self._cancelled = callback
 
@@ -329,10 +334,12 @@ def _bidi(method: BidiMethod, calls: Calls, gate: Gate, stalled_write_s: float) 
 
 async def _write_all(replies: AsyncGenerator[bytes, None], context: Any, stalled_write_s: float) -> None:
     """Send a stream. The next reply is made when this one is written: a slow client slows only itself."""
+    write_nowait = getattr(context, "write_nowait", lambda _: False)  # grpcio has none
     async with aclosing(replies):
         async for reply in replies:
-            async with asyncio.timeout(stalled_write_s):
-                await context.write(reply)
+            if not write_nowait(reply):
+                async with asyncio.timeout(stalled_write_s):
+                    await context.write(reply)
 
 
 @asynccontextmanager

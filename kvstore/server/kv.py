@@ -1,19 +1,20 @@
 """etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact; and the same writes in quorumlogpb.Sessions.
 
-Plain puts and gets usually take the fast path in direct.py instead.
+Small requests usually take the fast path in direct.py instead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from functools import partial
 
 from google.protobuf.message import Message
 
 from kvstore.commands import CommandKind
 from kvstore.errors import COMPACTED, ApiError
 from kvstore.mvcc.deletes import DeferredDelete
-from kvstore.mvcc.ranges import RangeResult, add_items, encode_items
+from kvstore.mvcc.keys import request_span
+from kvstore.mvcc.ranges import encode_items
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
@@ -31,7 +32,7 @@ from kvstore.server.ack_metadata import ACK_KEY, LEADER_ACKED, refuse_ack_option
 from kvstore.server.calls import Call, Method, Reply
 from kvstore.server.context import ApiContext
 from kvstore.server.direct import DirectKv, get_now
-from kvstore.slices import run_sliced
+from kvstore.slices import Sliced, run_sliced
 from kvstore.validation import (
     check_delete_range,
     check_put,
@@ -42,10 +43,6 @@ from kvstore.validation import (
     is_serializable,
 )
 
-SMALL_ITEMS_MAX = 64
-SMALL_BYTES_MAX = 64 * 1024
-"""A range result within both limits is encoded in one go, without yielding to the event loop."""
-
 
 class KvService:
     def __init__(self, context: ApiContext) -> None:
@@ -55,23 +52,36 @@ class KvService:
     def methods(self) -> list[Method]:
         return [
             Method("/etcdserverpb.KV/Range", RangeRequest, self.range, direct=self._direct.get),
-            Method("/etcdserverpb.KV/Put", PutRequest, self.put, direct=self._direct.put),
-            Method("/etcdserverpb.KV/DeleteRange", DeleteRangeRequest, self.delete_range),
-            Method("/etcdserverpb.KV/Txn", TxnRequest, self.txn),
+            *self._writes("Put", CommandKind.PUT, PutRequest, self.put),
+            *self._writes("DeleteRange", CommandKind.DELETE_RANGE, DeleteRangeRequest, self.delete_range),
+            *self._writes("Txn", CommandKind.TXN, TxnRequest, self.txn),
             Method("/etcdserverpb.KV/Compact", CompactionRequest, self.compact),
-            self._in_session("Put", PutRequest, self.put)._replace(direct=self._direct.put_in_session),
-            self._in_session("DeleteRange", DeleteRangeRequest, self.delete_range),
-            self._in_session("Txn", TxnRequest, self.txn),
         ]
 
-    def _in_session(
-        self, name: str, request_type: type[Message], write: Callable[[Any, Call, bytes], Awaitable[Reply]]
-    ) -> Method:
-        def handler(request: Message, call: Call) -> Awaitable[Reply]:
+    def _writes(
+        self,
+        name: str,
+        kind: CommandKind,
+        request_type: type[Message],
+        write: Callable[..., Awaitable[Reply]],
+    ) -> tuple[Method, Method]:
+        """Return etcd's method for a kind of write, and the same in a session."""
+
+        def in_session(request: Message, call: Call) -> Awaitable[Reply]:
             self._context.admit(call)
             return write(request, call, sessions.tag_of(self._context, call.request_bytes, call))
 
-        return Method(sessions.PATH + name, request_type, handler, counted_as=f"/etcdserverpb.KV/{name}")
+        path, direct = f"/etcdserverpb.KV/{name}", self._direct
+        return (
+            Method(path, request_type, write, direct=partial(direct.write, kind)),
+            Method(
+                sessions.PATH + name,
+                request_type,
+                in_session,
+                direct=partial(direct.write_in_session, kind),
+                counted_as=path,
+            ),
+        )
 
     async def range(self, request: RangeRequest, call: Call) -> Reply:
         context = self._context
@@ -84,16 +94,24 @@ class KvService:
         if hints := context.hints():
             call.set_trailers(hints)
         if is_plain_get(request):
-            return context.with_header(get_now(context, request.key), context.store.revision)
-        result = await context.store.range(request, context.share_for(call), context.access.hidden_from(call))
+            return context.encoded_header(context.store.revision) + get_now(context, request.key)
+        hidden = context.access.hidden_from(call)
+        if not request_span(request.key, request.range_end).overlaps(hidden):
+            if context.store.looks_small(request) and (reply := await run_sliced(self._small_range(request))):
+                return reply
+        result = await context.store.range(request, context.share_for(call), hidden)
         response = RangeResponse(count=result.count, more=result.more)
         context.fill_header(response.header, result.revision)
-        if _is_small(result):
-            add_items(response, result.items)
-            return response
         parts = [response.SerializeToString()]
         await run_sliced(encode_items(result.items, parts))
         return b"".join(parts)
+
+    def _small_range(self, request: RangeRequest) -> Sliced[bytes | None]:
+        """Answer at once if possible. As sliced work, a burst of these shares the loop with all else."""
+        yield from ()
+        context = self._context
+        reply = context.store.range_nowait(request.SerializeToString())
+        return None if reply is None else context.encoded_header(context.store.revision) + reply
 
     async def put(self, request: PutRequest, call: Call, tag: bytes = b"") -> PutResponse:
         context = self._context
@@ -163,8 +181,3 @@ class KvService:
             call,
             unfinished="the history is compacted, and still being removed from the disk",
         )
-
-
-def _is_small(result: RangeResult) -> bool:
-    items = result.items
-    return len(items) <= SMALL_ITEMS_MAX and sum(len(stored) for _, stored in items) <= SMALL_BYTES_MAX

@@ -77,14 +77,14 @@ class WatchService:
         reader = asyncio.create_task(self._read(requests, stream, call))
         try:
             while True:
-                reply = await stream.next_reply()
-                head = WatchResponse()
-                self._context.fill_header(head.header, reply.revision)
-                if reply.size_bytes <= LARGE_BYTES:
-                    yield b"".join((head.SerializeToString(), *reply.parts))
-                else:
-                    async with self._large_reply():
-                        yield b"".join((head.SerializeToString(), *reply.parts))
+                await stream.wait_for_reply()
+                while (reply := stream.take_reply()) is not None:
+                    header = self._context.encoded_header(reply.revision)
+                    if reply.size_bytes <= LARGE_BYTES:
+                        yield b"".join((header, *reply.parts))
+                    else:
+                        async with self._large_reply():
+                            yield b"".join((header, *reply.parts))
         finally:
             reader.cancel()
             self._requiring_leader.discard(stream)

@@ -31,6 +31,8 @@ TIMEOUT_SPREAD_MAX: Final = 0.05
 """How much the timeouts of a batch may differ, as a fraction: the whole batch times out at the same
 moment."""
 
+_BATCHED: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
+
 
 class Waiter(Protocol):
     """Gets the result of a put or txn. The methods are those of asyncio.Future."""
@@ -58,13 +60,18 @@ class _Batch:
     def is_awaited(self) -> bool:
         return not all(waiter.done() for waiter in self.waiting)
 
+    def add(self, data: bytes, waiter: Waiter, tag: bytes) -> None:
+        self.requests.append(data)
+        self.waiting.append(waiter)
+        if tag:
+            self.tags.append(tag)
+
     def command(self) -> bytes:
         """Return what goes into the log. A single request is proposed unbatched."""
         if len(self.requests) > 1:
-            command = encode_batch(self.kind, self.requests)
+            command = encode_batch(_BATCHED[self.kind], self.requests)
         else:
-            lone_kind = CommandKind.PUT if self.kind == CommandKind.PUTS else CommandKind.TXN
-            command = PREFIXES[lone_kind] + self.requests[0]
+            command = PREFIXES[self.kind] + self.requests[0]
         return in_sessions(self.tags, command) if self.tags else command
 
     def succeed(self, done: AckedResult) -> None:
@@ -101,6 +108,21 @@ class WriteBatches:
         """By kind, and by whether they have tags."""
         self._proposed: dict[asyncio.Future[AckedResult], _Batch] = {}
 
+    def propose(
+        self, kind: CommandKind, data: bytes, timeout_s: float, waiter: Waiter, tag: bytes, *, is_plain: bool
+    ) -> None:
+        """Propose a serialized request, in the batch of this loop iteration if it can join that.
+
+        `waiter` gets what `propose_acked` returns or raises. `tag`: that of its session, if it has one.
+        """
+        batch = self._batch_for(kind, len(data), timeout_s, tag) if is_plain else None
+        if batch is not None:
+            batch.add(data, waiter, tag)
+        else:
+            batch = _Batch(kind, timeout_s, 0)
+            batch.add(data, waiter, tag)
+            self._propose(batch)
+
     def join(
         self,
         request: PutRequest | TxnRequest,
@@ -109,41 +131,30 @@ class WriteBatches:
         waiter: Waiter,
         tag: bytes = b"",
     ) -> bool:
-        """Add a request to the batch of this loop iteration. Return False if it must be proposed alone.
+        """Like `propose`, but return False if the request must be proposed alone."""
+        kind = CommandKind.PUT if isinstance(request, PutRequest) else CommandKind.TXN
+        batch = self._batch_for(kind, len(data), timeout_s, tag) if _can_share(request) else None
+        if batch is not None:
+            batch.add(data, waiter, tag)
+        return batch is not None
 
-        `data`: the serialized `request`. `waiter` gets what `propose_acked` returns or raises. `tag`: that
-        of its session, if it has one.
-        """
-        needed_bytes = len(data) + len(tag) + OVERHEAD_BYTES_MAX
-        if len(data) > REQUEST_BYTES_MAX or needed_bytes > self._bytes_max:
-            return False
-        kind = CommandKind.PUTS if isinstance(request, PutRequest) else CommandKind.TXNS
+    def _batch_for(self, kind: CommandKind, size_bytes: int, timeout_s: float, tag: bytes) -> _Batch | None:
+        needed_bytes = size_bytes + len(tag) + OVERHEAD_BYTES_MAX
+        if size_bytes > REQUEST_BYTES_MAX or needed_bytes > self._bytes_max:
+            return None
         batch = self._open.get((kind, bool(tag)))
         # Without a leader, a request waits here and must be dropped if cancelled: that is easier unbatched.
-        if batch is None and (kind not in self._replica.command_kinds or not self._replica.leader):
-            return False
-        if not _can_share(request):
-            return False
+        if batch is None and (
+            _BATCHED.get(kind) not in self._replica.command_kinds or not self._replica.leader
+        ):
+            return None
         if batch is None or needed_bytes > batch.free_bytes:
             batch = self._open[kind, bool(tag)] = _Batch(kind, timeout_s, self._bytes_max)
             asyncio.get_running_loop().call_soon(self._propose, batch)
         elif abs(timeout_s - batch.timeout_s) > TIMEOUT_SPREAD_MAX * batch.timeout_s:
-            return False
+            return None
         batch.free_bytes -= needed_bytes
-        batch.requests.append(data)
-        batch.waiting.append(waiter)
-        if tag:
-            batch.tags.append(tag)
-        return True
-
-    def propose_alone(self, data: bytes, timeout_s: float, waiter: Waiter, tag: bytes = b"") -> None:
-        """Propose a put that could not `join` a batch."""
-        batch = _Batch(CommandKind.PUTS, timeout_s, 0)
-        batch.requests.append(data)
-        batch.waiting.append(waiter)
-        if tag:
-            batch.tags.append(tag)
-        self._propose(batch)
+        return batch
 
     def forget_cancelled(self) -> None:
         """Handle a cancelled call: withdraw the batches that nobody awaits any more, as far as that is

@@ -82,7 +82,7 @@ class Database:
         self.leases = LeaseTable()
         try:
             self.facts = _read_facts(level_db, slot)
-            self.known_keys = known_keys(is_complete=self.facts.is_empty)
+            self.known_keys = known_keys(is_empty=self.facts.is_empty)
             _read_leases(level_db, self.leases)
             self.sessions = Sessions(
                 level_db.iterator(prefix=META_SESSION, verify_checksums=True),
@@ -113,6 +113,7 @@ class Database:
             compact_revision,
             is_swept=is_swept,
             range_tombstones=range_tombstones,
+            known_keys=self.known_keys,
             released=self._released,
         )
         self._views += 1

@@ -21,10 +21,12 @@ Before = Callable[[bytes, int], bytes | None]
 class Event:
     """A change of one key."""
 
-    __slots__ = ("_plain", "_record", "is_put", "key", "revision")
+    __slots__ = ("_plain", "_previous", "_record", "is_put", "key", "revision")
 
-    def __init__(self, record: bytes, event: bytes) -> None:
-        """Parse the key and value of an `r` record (kvstore.mvcc.keys)."""
+    def __init__(self, record: bytes, event: bytes, previous: bytes | None = None) -> None:
+        """Parse the key and value of an `r` record (kvstore.mvcc.keys). `previous`: the version that it has
+        replaced, if that is at hand."""
+        self._previous = previous
         self.revision: int = unpack_revision(record, len(EVENT))[0]
         self.is_put = event[0] == EVENT_PUT
         self.key = key_of_event(event)
@@ -52,7 +54,7 @@ class Event:
             event.kv.key = self.key
             event.kv.mod_revision = self.revision
         if before is not None and not is_first:
-            previous = before(self.key, self.revision)
+            previous = self._previous or before(self.key, self.revision)
             if previous is not None:
                 fill_kv(event.prev_kv, self.key, previous)
         return reply.SerializeToString()

@@ -33,7 +33,7 @@ import asyncio
 import logging
 import traceback
 from collections import Counter, deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -68,8 +68,8 @@ REVISION_BYTES_MAX: Final = 64 * MIB
 YIELD_COST: Final = 2000
 """How much work is done before yielding to the event loop. The other costs have the same unit, which is about
 a microsecond."""
-REPLY_COST: Final = 30
-"""The cost of queueing a reply, including the wake-up of the task that writes it."""
+REPLY_COST: Final = 4
+"""The cost of queueing a reply. The replies of one iteration share the writes to their connections."""
 EVENT_COST: Final = 10
 WATCH_COST: Final = 1
 """The cost of examining one watch or one change."""
@@ -90,10 +90,16 @@ class _Budget:
     def __init__(self) -> None:
         self._spent = 0
 
-    async def spend(self, cost: int) -> None:
+    def exhausts(self, cost: int) -> bool:
+        """Count work, and return whether it is time to yield."""
         self._spent += cost
-        if self._spent >= YIELD_COST:
-            self._spent = 0
+        if self._spent < YIELD_COST:
+            return False
+        self._spent = 0
+        return True
+
+    async def spend(self, cost: int) -> None:
+        if self.exhausts(cost):
             await asyncio.sleep(0)
 
 
@@ -177,6 +183,7 @@ class WatchHub:
         """Start a watch. Its `created` response must be queued already."""
         watcher.stream.watchers[watcher.id] = watcher
         self.watcher_count += 1
+        self._store.feed.previous_wanted += watcher.wants_previous
         self._classify(watcher)
 
     def remove(self, watcher: Watcher) -> None:
@@ -184,6 +191,7 @@ class WatchHub:
         watcher.is_open = False
         del watcher.stream.watchers[watcher.id]
         self.watcher_count -= 1
+        self._store.feed.previous_wanted -= watcher.wants_previous
         for index in (self._synced, self._unsynced):
             if watcher in index:
                 index.remove(watcher)
@@ -275,7 +283,7 @@ class WatchHub:
                     self._advance(self._synced, watcher, group.after + 1)
                 await budget.spend(WATCH_COST)
         if self._synced.all:
-            found = await self._match_events(self._synced, group.events(), budget)
+            found = await self._match_events(self._synced, group.events(), group.previous, budget)
             await self._send_all(self._synced, found, 0, group.revision, budget)
 
     async def _skip_gap(self) -> None:
@@ -354,7 +362,7 @@ class WatchHub:
         except RevisionTooLarge as large:
             await self._cancel_largest(large, budget)
             return
-        found = await self._match_events(self._unsynced, records, budget)
+        found = await self._match_events(self._unsynced, records, {}, budget)
         await self._send_all(self._unsynced, found, after, through, budget)
         for watcher in tuple(self._unsynced.all):
             if watcher in self._unsynced and after < watcher.next_revision <= through:
@@ -399,16 +407,21 @@ class WatchHub:
     # -- both -----------------------------------------------------------------------------------------------
 
     async def _match_events(
-        self, index: WatcherIndex, records: Iterable[tuple[bytes, bytes]], budget: _Budget
+        self,
+        index: WatcherIndex,
+        records: Iterable[tuple[bytes, bytes]],
+        previous: Mapping[bytes, bytes],
+        budget: _Budget,
     ) -> dict[WatcherGroup, list[Event]]:
         """Return the events among `records` that match watches, by group of watches."""
         found: dict[WatcherGroup, list[Event]] = {}
         for record, data in records:
             if matches := index.matching(key_of_event(data)):
-                event = Event(record, data)
+                event = Event(record, data, previous.get(record))
                 for matched in matches:
                     found.setdefault(matched, []).append(event)
-            await budget.spend(WATCH_COST)
+            if budget.exhausts(WATCH_COST):
+                await asyncio.sleep(0)
         return found
 
     async def _send_all(
@@ -427,20 +440,14 @@ class WatchHub:
             for watcher in tuple(matched.watchers):
                 if watcher.next_revision <= after:
                     continue
-                form = (
-                    max(watcher.next_revision, begin),
-                    watcher.wants_puts,
-                    watcher.wants_deletes,
-                    watcher.wants_previous,
-                    watcher.allows_fragments,
-                    watcher.hidden_prefixes,
-                )
+                form = max(watcher.next_revision, begin), watcher.form
                 if form not in shared:
                     shared[form] = await self._encode_batch(watcher, events, budget)
                 batch = shared[form]
-                if batch is not None and watcher in index:
+                if batch is not None and watcher in index.all:
                     self._send(index, watcher, batch, through)
-                await budget.spend(WATCH_COST if batch is None else REPLY_COST)
+                if budget.exhausts(WATCH_COST if batch is None else REPLY_COST):
+                    await asyncio.sleep(0)
 
     async def _encode_batch(
         self, watcher: Watcher, events: Sequence[Event], budget: _Budget

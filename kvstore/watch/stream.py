@@ -23,6 +23,8 @@ ALL_WAITING_BYTES_MAX: Final = 64 * MIB
 REPLY_BYTES: Final = 128
 """The memory overhead of a reply, besides its events."""
 
+_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
+
 
 class Reply(NamedTuple):
     revision: int
@@ -85,7 +87,7 @@ class WatchStream:
         """Send events to one watch."""
         watcher.had_events = True
         for part in parts:
-            head = WatchResponse(watch_id=watcher.id, fragment=part.is_fragment).SerializeToString()
+            head = watcher.head + _FRAGMENT if part.is_fragment else watcher.head
             self._add(Reply(part.revision, (head, part.events), REPLY_BYTES + len(part.events)))
 
     def _add(self, reply: Reply) -> None:
@@ -94,7 +96,8 @@ class WatchStream:
         self._replies.append(reply)
         self._waiting_bytes += reply.size_bytes
         self._all_waiting.size_bytes += reply.size_bytes
-        self._has_reply.set()
+        if len(self._replies) == 1:
+            self._has_reply.set()
         if not self.has_room:
             self._has_room.clear()
 
@@ -105,13 +108,18 @@ class WatchStream:
         self._is_over = True
         self._has_reply.set()
 
-    async def next_reply(self) -> Reply:
-        """Return the next reply once there is one. Raises the error that was passed to `fail`."""
+    async def wait_for_reply(self) -> None:
+        """Wait until there is a reply. Raises the error that was passed to `fail`."""
         while not self._replies:
             if self._failure is not None:
                 raise self._failure
             self._has_reply.clear()
             await self._has_reply.wait()
+
+    def take_reply(self) -> Reply | None:
+        """Return the next reply, if there is one."""
+        if not self._replies:
+            return None
         reply = self._replies.popleft()
         self._forget(reply.size_bytes)
         if self._waiting_bytes <= WAITING_BYTES_MAX // 2:

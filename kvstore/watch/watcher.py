@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+from functools import cache
 from typing import TYPE_CHECKING
 
 from kvstore.mvcc.keys import Span
+from kvstore.pb.rpc_pb2 import WatchResponse
 
 if TYPE_CHECKING:
     from kvstore.watch.events import Event
     from kvstore.watch.stream import WatchStream
+
+
+@cache
+def _shared(form: Hashable) -> Hashable:
+    """Return one object for all equal forms, of which there are a few dozen."""
+    return form
 
 
 class Watcher:
@@ -16,7 +25,9 @@ class Watcher:
 
     __slots__ = (
         "allows_fragments",
+        "form",
         "had_events",
+        "head",
         "hidden_prefixes",
         "id",
         "is_open",
@@ -45,6 +56,8 @@ class Watcher:
     ) -> None:
         self.stream = stream
         self.id = id_
+        self.head = WatchResponse(watch_id=id_).SerializeToString()
+        """The beginning of its replies."""
         self.span = span
         self.next_revision = next_revision
         """The next revision to send. The client has all changes below it, or does not want them."""
@@ -59,6 +72,8 @@ class Watcher:
         """Whether the client wants periodic progress notifications (etcd: progress_notify)."""
         self.hidden_prefixes = hidden_prefixes
         """The prefixes of keys whose events its user may not see."""
+        self.form = _shared((wants_puts, wants_deletes, wants_previous, allows_fragments, hidden_prefixes))
+        """Equal for watches that get the same replies from the same events."""
         self.had_events = False
         """Whether it was sent an event since the last round of progress notifications."""
         self.is_open = True

@@ -98,8 +98,8 @@ def test_a_txn_of_many_puts_makes_pauses(store: Store) -> None:
 def test_old_values_count_for_the_size_of_an_answer(
     store: Store, op: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fill(store, *(PutRequest(key=key, value=bytes(20_000)) for key in KEYS))
-    monkeypatch.setattr(ranges, "RESPONSE_BYTES_MAX", 100_000)
+    fill(store, *(PutRequest(key=key, value=bytes(100_000)) for key in KEYS))
+    monkeypatch.setattr(ranges, "RESPONSE_BYTES_MAX", 500_000)
     before = store.revision
     (result,) = fill(store, TxnRequest(success=[op(key) for key in KEYS]))
     assert isinstance(result, ApiError) and result.message == RESPONSE_TOO_LARGE.message
@@ -114,7 +114,7 @@ def test_answers_that_nobody_waits_for_are_not_kept(store: Store) -> None:
     results = store.apply(
         [UnawaitedCommand(1, 1, data), Command(2, 1, data), UnawaitedCommand(3, 1, data)], 3
     )
-    assert [type(result) for result in results] == [type(None), TxnResponse, type(None)]
+    assert [type(result) for result in results] == [int, TxnResponse, int]
     assert store.revision == 4
 
 

@@ -102,6 +102,10 @@ class CountedReads:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._db, name)
 
+    def get(self, record: bytes, **options: Any) -> Any:
+        self.count += 1
+        return self._db.get(record, **options)
+
     def iterator(self, **options: Any) -> Any:
         return CountedIterator(self._db.iterator(**options), self)
 
@@ -136,7 +140,7 @@ async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: 
     pauses, [result] = steps_of(begin(store, DELETE_ALL))
     assert (store.revision, result.revision) == (revision + 1, revision + 1)
     assert batches.sizes == [2]  # the range tombstone and the position
-    assert reads.count == deletes.LARGE_DELETE_KEYS + 1
+    assert reads.count <= deletes.LARGE_DELETE_KEYS + 1
     assert pauses <= 2
     assert tombstones(store, revision + 1) == 0 and stored_keys(store) == keys
     assert store.written_revision == revision

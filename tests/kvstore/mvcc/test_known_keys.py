@@ -1,17 +1,18 @@
-"""The key filter has no false negatives, which would make states diverge, and few false positives."""
+"""The index of keys equals LevelDB, or states would diverge, and it spares reads."""
 
 from __future__ import annotations
 
 import asyncio
+from random import Random
 
 import pytest
 
+from kvstore.mvcc import known_keys as known_keys_module
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.mvcc.keys import LATEST
-from kvstore.mvcc.known_keys import LOADED_AT_ONCE, known_keys
-from kvstore.mvcc.txn import compiled
-from kvstore.mvcc.view import Overlay
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from kvstore.mvcc.known_keys import known_keys
+from kvstore.mvcc.view import Overlay, SnapshotView
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.store import Store
 from tests.support.kvstore.helpers import ask, everything, fill, sweep_all
 
@@ -20,24 +21,68 @@ def records(prefix, count):
     return [LATEST + b"%s/%06d" % (prefix, number) for number in range(count)]
 
 
-@pytest.mark.parametrize("words_max", [64, 1 << 16])
-def test_no_key_is_missed_while_it_grows(words_max):
-    known = compiled.KnownKeys(16, words_max, is_complete=True)
-    for record in (added := records(b"there", 20_000)):
-        known.add(record)
-        assert known.may_have(record)
-    assert all(map(known.may_have, added))
+@pytest.mark.parametrize(("seed", "key_bytes_max"), [(1, 4), (2, 40), (3, 20_000)])
+def test_the_index_equals_a_sorted_dict(seed, key_bytes_max):
+    """It grows, shrinks to nearly nothing, and grows again."""
+    random, known, model = Random(seed), known_keys(is_empty=True), {}
+    pool = [LATEST + random.randbytes(random.randint(1, key_bytes_max)) for _ in range(1500)]
+    for put_share in (0.9, 0.01, 0.0, 0.6):
+        for step in range(5000):
+            record = random.choice(pool)
+            if random.random() < put_share:
+                model[record] = random.randbytes(random.choice((0, 8, 32, 50)))
+                assert known.note_write(record, model[record])
+            else:
+                assert known.note_write(record, None) == (model.pop(record, None) is not None)
+            assert known.head(other := random.choice(pool)) == (model[other][:32] if other in model else None)
+            if step % 100 == 0:
+                start, stop, limit = random.choice(pool), random.choice(pool), random.choice((1, 200, 2000))
+                expected = sorted(each for each in model if start <= each < stop)
+                assert known.count(start, stop) == len(expected)
+                assert known.records(start, stop, limit) == expected[:limit]
+                assert known.records(start, stop, limit, backwards=True) == expected[::-1][:limit]
 
 
-def test_few_missing_keys_are_taken_for_known_ones():
-    known = compiled.KnownKeys(1 << 10, 1 << 16, is_complete=True)
-    for record in records(b"there", 20_000):
-        known.add(record)
-    assert sum(map(known.may_have, records(b"elsewhere", 20_000))) < 1_000
+def test_memory_follows_the_live_keys():
+    known = known_keys(is_empty=True)
+    for record in (all_records := records(b"queue", 50_000)):
+        known.note_write(record, bytes(32))
+    full_bytes = known.size_bytes
+    for number, record in enumerate(all_records):
+        if number % 100:
+            known.note_write(record, None)
+    assert full_bytes < 50_000 * 70 and known.size_bytes < full_bytes / 10
+
+
+def test_a_store_works_on_after_its_index_has_overflowed(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(known_keys_module, "INDEX_BYTES_MAX", 10_000)
+    store = Store(str(tmp_path))
+    for _ in range(2):
+        fill(store, *(PutRequest(key=b"%d" % number) for number in range(1000)))
+    assert store._database.known_keys.has_overflowed and caplog.text.count("has outgrown") == 1
+    assert [each.version for each in asyncio.run(ask(store, everything())).kvs] == [2] * 1000
+    store.close()
+
+
+def test_a_lock_does_not_scan_what_earlier_holders_have_left(store, monkeypatch):
+    """LevelDB would step over each deleted key."""
+    for number in range(100):
+        key = b"lock/%d" % number
+        fill(store, PutRequest(key=key))
+        fill(store, DeleteRangeRequest(key=key))
+    fill(store, PutRequest(key=b"lock/x"))
+    monkeypatch.delattr(SnapshotView, "_stepped")
+    holders = RangeRequest(key=b"lock/", range_end=b"lock0", limit=1, sort_target="CREATE")
+    monkeypatch.delattr(Overlay, "items")
+    [applied] = fill(
+        store, TxnRequest(success=[{"request_put": {"key": b"lock/y"}}, {"request_range": holders}])
+    )
+    assert [each.key for each in applied.responses[1].response_range.kvs] == [b"lock/x"]
+    assert [each.key for each in asyncio.run(ask(store, holders)).kvs] == [b"lock/x"]
 
 
 def test_a_new_key_asks_the_database_nothing():
-    known = known_keys(is_complete=True)
+    known = known_keys(is_empty=True)
     overlay = Overlay(None, revision=1, known_keys=known)
     assert overlay.get(LATEST + b"new") is None
 
@@ -56,7 +101,7 @@ class Asked(dict):
 
 def test_what_was_just_read_or_written_is_not_read_again():
     read, written, deleted = records(b"a", 3)
-    db, known = Asked({read: b"1"}), known_keys(is_complete=False)
+    db, known = Asked({read: b"1"}), known_keys(is_empty=False)
     known.note_write(written, b"2")
     known.note_write(deleted, None)
     for _ in range(2):
@@ -66,7 +111,7 @@ def test_what_was_just_read_or_written_is_not_read_again():
 
 def test_a_large_value_is_not_kept_and_replaces_a_small_one():
     [record], large = records(b"a", 1), bytes(2048)
-    db, known = Asked({record: large}), known_keys(is_complete=True)
+    db, known = Asked({record: large}), known_keys(is_empty=True)
     known.note_write(record, b"small")
     known.note_write(record, large)
     assert [known.read(db, record), known.read(db, record)] == [large, large]
@@ -74,11 +119,11 @@ def test_a_large_value_is_not_kept_and_replaces_a_small_one():
 
 
 def test_few_values_are_kept():
-    many = records(b"a", 5_000)
-    db, known = Asked(dict.fromkeys(many, b"1")), known_keys(is_complete=True)
+    many, value = records(b"a", 5_000), bytes(100)
+    db, known = Asked(dict.fromkeys(many, value)), known_keys(is_empty=True)
     for record in many:
-        known.note_write(record, b"1")
-    assert [known.read(db, many[0]), known.read(db, many[-1])] == [b"1", b"1"]
+        known.note_write(record, value)
+    assert [known.read(db, many[0]), known.read(db, many[-1])] == [value, value]
     assert db.records == [many[0]]
 
 
@@ -94,7 +139,7 @@ def test_no_kept_value_outlives_a_large_delete(store, is_swept):
 
 
 async def learned(store, *, meanwhile=()):
-    """Let the store load its key filter, and put other keys meanwhile."""
+    """Let the store load its index, and put other keys meanwhile."""
     store.start()
     assert not store._database.known_keys.is_complete
     await asyncio.sleep(0)
@@ -105,7 +150,7 @@ async def learned(store, *, meanwhile=()):
 
 
 def test_a_store_learns_the_keys_that_it_had_before(tmp_path):
-    keys = [b"%03d" % number for number in range(2 * LOADED_AT_ONCE)]
+    keys = [b"%04d" % number for number in range(5000)]
     store = Store(str(tmp_path))
     fill(store, *(PutRequest(key=key) for key in keys))
     store.close()

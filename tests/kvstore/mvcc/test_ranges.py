@@ -125,8 +125,8 @@ async def test_a_read_under_way_when_the_store_closes(store: Store, monkeypatch:
 
 
 async def test_an_answer_has_a_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "RESPONSE_BYTES_MAX", 10_000)
-    fill(store, *(PutRequest(key=b"%d" % i, value=bytes(3000)) for i in range(9)))
+    monkeypatch.setattr(ranges, "RESPONSE_BYTES_MAX", 300_000)
+    fill(store, *(PutRequest(key=b"%d" % i, value=bytes(90_000)) for i in range(9)))
     with pytest.raises(ApiError, match="too large"):
         await ask(store, everything())
     with pytest.raises(ApiError, match="too large"):
@@ -214,8 +214,11 @@ def test_headers_hold_what_was_written(store: Store) -> None:
     assert unpack_header(stored) == (2, 3, 2, 0) and stored[HEADER_BYTES:] == b"two"
 
 
-async def test_pages_are_not_counted_again(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_index", [True, False])
+async def test_pages_are_not_counted_again(store: Store, monkeypatch: pytest.MonkeyPatch, has_index) -> None:
     """Whatever is written meanwhile, each page has the right number of remaining keys as of its revision."""
+    if not has_index:
+        store._database.known_keys = None
     fill(store, *(PutRequest(key=b"p%02d" % number) for number in range(50)))
     counted = []
 
@@ -235,4 +238,4 @@ async def test_pages_are_not_counted_again(store: Store, monkeypatch: pytest.Mon
         fill(store, PutRequest(key=b"p%02d-later" % left), DeleteRangeRequest(key=b"p49"))
         request.key = found.items[-1][0] + b"\x00"
         request.revision = request.revision or found.revision
-    assert len(counted) == 1
+    assert len(counted) == (0 if has_index else 1)

@@ -1,5 +1,4 @@
-"""The two fast paths for ordinary puts and txns, one of them compiled, do exactly what the general one
-does."""
+"""Plain txns, alone and in batches, do exactly what the general path does."""
 
 import pytest
 from hypothesis import given
@@ -92,96 +91,10 @@ def test_an_ordinary_conditional_write_takes_the_fast_path(request_):
     assert txn.plain_txn(overlay_after(()), request_) is not None
 
 
-# --- compiled -----------------------------------------------------------------------------------------------
+# --- several in one command ---------------------------------------------------------------------------------
 
 compiled = pytest.mark.skipif(txn.compiled is None, reason="kvstore._apply is not compiled")
 PUTS = st.lists(st.builds(PutRequest, key=strategies.keys, value=st.binary(max_size=3)), max_size=4)
-
-
-def changed_by(apply, puts, *request):
-    """Return the result of `apply`, and the resulting state."""
-    state = overlay_after(puts)
-    result = apply(state, *request)
-    state.end_command()
-    return result, (state.pending, state.revision, state.pending_bytes)
-
-
-def apply_plain(state, body):
-    outcome = txn.compiled_txn(state, b"\x03" + body)
-    return outcome and outcome.response()
-
-
-def apply_as_ever(state, request):
-    """Apply a txn by the general path. An invalid one changes nothing."""
-    try:
-        check_txn(request, 128)
-        return run_at_once(txn.txn(state, request))
-    except ApiError:
-        return False
-
-
-@compiled
-@given(PUTS, strategies.keys, st.binary(max_size=40))
-def test_compiled_puts_write_the_same_records(puts, key, value):
-    request = PutRequest(key=key, value=value)
-    is_applied, state = changed_by(txn.compiled.put, puts, b"\x01" + request.SerializeToString())
-    assert is_applied
-    assert state == changed_by(txn.put, puts, request)[1]
-
-
-@compiled
-@given(PUTS, st.one_of(key_txns(), strategies.txns()))
-def test_compiled_txns_write_the_same_records_and_answer_the_same(puts, request):
-    found = changed_by(apply_plain, puts, request.SerializeToString())
-    assert found == changed_by(apply_as_ever if found[0] else lambda *_: None, puts, request)
-
-
-@compiled
-@given(PUTS, key_txns(), st.data())
-def test_compiled_code_reads_damaged_commands_as_protobuf_does_or_not_at_all(puts, request, data):
-    body = bytearray(request.SerializeToString())
-    for _ in range(data.draw(st.integers(1, 3))):
-        if body:
-            body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))
-    body = bytes(body[: data.draw(st.integers(0, len(body)))])
-    found = changed_by(apply_plain, puts, body)
-    if found[0]:
-        assert found == changed_by(apply_as_ever, puts, TxnRequest.FromString(body))
-    else:
-        assert found == changed_by(lambda state: None, puts)
-
-
-@compiled
-def test_compiled_code_takes_ordinary_commands():
-    put = PutRequest(key=b"a\x00", value=b"1")
-    request = TxnRequest(
-        compare=[Compare(key=b"a", target=Compare.MOD, result=Compare.EQUAL, mod_revision=0)],
-        success=[
-            RequestOp(request_put=put),
-            RequestOp(request_delete_range=DeleteRangeRequest(key=b"b")),
-        ],
-    )
-    assert txn.compiled.put(overlay_after(()), b"\x01" + put.SerializeToString())
-    assert txn.compiled_txn(overlay_after(()), b"\x03" + request.SerializeToString())
-
-
-@compiled
-@pytest.mark.parametrize(
-    "request_",
-    [
-        PutRequest(value=b"1"),
-        PutRequest(key=b"a", lease=1),
-        PutRequest(key=b"a", prev_kv=True),
-        PutRequest(key=b"a", ignore_value=True),
-    ],
-)
-def test_compiled_code_leaves_puts_with_options_to_the_general_path(request_):
-    state = overlay_after(())
-    assert not txn.compiled.put(state, b"\x01" + request_.SerializeToString())
-    assert not state.pending
-
-
-# --- several in one command ---------------------------------------------------------------------------------
 
 
 def shared(bodies):

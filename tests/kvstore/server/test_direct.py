@@ -1,4 +1,4 @@
-"""Plain puts and gets, which are answered without a task, are answered like all others."""
+"""Small requests, which are answered without a task, are answered like all others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,16 @@ import pytest
 
 import ngrpc
 from kvstore.commands import CommandKind
-from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse
+from kvstore.pb.rpc_pb2 import (
+    DeleteRangeRequest,
+    DeleteRangeResponse,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
 from kvstore.server import direct
 from kvstore.server.context import ApiContext
 from kvstore.store import Store
@@ -69,14 +78,14 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     def watch(name: str) -> None:
         usual = getattr(direct.DirectKv, name)
 
-        def note(self: Any, data: bytes, call: Any) -> Any:
-            is_taken = usual(self, data, call)
+        def note(self: Any, *arguments: Any) -> Any:
+            is_taken = usual(self, *arguments)
             taken.extend([name] * is_taken)
             return is_taken
 
         monkeypatch.setattr(direct.DirectKv, name, note)
 
-    watch("put")
+    watch("write")
     watch("get")
     return taken
 
@@ -88,7 +97,44 @@ async def test_answers_are_the_same(taken: list[str], server: LocalServer, ask: 
         assert await ask(RANGE, request) == await ask(RANGE, request, metadata=USUAL)
     kv = RangeResponse.FromString((await ask(RANGE, get(b"a")))[0]).kvs[0]
     assert (kv.value, kv.create_revision, kv.mod_revision, kv.version) == (b"v", 2, 3, 2)
-    assert taken.count("put") == 1 and taken.count("get") == 5
+    assert taken.count("write") == 1 and taken.count("get") == 5
+
+
+async def test_ranges_are_the_same(taken: list[str], server: LocalServer, ask: Ask) -> None:
+    for key, size in ((b"a1", 1), (b"a2", 1), (b"b1", 200_000), (b"b2", 200_000)):
+        await ask(PUT, put(key, bytes(size)), metadata=USUAL)
+    for request in (
+        get(b"a", range_end=b"b"),
+        get(b"a", range_end=b"c", count_only=True),
+        get(b"a", range_end=b"c", limit=1, sort_order=2, sort_target=2, keys_only=True),
+        get(b"a", range_end=b"c"),  # turns out to be large, and is handed to the general path
+    ):
+        answer = await ask(RANGE, request)
+        assert answer == await ask(RANGE, request, metadata=USUAL)
+        assert RangeResponse.FromString(answer[0]).count >= 2
+    assert taken == ["get"] * 4
+
+
+@pytest.mark.parametrize("metadata", [(), USUAL])
+async def test_other_small_writes(taken: list[str], server: LocalServer, ask: Ask, metadata) -> None:
+    async def write(name, request):
+        return await ask(f"/etcdserverpb.KV/{name}", request.SerializeToString(), metadata=metadata)
+
+    await write("Put", PutRequest(key=b"a", value=b"1"))
+    answer, _ = await write("Put", PutRequest(key=b"a", value=b"2", prev_kv=True))
+    assert PutResponse.FromString(answer).prev_kv.value == b"1"
+    assert (await write("Put", PutRequest(key=b"a", lease=7)))[0] == "NOT_FOUND"
+    create = TxnRequest(
+        compare=[{"key": b"a", "target": "CREATE"}],
+        success=[{"request_put": {"key": b"a"}}],
+        failure=[{"request_range": {"key": b"a"}}],
+    )
+    txn = TxnResponse.FromString((await write("Txn", create))[0])
+    assert (txn.succeeded, txn.header.cluster_id) == (False, 0xDEF)
+    assert txn.responses[0].response_range.kvs[0].value == b"2"
+    deleted = DeleteRangeResponse.FromString((await write("DeleteRange", DeleteRangeRequest(key=b"a")))[0])
+    assert (deleted.deleted, deleted.header.revision) == (1, 4)
+    assert len(taken) == (0 if metadata else 5)
 
 
 async def test_requests_of_etcds_clients_and_ours_are_answered_directly(
@@ -98,11 +144,11 @@ async def test_requests_of_etcds_clients_and_ours_are_answered_directly(
     metadata = (("hasleader", "true"), ("client-api-version", "3.5.21"))
     for path, request in ((PUT, put(b"a")), (RANGE, get(b"a"))):
         assert len(await ask(path, request, metadata=metadata)) == 2
-    assert taken == ["put", "get"]
+    assert taken == ["write", "get"]
     server.replica.leader = 0
     for path, request in ((PUT, put(b"a")), (RANGE, get(b"a")), (RANGE, get(b"a", serializable=True))):
         assert (await ask(path, request, metadata=metadata))[1] == "etcdserver: no leader"
-    assert taken == ["put", "get"]
+    assert taken == ["write", "get"]
 
 
 @pytest.mark.parametrize(
@@ -111,14 +157,13 @@ async def test_requests_of_etcds_clients_and_ours_are_answered_directly(
         (PUT, put(b"")),
         (PUT, b"\xff"),
         (PUT, put(b"a", b"x" * 20_000)),
-        (PUT, PutRequest(key=b"a", prev_kv=True).SerializeToString()),
+        (PUT, PutRequest(key=b"a", ignore_value=True).SerializeToString()),
         (RANGE, get(b"")),
         (RANGE, b"\xff"),
-        (RANGE, get(b"a", range_end=b"b")),
         (RANGE, get(b"a", revision=1)),
         (RANGE, get(b"a", sort_order=9)),
     ],
-    ids=["no key", "no put", "large", "previous", "get without key", "no get", "range", "past", "bad order"],
+    ids=["no key", "no put", "large", "same value", "get without key", "no get", "past", "bad order"],
 )
 async def test_all_others_go_the_usual_way(
     taken: list[str], ask: Ask, path: str, request_bytes: bytes
@@ -139,7 +184,7 @@ async def test_errors_are_the_same(
         answer = await ask(path, request)
         assert len(answer) == 3 and "quorumlog-applied" in answer[2]
         assert answer == await ask(path, request, metadata=USUAL)
-    assert taken == ["put", "get"]
+    assert taken == ["write", "get"]
 
 
 async def test_an_ack_policy_is_reported(taken: list[str], server: LocalServer, ask: Ask) -> None:
@@ -149,7 +194,7 @@ async def test_an_ack_policy_is_reported(taken: list[str], server: LocalServer, 
     server.replica.ack_outcome = PolicyUnmet(None, 0, acked=0, needed=1, state=AckState.SYNC)
     code, _, trailers = await ask(PUT, put(b"a"))
     assert (code, trailers["quorumlog-applied"]) == ("ABORTED", "yes")
-    assert taken == ["put", "put"]
+    assert taken == ["write", "write"]
 
 
 async def test_gets_that_come_together_share_a_barrier(server: LocalServer, ask: Ask) -> None:

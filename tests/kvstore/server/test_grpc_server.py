@@ -33,7 +33,6 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from kvstore.server import kv as kv_module
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer, LocalStatus
 from tests.support.kvstore.rpc import Client, Failure
@@ -267,14 +266,13 @@ def test_a_wait_ends_before_the_client_gives_up(server: LocalServer, client: Cli
     assert 0 < server.replica.timeouts_s[-1] < 0.5
 
 
-def test_a_large_answer_made_in_pieces_is_the_same(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    for i in range(30):
-        client.call("KV/Put", PutRequest(key=b"%02d" % i, value=bytes(20_000)))
-    request = RangeRequest(key=b"\x00", range_end=b"\x00", limit=25)
-    in_pieces = client.call("KV/Range", request)
-    monkeypatch.setattr(kv_module, "SMALL_BYTES_MAX", 1 << 30)
-    at_once = client.call("KV/Range", request)
-    assert in_pieces == at_once and len(at_once.kvs) == 25 and at_once.more and at_once.count == 30
+def test_a_large_answer_made_in_pieces_is_whole(client: Client) -> None:
+    pairs = [(b"%02d" % i, bytes([i]) * 20_000) for i in range(30)]
+    for key, value in pairs:
+        client.call("KV/Put", PutRequest(key=key, value=value))
+    answer = client.call("KV/Range", RangeRequest(key=b"\x00", range_end=b"\x00", limit=25))
+    assert [(each.key, each.value) for each in answer.kvs] == pairs[:25]
+    assert answer.more and answer.count == 30
 
 
 def test_an_unexpected_error_is_logged_without_what_was_asked(

@@ -29,6 +29,12 @@ from kvstore.watch.watcher import Watcher
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
 
+
+async def next_reply(stream):
+    await stream.wait_for_reply()
+    return stream.take_reply()
+
+
 KEYS = [b"a", b"a1", b"a2", b"b", b"b\xff", b"c"]
 SPANS = [Span(b"a", None), Span(b"a", b"b"), Span(b"b", b"c"), Span(b"\0", b""), Span(b"a1", b"b\xff")]
 ROUNDS = 60
@@ -118,7 +124,7 @@ class Client:
 
     async def _read(self) -> None:
         while True:
-            reply = await self.stream.next_reply()
+            reply = await next_reply(self.stream)
             message = WatchResponse.FromString(b"".join(reply.parts))
             for event in message.events:
                 kv = event.kv
@@ -269,7 +275,7 @@ async def test_a_watch_from_the_compact_revision_misses_no_delete(store: Store, 
     hub = WatchHub(store, 400, lambda: True)
     stream = hub.open()
     hub.add(Watcher(stream, 0, Span(b"a", None), 3))
-    reply = WatchResponse.FromString(b"".join((await stream.next_reply()).parts))
+    reply = WatchResponse.FromString(b"".join((await next_reply(stream)).parts))
     assert (reply.canceled, reply.compact_revision) == ((True, 4) if is_delete else (False, 0))
     assert [event.kv.mod_revision for event in reply.events] == ([] if is_delete else [3])
     hub.close(stream)
@@ -285,7 +291,7 @@ async def test_requested_progress_is_not_older_than_the_request(store: Store) ->
         for _ in range(2):
             fill(store, PutRequest(key=b"b"))
         hub.request_progress(stream)
-        reply = await stream.next_reply()
+        reply = await next_reply(stream)
         assert WatchResponse.FromString(b"".join(reply.parts)) == WatchResponse(watch_id=-1)
         assert reply.revision == store.revision
     hub.close(stream)
@@ -331,7 +337,7 @@ async def test_a_delete_of_too_many_keys_cancels_only_the_watches_of_them_all(
     fill(store, DeleteRangeRequest(key=b"a", range_end=b"b"), PutRequest(key=b"b"))
     replies = {}
     while len(replies) < 3:
-        reply = WatchResponse.FromString(b"".join((await stream.next_reply()).parts))
+        reply = WatchResponse.FromString(b"".join((await next_reply(stream)).parts))
         replies[reply.watch_id] = reply
     assert replies[0].compact_revision == store.revision and "too many events" in replies[0].cancel_reason
     assert [replies[id_].events[0].kv.key for id_ in (1, 2)] == [b"a007", b"b"]
@@ -350,7 +356,7 @@ async def test_parked_watches_without_events_do_not_block_the_others(
     for id_ in range(count):
         hub.add(Watcher(stream, id_, Span(b"b%d" % id_, None), 2))
     assert len(stream.parked) == count
-    await stream.next_reply()
+    await next_reply(stream)
     await until_delivered(hub)
     assert hub.slow_watcher_count == 0
     hub.close(stream)
@@ -380,11 +386,12 @@ async def test_a_failed_stream_sends_nothing_more(store: Store, monkeypatch: pyt
     before = store.stored_before
     for stored_before in (before, fail_to_read, before):
         monkeypatch.setattr(store, "stored_before", stored_before)
-        fill(store, DeleteRangeRequest(key=b"a"), PutRequest(key=b"a"))
+        # The versions that a range has deleted are read from history.
+        fill(store, DeleteRangeRequest(key=b"a", range_end=b"b"), PutRequest(key=b"a"))
         await until_dispatched(hub)
-    assert (await stream.next_reply()).revision == 2
+    assert (await next_reply(stream)).revision == 2
     with pytest.raises(ApiError, match="server stopped"):
-        await stream.next_reply()
+        await next_reply(stream)
     hub.close(stream)
 
 
@@ -407,10 +414,10 @@ async def test_previous_versions_count_towards_the_batch_size(
     await until_dispatched(hub)
     assert hub.waiting.size_bytes < 5000
     if is_one_revision:
-        reply = WatchResponse.FromString(b"".join((await stream.next_reply()).parts))
+        reply = WatchResponse.FromString(b"".join((await next_reply(stream)).parts))
         assert reply.compact_revision == store.revision + 1
     else:
-        assert [(await stream.next_reply()).revision for _ in range(20)] == list(range(22, 42))
+        assert [(await next_reply(stream)).revision for _ in range(20)] == list(range(22, 42))
     hub.close(stream)
 
 
@@ -439,7 +446,7 @@ async def test_a_reply_of_many_events_does_not_hold_the_event_loop(
     hub.add(Watcher(stream, 0, Span(b"a", b"b"), store.revision + 1))
     fill(store, DeleteRangeRequest(key=b"a", range_end=b"b"))
     turns = asyncio.create_task(count_turns())
-    reply = WatchResponse.FromString(b"".join((await stream.next_reply()).parts))
+    reply = WatchResponse.FromString(b"".join((await next_reply(stream)).parts))
     turns.cancel()
     assert len(reply.events) == 400 and most <= 100
     hub.close(stream)

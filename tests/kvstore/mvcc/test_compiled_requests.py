@@ -1,0 +1,195 @@
+"""The compiled code does exactly what the general path does, or declines and changes nothing."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvstore.commands import CommandKind
+from kvstore.mvcc import ranges, txn
+from kvstore.mvcc.deletes import delete
+from kvstore.mvcc.known_keys import known_keys
+from kvstore.mvcc.view import Overlay
+from kvstore.pb.rpc_pb2 import (
+    DeleteRangeRequest,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
+    TxnRequest,
+)
+from kvstore.slices import run_at_once
+from kvstore.validation import check_delete_range, check_put, check_range, check_txn
+from raft import Command
+from tests.kvstore import strategies
+from tests.kvstore.strategies import LEASE
+from tests.support.kvstore.replicas import command_of
+
+pytestmark = pytest.mark.skipif(txn.compiled is None, reason="kvstore._apply is not compiled")
+more_examples = settings(max_examples=3 * settings().max_examples)
+
+
+class Memory(dict):
+    """LevelDB and its write batch, as far as an overlay uses them."""
+
+    put = dict.__setitem__
+
+    def delete(self, record):
+        self.pop(record, None)
+
+    def get(self, record, verify_checksums=True):
+        return super().get(record)
+
+    def iterator(self, start, stop, verify_checksums):
+        return iter(sorted(item for item in self.items() if start <= item[0] < stop))
+
+
+def apply_in_python(state, request):
+    if isinstance(request, PutRequest):
+        check_put(request)
+        return txn.put(state, request) or state.revision
+    if isinstance(request, DeleteRangeRequest):
+        check_delete_range(request)
+        return run_at_once(delete(state, request))
+    check_txn(request, 128)
+    return run_at_once(txn.txn(state, request))
+
+
+def state_after(history, *, has_index):
+    """Return an overlay with the second list of `history`, over a database with the first."""
+    db, index, revision = Memory(), known_keys(is_empty=True) if has_index else None, 1
+    state = Overlay(db, revision)
+    state.set(b"mlease/" + LEASE.to_bytes(8), bytes(24))
+    for requests in history:
+        txn.compiled.fill_batch(db, state.pending, index)
+        state = Overlay(db, state.revision, known_keys=index)
+        for request in requests:
+            apply_in_python(state, request)
+            state.end_command()
+    return state
+
+
+def contents(state):
+    state.end_command()
+    return dict(state.pending), state.revision
+
+
+PUTS = st.builds(
+    PutRequest,
+    key=strategies.keys,
+    value=strategies.values,
+    lease=st.sampled_from([0, 0, LEASE]),
+    prev_kv=st.booleans(),
+)
+DELETES = st.builds(DeleteRangeRequest, key=strategies.keys, prev_kv=st.booleans())
+HISTORIES = st.tuples(st.lists(PUTS, min_size=4, max_size=12), st.lists(PUTS | DELETES, max_size=4))
+
+
+@st.composite
+def latest_ranges(draw):
+    request = draw(strategies.ranges())
+    request.revision = 0
+    if draw(st.booleans()):
+        request.min_mod_revision = request.min_create_revision = 0
+        request.max_mod_revision = request.max_create_revision = 0
+    return request
+
+
+OPS = st.lists(
+    st.builds(RequestOp, request_put=PUTS)
+    | st.builds(RequestOp, request_delete_range=DELETES)
+    | st.builds(RequestOp, request_range=latest_ranges()),
+    max_size=3,
+)
+SMALL_TXNS = st.builds(
+    TxnRequest, compare=st.lists(strategies.compares(), max_size=1), success=OPS, failure=OPS
+)
+WRITES = st.one_of(SMALL_TXNS, SMALL_TXNS, PUTS, DELETES, strategies.writes())
+
+
+def check_write(history, command, request_type, has_index=True):
+    """Return whether the compiled code takes `command`."""
+    state, in_python = state_after(history, has_index=has_index), state_after(history, has_index=False)
+    found = txn.compiled_write(state, Command(1, 1, command))
+    if found is not None:
+        expected = apply_in_python(in_python, request_type.FromString(command[1:]))
+        if isinstance(expected, PutResponse) and not expected.HasField("prev_kv"):
+            expected = expected.header.revision
+        assert found == expected
+    assert contents(state) == contents(in_python)
+    return found is not None
+
+
+@more_examples
+@given(HISTORIES, WRITES, st.booleans())
+def test_writes_leave_the_same_records_and_answer_the_same(history, request, has_index):
+    check_write(history, command_of(request), type(request), has_index)
+
+
+@more_examples
+@given(HISTORIES, WRITES, st.data())
+def test_damaged_commands_are_read_as_protobuf_does_or_not_at_all(history, request, data):
+    command = bytearray(command_of(request))
+    for _ in range(data.draw(st.integers(1, 2)) if len(command) > 1 else 0):
+        command[data.draw(st.integers(1, len(command) - 1))] = data.draw(st.integers(0, 255))
+    if data.draw(st.booleans()):
+        del command[data.draw(st.integers(1, len(command))) :]
+    check_write(history, bytes(command), type(request))
+
+
+@more_examples
+@given(HISTORIES, latest_ranges())
+def test_ranges_answer_the_same(history, request):
+    state = state_after(history, has_index=True)
+    found = txn.compiled.read(state.db, state.known_keys, state.pending, request.SerializeToString())
+    assert (found is None) == (request.sort_target == RangeRequest.VALUE)
+    if found is not None:
+        check_range(request)
+        result = run_at_once(ranges.range_over(state_after(history, has_index=False), request))
+        expected = RangeResponse(count=result.count, more=result.more)
+        ranges.add_items(expected, result.items)
+        assert RangeResponse.FromString(found) == expected
+
+
+LOCK = TxnRequest(
+    compare=[{"key": b"lock/1", "target": "CREATE"}],
+    success=[
+        {"request_put": {"key": b"lock/1", "lease": LEASE}},
+        {"request_range": {"key": b"lock/", "range_end": b"lock0", "limit": 1, "sort_target": "CREATE"}},
+    ],
+    failure=[{"request_range": {"key": b"lock/1"}}],
+)
+
+
+@pytest.mark.parametrize(
+    ("request_", "is_taken"),
+    [
+        (LOCK, True),
+        (PutRequest(key=b"a\x00", value=b"1"), True),
+        (PutRequest(key=b"a", lease=LEASE, prev_kv=True), True),
+        (DeleteRangeRequest(key=b"a", prev_kv=True), True),
+        (PutRequest(value=b"1"), False),
+        (PutRequest(key=b"a", lease=LEASE + 1), False),
+        (PutRequest(key=b"a", ignore_value=True), False),
+        (DeleteRangeRequest(key=b"a", range_end=b"b"), False),
+    ],
+)
+def test_ordinary_writes_are_taken(request_, is_taken):
+    history = [PutRequest(key=b"a"), PutRequest(key=b"lock/2")], []
+    assert check_write(history, command_of(request_), type(request_)) == is_taken
+
+
+@given(WRITES)
+def test_a_small_write_is_valid_and_outside_the_reserved_prefix(request):
+    kind, data = CommandKind(command_of(request)[0]), request.SerializeToString()
+    is_plain = txn.check_small_write(kind, data, 2, b"b")
+    if is_plain is None:
+        return
+    if isinstance(request, TxnRequest):
+        check_txn(request, 2)
+        assert not is_plain or txn.is_plain(request)
+        ops = [getattr(op, op.WhichOneof("request")) for op in (*request.success, *request.failure)]
+    else:
+        ops = [request]
+    written = [op.key for op in ops if not isinstance(op, RangeRequest)]
+    assert written and not any(key.startswith(b"b") for key in written)
