@@ -500,9 +500,11 @@ class Cluster:
     def _commit_configurations(self, record: NodeRecord, known: LogIndex, *, still_leads: bool) -> None:
         """The committed log has grown from `known` entries on, or a leader has found what others knew."""
         for entry in self.configurations.extend(self.committed[known:]):
+            membership, before = self.configurations.at(entry.index), self.configurations.at(entry.index - 1)
+            if (membership.voters, membership.voters_outgoing) == (before.voters, before.voters_outgoing):
+                continue  # for quorums, it is an ordinary entry: a later configuration may commit it
             # It counts since it was appended, and no other can follow it before it is committed.
             self.outgoing_index = entry.index
-            membership = self.configurations.at(entry.index)
             self._run(commit_by_configuration, self, record, entry.index, [membership])
         if still_leads and record.commit_index != record.offered_index:
             counting = record.configurations.since(record.last_index_before)
