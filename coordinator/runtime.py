@@ -108,6 +108,7 @@ class Runtime:
         tools = replace(tools, kv=self._kv)
         self._tools = tools
         self.ack_barrier = tools.ack_barrier
+        self.leadership = leadership
         self._cluster = cluster
         self._has_space = has_space
         self._format_revision = 0

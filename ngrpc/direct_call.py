@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from ngrpc import _http2
@@ -26,6 +27,12 @@ USUAL_HEADERS: Final = frozenset(
     {b"user-agent", b"grpc-accept-encoding", b"accept-encoding", b"content-length"}
 )
 """The headers that are not metadata of the application."""
+
+
+@lru_cache(maxsize=64)
+def _ok_trailers(metadata: Metadata) -> list[tuple[bytes, bytes]]:
+    """Most responses have the same trailers, and validating them takes as long as the rest of a call."""
+    return status_headers(StatusCode.OK, "", metadata)
 
 
 class DirectCall(Call):
@@ -71,7 +78,7 @@ class DirectCall(Call):
         """Send the response, with the status OK."""
         if self.is_over:
             return
-        trailers = status_headers(StatusCode.OK, "", trailing_metadata) if trailing_metadata else None
+        trailers = _ok_trailers(tuple(trailing_metadata)) if trailing_metadata else None
         if len(response) > UNSENT_BYTES_MAX:
             if self._link.http2.is_full:
                 text = "too much data on this connection waits for the client to read it"

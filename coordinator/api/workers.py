@@ -83,7 +83,8 @@ class Workers:
             answers = await asyncio.gather(*map(batch.run, commands))
         if batch.outage is not None:  # commands are idempotent, so the worker sends all to another node
             raise batch.outage if len(commands) == 1 else _for_all(batch.outage)
-        return Response(encoding.encode({"answers": answers}))
+        headers = {} if self._coordinator.leadership.is_held() else {"quorumlog-role": "follower"}
+        return Response(encoding.encode({"answers": answers}), headers=headers)
 
     async def poll(self, request: Request) -> Response:
         body = bodies.read_body(request)

@@ -7,6 +7,7 @@ concern for a weaker one, silently (Jepsen 4.2.6).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
@@ -34,6 +35,7 @@ from raft import (
     AckRequest,
     AckRequirement,
     AckStage,
+    AckState,
     AckView,
     LeaderAck,
     PolicyUnmet,
@@ -170,11 +172,16 @@ def policy_unmet(error: PolicyUnmet, revision: int) -> ApiError:
 
 
 def _trailers(met: str, said: AckedResult | PolicyUnmet) -> Trailers:
+    return _format_trailers(met, said.acked, said.needed, said.state)
+
+
+@lru_cache(maxsize=64)
+def _format_trailers(met: str, acked: int, needed: int, state: AckState | None) -> Trailers:
     return (
         (MET_TRAILER, met),
-        (ACKED_TRAILER, str(said.acked)),
-        (NEEDED_TRAILER, str(said.needed)),
-        (STATE_TRAILER, said.state.value if said.state is not None else OFF),
+        (ACKED_TRAILER, str(acked)),
+        (NEEDED_TRAILER, str(needed)),
+        (STATE_TRAILER, state.value if state is not None else OFF),
     )
 
 

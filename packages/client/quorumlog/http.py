@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
@@ -25,6 +26,11 @@ IDLE_MAX: Final = 64
 NO_ANSWER_IN_TIME: Final = "no answer in time"
 
 _URL_CHARACTERS: Final = "/%:@!$&'()*+,;=~?"
+_PLAIN_HEAD: Final = re.compile(
+    rb"HTTP/1\.1 200 OK\r\n(?:(?:Content-Type|Date|quorumlog-[a-z-]+): [ -~]*\r\n)*"
+    rb"Content-Length: (?P<length>\d{1,6})\r\n\r\n"
+)
+"""The coordinator's usual response. All others are left to h11."""
 
 
 class Reply(NamedTuple):
@@ -41,6 +47,17 @@ class Reply(NamedTuple):
     """Whether that is because TLS is misconfigured, so that a retry would fail as well."""
     was_resent: bool = False
     """Whether this answers a second copy of the request, because a pooled connection broke."""
+    is_from_follower: bool = False
+    """Whether a node says that the leader would have answered sooner."""
+
+
+class _Request(NamedTuple):
+    """A validated request without its body."""
+
+    server: tuple[str, str, int]
+    event: h11.Request
+    head: bytes
+    """All lines before Content-Length."""
 
 
 class _Connection:
@@ -49,37 +66,45 @@ class _Connection:
     def __init__(self, stream: Stream, owner: object) -> None:
         self.stream = stream
         self.owner = owner
-        self.protocol = h11.Connection(h11.CLIENT)
         self.has_answered = False
         """Whether any bytes have arrived since the last request was sent."""
+        self.is_reusable = False
 
-    async def exchange(self, request: h11.Request, body: bytes, deadline: float) -> Reply:
+    async def exchange(self, request: _Request, body: bytes, deadline: float) -> Reply:
         """Send a request and return the response. Raises OSError or h11.RemoteProtocolError."""
-        self.has_answered = False
-        parts = (request, h11.Data(data=body), h11.EndOfMessage())
-        await self.stream.send(b"".join(self.protocol.send(part) or b"" for part in parts), deadline)
-        status, text = 0, bytearray()
+        self.has_answered = self.is_reusable = False
+        await self.stream.send(b"%bContent-Length: %d\r\n\r\n%b" % (request.head, len(body), body), deadline)
+        received = await self.stream.receive(deadline)
+        self.has_answered = bool(received)
+        plain = _PLAIN_HEAD.match(received)
+        if plain is None or not plain.end() + int(plain["length"]) == len(received) <= ANSWER_BYTES_MAX:
+            return await self._parse(request.event, received, deadline)
+        self.is_reusable = True
+        text = received[plain.end() :].decode(errors="replace")
+        return Reply(200, text, is_from_follower=b"\nquorumlog-role: follower\r" in plain[0])
+
+    async def _parse(self, request: h11.Request, received: bytes, deadline: float) -> Reply:
+        """Read any response, given its first bytes."""
+        protocol = h11.Connection(h11.CLIENT)
+        protocol.send(request)
+        protocol.send(h11.EndOfMessage())
+        protocol.receive_data(received)
+        status, text, is_from_follower = 0, bytearray(), False
         while True:
-            event = self.protocol.next_event()
+            event = protocol.next_event()
             if event is h11.NEED_DATA:
-                received = await self.stream.receive(deadline)
-                self.has_answered |= bool(received)
-                self.protocol.receive_data(received)
+                protocol.receive_data(await self.stream.receive(deadline))
             elif isinstance(event, h11.Response):
                 status = event.status_code
+                is_from_follower = (b"quorumlog-role", b"follower") in event.headers
             elif isinstance(event, h11.Data):
                 text += event.data
                 if len(text) > ANSWER_BYTES_MAX:
                     raise OSError(f"the answer has more than {ANSWER_BYTES_MAX >> 20} MiB")
             elif isinstance(event, h11.EndOfMessage):
-                return Reply(status, text.decode(errors="replace"))
-
-    def is_reusable(self) -> bool:
-        """Prepare the connection for another request, and return whether it can be reused."""
-        if self.protocol.our_state is self.protocol.their_state is h11.DONE:
-            self.protocol.start_next_cycle()
-            return True
-        return False
+                is_done = protocol.our_state is protocol.their_state is h11.DONE
+                self.is_reusable = is_done and not protocol.trailing_data[0]
+                return Reply(status, text.decode(errors="replace"), is_from_follower=is_from_follower)
 
 
 class HttpClient:
@@ -89,6 +114,7 @@ class HttpClient:
         """Without `tls`, it trusts the system's certificate authorities, and presents no certificate."""
         self._io = io
         self._tls = tls
+        self._prepare = lru_cache(maxsize=16)(_prepare)
         self._idle: dict[tuple[str, str, int], list[_Connection]] = {}
 
     async def close(self) -> None:
@@ -112,18 +138,15 @@ class HttpClient:
         URL.
         """
         deadline = self._io.now() + timeout_s
-        parts = split_url(url)
-        server = _server(parts)
-        content = body.encode()
-        message = _message(method, parts, params or {}, headers or {}, content)
+        message = self._prepare(method, url, (*(params or {}).items(),), (*(headers or {}).items(),))
         try:
             async with self._io.request_slot(deadline):
-                return await self._exchange(server, message, content, deadline)
+                return await self._exchange(message.server, message, body.encode(), deadline)
         except TimeoutError:
             return Reply(0, f"too many other requests for {timeout_s:.1f} seconds", was_sent=False)
 
     async def _exchange(
-        self, server: tuple[str, str, int], message: h11.Request, body: bytes, deadline: float
+        self, server: tuple[str, str, int], message: _Request, body: bytes, deadline: float
     ) -> Reply:
         """Send a request on a pooled or new connection, and return the response or the error."""
         was_sent = is_retry = False
@@ -170,7 +193,7 @@ class HttpClient:
         return _Connection(await self._io.connect(host, port, tls, until), owner), True
 
     async def _keep(self, server: tuple[str, str, int], connection: _Connection) -> None:
-        if connection.is_reusable() and len(self._idle[server]) < IDLE_MAX:
+        if connection.is_reusable and len(self._idle[server]) < IDLE_MAX:
             self._idle[server].append(connection)
         else:
             await connection.stream.close()
@@ -196,15 +219,23 @@ def _server(parts: SplitResult) -> tuple[str, str, int]:
     return parts.scheme, str(parts.hostname), parts.port or (443 if parts.scheme == "https" else 80)
 
 
+def _prepare(
+    method: str, url: str, params: tuple[tuple[str, str], ...], headers: tuple[tuple[str, str], ...]
+) -> _Request:
+    parts = split_url(url)
+    unframed = {k: v for k, v in headers if k.lower() not in ("content-length", "transfer-encoding")}
+    event = _message(method, parts, dict(params), unframed)
+    return _Request(_server(parts), event, h11.Connection(h11.CLIENT).send(event).removesuffix(b"\r\n"))
+
+
 def _message(
-    method: str, parts: SplitResult, params: Mapping[str, str], headers: Mapping[str, str], body: bytes
+    method: str, parts: SplitResult, params: Mapping[str, str], headers: Mapping[str, str]
 ) -> h11.Request:
     query = "&".join(filter(None, (parts.query, urlencode(params))))
     target = quote(parts.path or "/", safe=_URL_CHARACTERS)
     defaults = {
         "Host": parts.netloc.encode("idna").decode(),
         "Accept": "*/*",
-        "Content-Length": str(len(body)),
     }
     return h11.Request(
         method=method,

@@ -160,9 +160,15 @@ class LoopIo:
     def owner(self) -> object:
         return asyncio.get_running_loop()
 
+    def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
+        loop = asyncio.get_running_loop()
+        slots = self._slots.get(loop)
+        if slots is None:
+            slots = self._slots[loop] = asyncio.Semaphore(self._requests_max)
+        return self._wait_for_slot(slots, deadline) if slots.locked() else slots
+
     @asynccontextmanager
-    async def request_slot(self, deadline: float) -> AsyncIterator[None]:
-        slots = self._slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(self._requests_max))
+    async def _wait_for_slot(self, slots: asyncio.Semaphore, deadline: float) -> AsyncIterator[None]:
         await _until(deadline, slots.acquire())
         try:
             yield
@@ -221,7 +227,8 @@ class _Streams:
 
     async def send(self, data: bytes, deadline: float) -> None:
         self._writer.write(data)
-        await _until(deadline, self._writer.drain())
+        if len(data) > CHUNK_BYTES:  # otherwise it fits into the buffer, and `receive` reports any error
+            await _until(deadline, self._writer.drain())
 
     async def receive(self, deadline: float) -> bytes:
         return await _until(deadline, self._reader.read(CHUNK_BYTES))

@@ -28,6 +28,7 @@ from .tracing import current_trace
 ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout of one attempt. A node that waits for a result responds before this that the transaction is
 still in progress."""
+PROBE_TIMEOUT_S: Final = 1.0
 UNREACHABLE_S_MAX: Final = 5.0
 """How long to retry while no node accepts connections. A restart takes less time, and nodes do respond during
 an election."""
@@ -135,6 +136,19 @@ class Nodes:
         """Post JSON to the coordinator's native API. Raises Unavailable or OutcomeUnknown."""
         return await self._request("POST", path, gid, trace, body=body)
 
+    async def prefer_leader(self, path: str, body: str) -> None:
+        """Post a request without effect to the other nodes, and from now on ask the leader first."""
+        for url in self._urls[1:]:
+            reply = await self._http.request(
+                "POST", url + path, timeout_s=PROBE_TIMEOUT_S, headers=self._headers, body=body
+            )
+            if reply.status == 200 and not reply.is_from_follower:
+                self._prefer(url)
+                return
+
+    def _prefer(self, url: str) -> None:
+        self._urls = (url, *(other for other in self._urls if other != url))
+
     async def call(
         self,
         url: str,
@@ -165,7 +179,7 @@ class Nodes:
         rounds = 0
         while True:
             is_unreachable = True
-            for url in self._urls:
+            for position, url in enumerate(self._urls):
                 timeout_s = min(deadline - self._io.now(), self.attempt_timeout_s)
                 if timeout_s <= 0:
                     kind = OutcomeUnknown if was_sent else Unavailable
@@ -182,7 +196,8 @@ class Nodes:
                 if was_sent and reply.status in (401, 403):  # the token may have been revoked in between
                     raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {message_of(reply)}")
                 if _is_definite(reply):
-                    self._urls = (url, *(other for other in self._urls if other != url))
+                    if position:
+                        self._prefer(url)
                     return reply
                 if not reply.status:  # a node that hangs could use up the timeout of every later request
                     self._urls = (*(other for other in self._urls if other != url), url)

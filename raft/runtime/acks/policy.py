@@ -55,11 +55,16 @@ def policy_index(requirement: AckRequirement, view: AckView) -> LogIndex:
     return _met_index(requirement, view, indexes(requirement.stage, view), _leader_index(view))
 
 
-def judge(requirement: AckRequirement, view: AckView, index: LogIndex) -> Judgement:
-    """Check whether the entry at `index` meets `requirement`."""
+def acked_count(requirement: AckRequirement, view: AckView, index: LogIndex) -> int:
+    """Return how many members other than the leader have the entry at `index`, and count."""
     has = indexes(requirement.stage, view)
     counts = counting(requirement, view.membership) - {view.leader}
-    acked = sum(1 for member in counts if has.get(member, 0) >= index)
+    return sum(1 for member in counts if has.get(member, 0) >= index)
+
+
+def judge(requirement: AckRequirement, view: AckView, index: LogIndex) -> Judgement:
+    """Check whether the entry at `index` meets `requirement`."""
+    has, acked = indexes(requirement.stage, view), acked_count(requirement, view, index)
     if requirement.is_nothing or _met_index(requirement, view, has, _leader_index(view)) >= index:
         return Judgement(True, acked, True)
     if not view.members:

@@ -40,7 +40,7 @@ have. The next leader keeps the state and restarts the timers.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from raft.core.acks.types import AckSettings, AckStage, AckState, OnTimeout
@@ -48,7 +48,16 @@ from raft.core.changes import is_bookkeeping, with_state
 from raft.core.configurations import Configuration
 from raft.core.errors import InvariantViolation
 from raft.core.leader import Leadership
-from raft.core.messages import AckInterest, Acks, AppendEntriesReply, Applied, MemberAcks, Message
+from raft.core.messages import (
+    AckInterest,
+    Acks,
+    AppendEntries,
+    AppendEntriesReply,
+    Applied,
+    Heartbeat,
+    MemberAcks,
+    Message,
+)
 from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
@@ -225,7 +234,8 @@ class AckTracker:
     def apply_done(self) -> None:
         """Handle a new applied index, which may have to be reported."""
         self._follow()
-        self.has_work |= self._is_active and (self._report_left_ticks > 0 or self.watch is not None)
+        is_wanted = self._report_left_ticks > 0 or (self.watch is not None and self.watch.wants_applied)
+        self.has_work |= self._is_active and is_wanted
 
     def tick(self) -> None:
         """Advance the core and the tracker by one tick. The leader may change the policy's state."""
@@ -307,22 +317,22 @@ class AckTracker:
         self._follow()
         if not self._is_active:
             return None
-        core = self._core
+        core, view = self._core, self.view
         if core.leadership is not None:
             self._check(core.leadership)
-            if ready.append is not None and ready.append.entries:
+            if self.watch is not None and self.watch.wants_applied:
                 # Writes wait for what the members do after the commit, so send the commit index without
                 # delay.
+                core.leadership.tell_commits()
                 core.leadership.prompt_index = core.last_index
         if self.watch is not None:
-            ready.messages[:0] = self.watch.take(core.configurations.newest.membership)
+            ready.messages[:0] = self.watch.take(view, ready.messages)
         elif (
             self._report_left_ticks and core.leader != NO_NODE and core.applied_index > self._reported_applied
         ):
             self._reported_applied = index = core.applied_index
             ready.messages.append(Applied(sender=core.node_id, to=core.leader, term=core.term, index=index))
         self.has_work = False
-        view = self.view
         if view == self._last_view:
             return None
         self._last_view = view
@@ -359,6 +369,10 @@ class AckWatch:
         self._interest: dict[NodeId, dict[bool, int]] = {}
         """By member and by whether it wants applied indexes too: the tick until which it wants Acks."""
         self._sent: tuple[tuple[MemberAcks, ...], bool] = ((), False)
+        self._told: dict[NodeId, LogIndex] = {}
+        """The highest commit index that each member was sent."""
+        self._reported: dict[NodeId, LogIndex] = {}
+        """Up to where the policy is met, according to the last report to each member."""
         self._begin(core.configurations.newest.index)
 
     def _begin(self, begin_index: LogIndex) -> None:
@@ -441,13 +455,25 @@ class AckWatch:
             if not until:
                 del self._interest[member]
 
-    def take(self, membership: Membership) -> list[Acks]:
-        """Return the messages to be sent now, before any that carries a new commit index."""
-        policy = membership.ack.policy
-        is_on = policy.is_on
-        wants_applied = (is_on and policy.requirement.stage is AckStage.APPLIED) or any(
-            True in until for until in self._interest.values()
-        )
+    @property
+    def wants_applied(self) -> bool:
+        """Whether writes may wait until members have applied them."""
+        if self._policy.requirement.stage is AckStage.APPLIED and self._policy.is_on:
+            return True
+        return bool(self._interest) and any(True in until for until in self._interest.values())
+
+    def take(self, view: AckView, outgoing: Sequence[Message]) -> list[Acks]:
+        """Return the messages to be sent now, before `outgoing`, which may carry a new commit index."""
+        membership, wants_applied = self._configurations.newest.membership, self.wants_applied
+        ack, told = membership.ack, self._told
+        is_on = ack.policy.is_on
+        for message in outgoing:
+            if isinstance(message, (AppendEntries, Heartbeat)):
+                told[message.to] = max(told.get(message.to, 0), message.commit_index)
+        is_steady = is_on and ack.state is AckState.SYNC and membership is view.membership
+        if is_steady and ack.policy.wait_no_replica and not (self.is_due or self._interest or wants_applied):
+            return self._useful_reports(view)
+        self._reported.clear()
         # Only a member itself can say what it has applied, so all of them are asked.
         targets = membership.members if is_on or wants_applied else self._interest.keys()
         members = tuple(member_acks(self._core, self._leadership, includes_applied=wants_applied))
@@ -455,6 +481,23 @@ class AckWatch:
             return []
         self.is_due = False
         self._sent = (members, wants_applied)
+        return self._reports(targets, members, wants_applied=wants_applied)
+
+    def _useful_reports(self, view: AckView) -> list[Acks]:
+        """Report only to members at which that can end a wait: they know of a commit for which their last
+        report does not meet the policy. Such a report usually shares a frame with the commit index."""
+        reported = self._reported
+        waiting = [member for member, index in self._told.items() if index > reported.get(member, 0)]
+        if not waiting:
+            return []
+        met_index = policy_index(self._policy.requirement, view)
+        targets = [one for one in waiting if met_index > reported.get(one, 0) and one in view.members]
+        reported.update(dict.fromkeys(targets, met_index))
+        return self._reports(targets, tuple(view.members.values()), wants_applied=False)
+
+    def _reports(
+        self, targets: Iterable[NodeId], members: Sequence[MemberAcks], *, wants_applied: bool
+    ) -> list[Acks]:
         own_id = self._config.node_id
         return [
             Acks(

@@ -26,7 +26,7 @@ from raft.core.acks.types import (
     OnTimeout,
 )
 from raft.core.types import LogIndex, NodeId, Term
-from raft.runtime.acks.policy import AckView, judge, policy_index, strengthened, unmet_rules
+from raft.runtime.acks.policy import AckView, acked_count, policy_index, strengthened, unmet_rules
 from raft.runtime.acks.requests import AckRequest
 
 INDEX_MAX: Final = (1 << 64) - 1
@@ -96,7 +96,7 @@ class Ruling:
 
     def acked(self, index: LogIndex) -> int:
         """Return how many other members have the entry at `index`, as far as is known here."""
-        return 0 if self.view is None else judge(self.full, self.view, index).acked
+        return 0 if self.view is None else acked_count(self.full, self.view, index)
 
     def unmet_rules(self, index: LogIndex) -> tuple[LabelRule, ...]:
         """Return which label rules the entry at `index` does not meet, as far as is known here."""
@@ -144,7 +144,7 @@ def rule(
         possible_index = policy_index(full, _at_best(known))
     base_index = policy_index(base, known)
     own_index = None if own is None else policy_index(own, known)
-    met_index = policy_index(full, known)
+    met_index = base_index if full is base else policy_index(full, known)
     return Ruling(request, settings, term, known, full, met_index, base_index, own_index, possible_index)
 
 

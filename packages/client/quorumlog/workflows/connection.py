@@ -9,7 +9,7 @@ import secrets
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import Context
-from math import ceil
+from math import ceil, inf
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from .._protocol.entries import FORMAT_STEPS
@@ -35,6 +35,8 @@ workflows would move in step, and this process and the coordinator would each be
 For smaller batches, the further round of replication would cost more."""
 BATCH_BYTES_MAX: Final = 900_000
 """The coordinator accepts requests of 1 MiB. A larger command is sent alone."""
+LEADER_SEARCH_INTERVAL_S: Final = 5.0
+"""How often a worker whose batches go to a follower looks for the leader, which saves two hops per step."""
 
 
 class Transport(Protocol):
@@ -56,14 +58,29 @@ class HttpTransport:
         self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S), tls)
         self._heartbeats.attempt_timeout_s = min(patience_s / 2, self._heartbeats.attempt_timeout_s)
         self._is_first = True
+        self._search: asyncio.Task[None] | None = None
+        self._next_search_s = -inf
 
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
         is_urgent, self._is_first = route == "poll" and not self._is_first, False
-        return await (self._heartbeats if is_urgent else self._requests).post_native(
+        reply = await (self._heartbeats if is_urgent else self._requests).post_native(
             f"/v1/workflows/{route}", body, gid
         )
+        if reply.is_from_follower:
+            self._look_for_leader(body)
+        return reply
+
+    def _look_for_leader(self, batch: str) -> None:
+        """Search in the background, so that a node that hangs delays no workflow."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._next_search_s and (self._search is None or self._search.done()):
+            self._next_search_s = now_s + LEADER_SEARCH_INTERVAL_S
+            empty = json.dumps(json.loads(batch) | {"commands": []})
+            self._search = asyncio.create_task(self._requests.prefer_leader("/v1/workflows/batch", empty))
 
     async def close(self) -> None:
+        if self._search is not None and self._search.cancel():
+            await asyncio.wait([self._search])
         await self._requests.close()
         await self._heartbeats.close()
 

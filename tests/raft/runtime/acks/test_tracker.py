@@ -145,14 +145,14 @@ def test_the_tracker_is_needed_until_the_gate_is_lifted() -> None:
     assert cluster[1].core.commit_index == index
 
 
-@pytest.mark.parametrize("policy", [None, TWO])
-def test_under_a_policy_members_hear_of_a_commit_at_once(policy: AckPolicy | None) -> None:
+@pytest.mark.parametrize("policy", [None, TWO, AckPolicy(AckRequirement(2, stage=AckStage.APPLIED))])
+def test_members_hear_of_a_commit_at_once_if_they_must_apply_it(policy: AckPolicy | None) -> None:
     cluster = Group(3, options={"delays_commits": True})
     cluster.elect(1)
     if policy is not None:
         cluster.change(1, MembershipChange(ack=policy))
     index = write(cluster)
-    assert cluster[2].core.commit_index == (index if policy else index - 1)
+    assert cluster[2].core.commit_index == (index - 1 if policy in (None, TWO) else index)
 
 
 def test_the_gate_is_lifted_when_a_majority_has_the_change_not_when_it_is_appended() -> None:
