@@ -11,7 +11,7 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 8  # raise it when a function here takes or does something else (kvstore.extensions)
+VERSION = 9  # raise it when a function here takes or does something else (kvstore.extensions)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -386,6 +386,25 @@ def write(overlay, bytes command not None, bint wants_response):
     if result is not None:
         group.leave()
     return result
+
+
+def writes(overlay, bytes command not None, bint wants_responses):
+    """Apply the commands that are in `command`, behind its first byte, and return what `write` does for each,
+    a response together with the kind of its command.
+
+    Returns None if one of them is not taken: then nothing has changed."""
+    cdef Text rest = _text(command, 1)
+    cdef Field field
+    cdef list results = []
+    cdef Group group = _group_of(overlay)
+    group.stage()
+    while rest.size > 0:
+        result = _write(group, field.text, wants_responses) if _next_request(&rest, &field) else None
+        if result is None:
+            return None
+        results.append(result if type(result) is not bytes else (field.text.data[0], result))
+    group.leave()
+    return results
 
 
 def puts(overlay, bytes command not None):

@@ -39,6 +39,8 @@ class CommandKind(IntEnum):
     """etcdserverpb.TxnRequest that may put a key that it also deletes (kvstore.server.reserved)."""
     SESSION = 12
     """quorumlogpb.SessionCommand: a command that changes keys, and is applied at most once."""
+    WRITES = 13
+    """quorumlogpb.WritesRequest: a batch of any puts, deletes and txns that change only single keys."""
 
 
 KIND_BYTES = 1

@@ -169,11 +169,10 @@ def encode_txn(revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes:
 
 
 def encode_batch(kind: CommandKind, requests: Sequence[bytes]) -> bytes:
-    """Return the command of the kind PUTS or TXNS that carries these serialized requests."""
+    """Return the command of the kind PUTS, TXNS or WRITES that carries these serialized requests."""
     if compiled is not None:
         return compiled.encode_batch(kind, requests)  # type: ignore[no-any-return]
-    batch = PutsRequest(puts=requests) if kind == CommandKind.PUTS else TxnsRequest(txns=requests)
-    return encode_command(kind, batch.SerializeToString())
+    return encode_command(kind, PutsRequest(puts=requests).SerializeToString())  # all three look alike
 
 
 def split_batch(command: bytes) -> Sequence[bytes]:
@@ -191,6 +190,14 @@ def compiled_write(state: Overlay, command: Command) -> object:
     """
     result = None if compiled is None else compiled.write(state, command.data, command.is_awaited)
     return _RESPONSES[command.data[0]].FromString(result) if type(result) is bytes else result
+
+
+def compiled_writes(state: Overlay, command: Command) -> list[object] | None:
+    """Like `compiled_write`, for all writes of a WRITES command or none."""
+    results = None if compiled is None else compiled.writes(state, command.data, command.is_awaited)
+    if results is None:
+        return None
+    return [each if isinstance(each, int) else _RESPONSES[each[0]].FromString(each[1]) for each in results]
 
 
 def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved: bytes) -> bool | None:

@@ -16,7 +16,7 @@ from kvstore.checking.logs import LogEntry, NodeLog
 from kvstore.commands import KIND_BYTES, CommandKind
 from kvstore.mvcc.sessions import ID_BYTES, split_tags
 from kvstore.pb import rpc_pb2
-from kvstore.pb.command_pb2 import LeaseCommand, PutsRequest, SessionCommand, TxnsRequest
+from kvstore.pb.command_pb2 import LeaseCommand, PutsRequest, SessionCommand, TxnsRequest, WritesRequest
 from raft import Inspection, LoggedCommand, logged_commands
 
 _TARGETS: Final[Mapping[int, tuple[Target, str]]] = {
@@ -32,6 +32,7 @@ _WRITES: Final = {
     CommandKind.PUTS,
     CommandKind.LEASE,
     CommandKind.TXNS,
+    CommandKind.WRITES,
     CommandKind.OVERLAPPING_TXN,
 }
 
@@ -88,6 +89,10 @@ def _meaning(command: bytes | None) -> tuple[Request | None, bool, tuple[Request
                 return None, True, ()
             first_txn, *more_txns = txns
             return first_txn, True, tuple(more_txns)  # type: ignore[arg-type] # no None
+        if kind == CommandKind.WRITES:
+            writes = [_meaning(each)[0] for each in WritesRequest.FromString(body).commands]
+            known = [write for write in writes if write is not None]
+            return (known[0], True, tuple(known[1:])) if known and known == writes else (None, True, ())
         if kind == CommandKind.PUT:
             return _put(rpc_pb2.PutRequest.FromString(body)), True, ()
         if kind == CommandKind.DELETE_RANGE:

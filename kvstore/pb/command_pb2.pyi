@@ -19,6 +19,12 @@ class TxnsRequest(_message.Message):
     txns: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, txns: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
+class WritesRequest(_message.Message):
+    __slots__ = ("commands",)
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    commands: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, commands: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
 class SessionCommand(_message.Message):
     __slots__ = ("tags", "command")
     TAGS_FIELD_NUMBER: _ClassVar[int]

@@ -11,9 +11,10 @@ those of the first release, c576c7b:
                  configuration: it gets no further entries, and refuses to start on a log that has it. Later
                  releases stop at a command that they do not know (kvstore.storage.errors.CommandUnknown).
 
-Batches of puts use such a kind, and batches of txns another (write_batches.py). These are allowed without a
-request that needs them, unless a member was upgraded and may be downgraded. So are sessions, unless a member
-has ever run a release without them (sessions.py).
+Batches of plain puts use such a kind, and batches of plain txns another (write_batches.py). These are allowed
+without a request that needs them, unless a member was upgraded and may be downgraded. So are sessions, unless
+a member has ever run a release without them (sessions.py). Batches of other writes came with the same release
+as sessions, and are allowed after them.
 
 So a member that is added or downgraded in the moment in which a kind is allowed may fall behind or stop, but
 its state never differs. Until then every member can be downgraded without harm.
@@ -58,6 +59,8 @@ def started_members(member: Member) -> list[int]:
 def can_allow(member: Member, kind: CommandKind) -> bool:
     """Return whether every member knows `kind`, will not be downgraded to a release that does not, and has
     space: an upgraded member starts a new log segment."""
+    if kind == CommandKind.WRITES and CommandKind.SESSION not in member.replica.command_kinds:
+        return False
     published = member.store.published_members()
     return all(
         member_id in published

@@ -34,7 +34,7 @@ from kvstore.server.calls import DirectCall
 from kvstore.server.context import ApiContext
 from kvstore.server.dispatch import as_api_error
 from kvstore.server.sessions import tag_of
-from kvstore.server.write_batches import REQUEST_BYTES_MAX, TIMEOUT_SPREAD_MAX
+from kvstore.server.write_batches import REQUEST_BYTES_MAX, timeout_bucket
 from kvstore.slices import Sliced, run_sliced
 from kvstore.validation import (
     check_range,
@@ -58,8 +58,8 @@ class DirectKv:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._request_bytes_max = min(REQUEST_BYTES_MAX, context.settings.max_request_bytes)
-        self._open: _Batch | None = None
-        """The batch of this iteration of the event loop."""
+        self._open: dict[int, _Batch] = {}
+        """The batches of this iteration of the event loop, by `timeout_bucket`."""
         self._waiting = 0
         """How many requests wait at the read barrier."""
         self._reading: set[asyncio.Task[None]] = set()
@@ -143,22 +143,21 @@ class DirectKv:
         """Return the batch for one more request; None if the request must take the general path."""
         if self._waiting >= WAITING_MAX:
             return None
-        batch = self._open
+        bucket = timeout_bucket(timeout_s)
+        batch = self._open.get(bucket)
         if batch is None or batch.size >= BATCH_MAX:
-            batch = self._open = _Batch(timeout_s, self._context.store.auth)
-            task = asyncio.ensure_future(self._handle(batch))
+            batch = self._open[bucket] = _Batch(timeout_s, self._context.store.auth)
+            task = asyncio.ensure_future(self._handle(bucket, batch))
             self._reading.add(task)
             task.add_done_callback(self._reading.discard)
-        elif abs(timeout_s - batch.timeout_s) > TIMEOUT_SPREAD_MAX * batch.timeout_s:
-            return None
         batch.size += 1
         self._waiting += 1
         return batch
 
-    async def _handle(self, batch: _Batch) -> None:
+    async def _handle(self, bucket: int, batch: _Batch) -> None:
         """Propose the puts and answer the gets, as of a moment after the last of them came."""
-        if self._open is batch:
-            self._open = None
+        if self._open.get(bucket) is batch:
+            del self._open[bucket]
         now_s = asyncio.get_running_loop().time
         began_s = now_s()
         failure = await self._wait_for_log(batch.timeout_s)

@@ -55,6 +55,7 @@ class SessionService:
             caller = context.access.describe_caller(call)
             await context.allow(CommandKind.SESSION, call)
             logger.info("sessions were enabled by %s", caller)
+        await context.allow(CommandKind.WRITES, call)
         return context.with_header(SessionsEnableResponse(), context.store.revision)
 
 

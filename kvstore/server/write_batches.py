@@ -1,17 +1,20 @@
-"""Batches puts that arrive together into one command of the log, and txns likewise.
+"""Batches writes that arrive together into one command of the log.
 
 Each member then writes, sends and applies one entry instead of hundreds, which is most of what a put costs. A
 batch is open for one iteration of the event loop: what arrives during it joins, and nothing waits for more.
-Each put or txn keeps its own revision, and each txn its own conditions. Writes in sessions have batches of
-their own.
+Each write keeps its own revision, and each txn its own conditions.
+
+Plain puts, plain txns and all other small writes have a kind of batch each. Plain writes in sessions have
+batches of their own, and other writes in sessions are proposed alone.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from itertools import count
-from typing import Final, Protocol
+from itertools import count, repeat
+from math import floor, log
+from typing import Final, Protocol, TypeAlias
 
 from kvstore.commands import PREFIXES, CommandKind
 from kvstore.mvcc.sessions import in_sessions
@@ -27,11 +30,22 @@ BATCH_BYTES_MAX: Final = 256 * 1024
 """The size limit of a batch. It keeps entries small compared to what the log sends and writes at once."""
 OVERHEAD_BYTES_MAX: Final = 4
 """The framing overhead of each request in a batch."""
+MIXED_WRITES_MAX: Final = 64
+"""The most writes in a WRITES command. Each may have a large response."""
 TIMEOUT_SPREAD_MAX: Final = 0.05
 """How much the timeouts of a batch may differ, as a fraction: the whole batch times out at the same
 moment."""
 
-_BATCHED: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
+_PLAIN_BATCHES: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
+_PLAIN_PREFIXES: Final = {batch: PREFIXES[kind] for kind, batch in _PLAIN_BATCHES.items()}
+
+BatchKey: TypeAlias = tuple[CommandKind, bool, int]
+"""What the writes of a batch share: its kind, whether they have tags, and their `timeout_bucket`."""
+
+
+def timeout_bucket(timeout_s: float) -> int:
+    """Return a number that only timeouts within `TIMEOUT_SPREAD_MAX` of each other share."""
+    return floor(log(max(timeout_s, 1e-6), 1 + TIMEOUT_SPREAD_MAX))
 
 
 class Waiter(Protocol):
@@ -50,6 +64,7 @@ class _Batch:
     def __init__(self, kind: CommandKind, timeout_s: float, free_bytes: int) -> None:
         self.kind = kind
         self.requests: list[bytes] = []
+        """In a batch of the kind WRITES, each with its first byte."""
         self.tags: list[bytes] = []
         """One for each request if they belong to sessions, otherwise none."""
         self.waiting: list[Waiter] = []
@@ -60,6 +75,10 @@ class _Batch:
     def is_awaited(self) -> bool:
         return not all(waiter.done() for waiter in self.waiting)
 
+    def has_room(self, size_bytes: int) -> bool:
+        is_full = self.kind == CommandKind.WRITES and len(self.requests) >= MIXED_WRITES_MAX
+        return size_bytes <= self.free_bytes and not is_full
+
     def add(self, data: bytes, waiter: Waiter, tag: bytes) -> None:
         self.requests.append(data)
         self.waiting.append(waiter)
@@ -69,9 +88,9 @@ class _Batch:
     def command(self) -> bytes:
         """Return what goes into the log. A single request is proposed unbatched."""
         if len(self.requests) > 1:
-            command = encode_batch(_BATCHED[self.kind], self.requests)
+            command = encode_batch(self.kind, self.requests)
         else:
-            command = PREFIXES[self.kind] + self.requests[0]
+            command = _PLAIN_PREFIXES.get(self.kind, b"") + self.requests[0]
         return in_sessions(self.tags, command) if self.tags else command
 
     def succeed(self, done: AckedResult) -> None:
@@ -98,14 +117,13 @@ class _Batch:
 
 
 class WriteBatches:
-    """Collects puts and txns into batches, and proposes them. All methods run on the event loop's thread."""
+    """Collects writes into batches, and proposes them. All methods run on the event loop's thread."""
 
     def __init__(self, replica: Replica, max_request_bytes: int) -> None:
         """`max_request_bytes`: the log takes commands of this size, and little more."""
         self._replica = replica
         self._bytes_max = min(BATCH_BYTES_MAX, max_request_bytes)
-        self._open: dict[tuple[CommandKind, bool], _Batch] = {}
-        """By kind, and by whether they have tags."""
+        self._open: dict[BatchKey, _Batch] = {}
         self._proposed: dict[asyncio.Future[AckedResult], _Batch] = {}
 
     def propose(
@@ -115,11 +133,16 @@ class WriteBatches:
 
         `waiter` gets what `propose_acked` returns or raises. `tag`: that of its session, if it has one.
         """
-        batch = self._batch_for(kind, len(data), timeout_s, tag) if is_plain else None
+        if is_plain and kind in _PLAIN_BATCHES:
+            batch_kind = _PLAIN_BATCHES[kind]
+        else:
+            batch_kind, data = CommandKind.WRITES, PREFIXES[kind] + data
+        is_alone = tag and batch_kind == CommandKind.WRITES
+        batch = None if is_alone else self._batch_for(batch_kind, len(data), timeout_s, tag)
         if batch is not None:
             batch.add(data, waiter, tag)
         else:
-            batch = _Batch(kind, timeout_s, 0)
+            batch = _Batch(batch_kind, timeout_s, 0)
             batch.add(data, waiter, tag)
             self._propose(batch)
 
@@ -132,7 +155,7 @@ class WriteBatches:
         tag: bytes = b"",
     ) -> bool:
         """Like `propose`, but return False if the request must be proposed alone."""
-        kind = CommandKind.PUT if isinstance(request, PutRequest) else CommandKind.TXN
+        kind = CommandKind.PUTS if isinstance(request, PutRequest) else CommandKind.TXNS
         batch = self._batch_for(kind, len(data), timeout_s, tag) if _can_share(request) else None
         if batch is not None:
             batch.add(data, waiter, tag)
@@ -142,17 +165,14 @@ class WriteBatches:
         needed_bytes = size_bytes + len(tag) + OVERHEAD_BYTES_MAX
         if size_bytes > REQUEST_BYTES_MAX or needed_bytes > self._bytes_max:
             return None
-        batch = self._open.get((kind, bool(tag)))
+        key = kind, bool(tag), timeout_bucket(timeout_s)
+        batch = self._open.get(key)
         # Without a leader, a request waits here and must be dropped if cancelled: that is easier unbatched.
-        if batch is None and (
-            _BATCHED.get(kind) not in self._replica.command_kinds or not self._replica.leader
-        ):
+        if batch is None and (kind not in self._replica.command_kinds or not self._replica.leader):
             return None
-        if batch is None or needed_bytes > batch.free_bytes:
-            batch = self._open[kind, bool(tag)] = _Batch(kind, timeout_s, self._bytes_max)
-            asyncio.get_running_loop().call_soon(self._propose, batch)
-        elif abs(timeout_s - batch.timeout_s) > TIMEOUT_SPREAD_MAX * batch.timeout_s:
-            return None
+        if batch is None or not batch.has_room(needed_bytes):
+            batch = self._open[key] = _Batch(kind, timeout_s, self._bytes_max)
+            asyncio.get_running_loop().call_soon(self._close, key, batch)
         batch.free_bytes -= needed_bytes
         return batch
 
@@ -163,10 +183,12 @@ class WriteBatches:
             if not batch.is_awaited:
                 proposed.cancel()
 
-    def _propose(self, batch: _Batch) -> None:
-        key = (batch.kind, bool(batch.tags))
+    def _close(self, key: BatchKey, batch: _Batch) -> None:
         if self._open.get(key) is batch:  # otherwise it was full, and others have joined the next one
             del self._open[key]
+        self._propose(batch)
+
+    def _propose(self, batch: _Batch) -> None:
         if not batch.is_awaited:
             return
         try:
@@ -201,7 +223,7 @@ def _results(result: object) -> Iterable[object]:
         return count(result)  # the revision of the first put
     if isinstance(result, list):
         return [each.response() if isinstance(each, PlainOutcome) else each for each in result]
-    return [result]
+    return repeat(result)
 
 
 def _with_result(error: PolicyUnmet, result: object) -> PolicyUnmet:

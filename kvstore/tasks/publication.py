@@ -92,13 +92,13 @@ async def _keep_dismissal(context: ApiContext, request: PublishRequest) -> bool:
 
 
 async def allow_put_batches(context: ApiContext) -> None:
-    """Enable batches of puts and of txns in the log, and sessions, unless a member may be downgraded to a
+    """Enable batches of writes in the log, and sessions, unless a member may be downgraded to a
     release that does not know such entries. The last member to publish its attributes finds this met.
 
     Run it after `publish_member`. It returns when done, or raises Stopping.
     """
     replica = context.replica
-    for kind in (CommandKind.PUTS, CommandKind.TXNS, CommandKind.SESSION):
+    for kind in (CommandKind.PUTS, CommandKind.TXNS, CommandKind.SESSION, CommandKind.WRITES):
         while kind not in replica.command_kinds and can_allow(context, kind):
             try:
                 await replica.allow_command_kind(kind, timeout_s=context.settings.request_timeout_s)

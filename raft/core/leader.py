@@ -111,6 +111,7 @@ class Leadership:
     """One leader's view, from its election until it steps down."""
 
     __slots__ = (
+        "_asked_ticks",
         "_config",
         "_log",
         "_members",
@@ -203,6 +204,8 @@ class Leadership:
         """The sum of `_pending`."""
         self._tickets: dict[tuple[NodeId, int], SeenTickets] = {}
         self._ticks = 0
+        self._asked_ticks: dict[NodeId, int] = {}
+        """When each member last forwarded a proposal or a read."""
         self.transfer: Transfer | None = None
         """A leadership transfer is in progress: nothing may be appended until it is done or aborted."""
         self.has_changed = True
@@ -231,6 +234,7 @@ class Leadership:
         self._others = [member for member in self._members if member != self._config.node_id]
         for member in self.progress.keys() - membership.members:
             del self.progress[member]
+            self._asked_ticks.pop(member, None)
         for member in self._members:
             if member not in self.progress:
                 self.progress[member] = self._new_progress()
@@ -442,6 +446,16 @@ class Leadership:
         self.prompt_index = entry.index
         self.control_indexes = [older for older in self.control_indexes if older > self._log.commit_index]
         self.control_indexes.append(entry.index)
+
+    def note_caller(self, member: NodeId) -> None:
+        """Note that `member` has forwarded a proposal or a read."""
+        if member in self.progress:
+            self._asked_ticks[member] = self._ticks
+
+    def members_with_callers(self) -> list[NodeId]:
+        """Return the members that have forwarded a proposal or a read within an election timeout."""
+        oldest = self._ticks - self._config.election_timeout_ticks
+        return [member for member, ticks in self._asked_ticks.items() if ticks >= oldest]
 
     def is_duplicate(self, propose: Propose | ChangeRequest) -> bool:
         """Note a forwarded batch; return whether it has come before in this term.

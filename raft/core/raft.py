@@ -399,9 +399,11 @@ class Raft:
                 self._maybe_append_goal(leadership)
                 self._finish_reads(leadership)
             case ReadIndex():
+                leadership.note_caller(message.sender)
                 leadership.reads.add(message.sender, Waiter(message.position, message.run_id))
                 leadership.has_changed = True
             case Propose():
+                leadership.note_caller(message.sender)
                 self._step_propose(message, leadership)
             case ChangeRequest():
                 self._step_change_request(message, leadership)

@@ -485,9 +485,11 @@ class AckWatch:
 
     def _useful_reports(self, view: AckView) -> list[Acks]:
         """Report only to members at which that can end a wait: they know of a commit for which their last
-        report does not meet the policy. Such a report usually shares a frame with the commit index."""
-        reported = self._reported
-        waiting = [member for member, index in self._told.items() if index > reported.get(member, 0)]
+        report does not meet the policy. Such a report usually shares a frame with the commit index.
+        Members without callers get one in each heartbeat interval."""
+        reported, told = self._reported, self._told
+        callers = self._leadership.members_with_callers()
+        waiting = [member for member in callers if told.get(member, 0) > reported.get(member, 0)]
         if not waiting:
             return []
         met_index = policy_index(self._policy.requirement, view)

@@ -459,8 +459,9 @@ def test_nothing_is_appended_while_leadership_is_handed_over() -> None:
     assert cluster[1].core.last_index == index
 
 
-def test_followers_get_acks_before_they_learn_of_the_commit() -> None:
+def test_followers_with_callers_get_acks_before_they_learn_of_the_commit() -> None:
     cluster = group(TWO)
+    write(cluster, at=2)
     seen: list[tuple[int, int]] = []
     index = cluster[1].core.propose([b"x"]).first_index
     for _ in range(30):
