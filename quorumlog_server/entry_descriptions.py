@@ -77,6 +77,10 @@ def _command(command: bytes) -> Description:
             return _first_of(
                 [_txn(rpc_pb2.TxnRequest.FromString(t)) for t in txns[:BATCH_READ_MAX]], len(txns)
             )
+        case CommandKind.WRITES:
+            writes = command_pb2.WritesRequest.FromString(body).commands
+            known = [each for each in writes[:BATCH_READ_MAX] if each[0] <= CommandKind.TXN]
+            return _first_of([_command(each) for each in known], len(writes))
         case CommandKind.LEASE:
             action = command_pb2.LeaseCommand.FromString(body).WhichOneof("command")
             return Description(f"lease {action}", is_bookkeeping=action in ("renew", "time"))

@@ -1,12 +1,19 @@
 """The compiled code does exactly what the general path does, or declines and changes nothing."""
 
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore import ApiError, Store
 from kvstore.commands import CommandKind
+from kvstore.errors import INVALID_COMMAND
 from kvstore.mvcc import ranges, txn
 from kvstore.mvcc.deletes import delete
+from kvstore.mvcc.keys import EVENT, META
 from kvstore.mvcc.known_keys import known_keys
 from kvstore.mvcc.view import Overlay
 from kvstore.pb.rpc_pb2 import (
@@ -23,6 +30,7 @@ from kvstore.validation import check_delete_range, check_put, check_range, check
 from raft import Command
 from tests.kvstore import strategies
 from tests.kvstore.strategies import LEASE
+from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import command_of
 
 pytestmark = pytest.mark.skipif(txn.compiled is None, reason="kvstore._apply is not compiled")
@@ -149,6 +157,45 @@ def test_ranges_answer_the_same(history, request):
         expected = RangeResponse(count=result.count, more=result.more)
         ranges.add_items(expected, result.items)
         assert RangeResponse.FromString(found) == expected
+
+
+def apply_all(path, history, commands):
+    with closing(Store(str(path))) as store:
+        fill(store, *history)
+        first = store.applied_index + 1
+        entries = [Command(index, 1, command) for index, command in enumerate(commands, first)]
+        results = store.apply(entries, entries[-1].index)
+        records = dict(store._db.iterator(stop=META)) | dict(store._db.iterator(start=EVENT))
+        return results, records, store.revision
+
+
+def comparable(result):
+    return result.message if isinstance(result, ApiError) else result
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+@given(st.lists(PUTS, min_size=1), st.lists(SMALL_TXNS | PUTS | DELETES, min_size=1, max_size=5))
+def test_writes_that_share_a_command_do_what_they_do_alone(is_compiled, history, requests):
+    """The lease does not exist here, so some fail."""
+    commands = [command_of(request) for request in requests]
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        alone, *expected = apply_all(Path(directory, "alone"), history, commands)
+        if not is_compiled:
+            patch.setattr(txn, "compiled", None)
+        batch = txn.encode_batch(CommandKind.WRITES, commands)
+        [shared], *found = apply_all(Path(directory, "shared"), history, [batch])
+    assert list(map(comparable, shared)) == list(map(comparable, alone)) and found == expected
+
+
+@pytest.mark.parametrize(
+    "other", [b"", b"\x05\x08\x01", b"\x01\xff", command_of(DeleteRangeRequest(key=b"a", range_end=b"b"))]
+)
+def test_a_batch_refuses_what_is_not_a_small_write_and_applies_the_rest(tmp_path, other):
+    put = command_of(PutRequest(key=b"a"))
+    [[first, refused, last]], *_ = apply_all(
+        tmp_path, [PutRequest(key=b"b")], [txn.encode_batch(CommandKind.WRITES, [put, other, put])]
+    )
+    assert (first, comparable(refused), last) == (3, INVALID_COMMAND.message, 4)
 
 
 LOCK = TxnRequest(

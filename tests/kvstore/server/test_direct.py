@@ -137,6 +137,26 @@ async def test_other_small_writes(taken: list[str], server: LocalServer, ask: As
     assert len(taken) == (0 if metadata else 5)
 
 
+async def test_mixed_writes_share_entries_and_keep_their_own_results(server: LocalServer, ask: Ask) -> None:
+    server.replica.command_kinds += (CommandKind.WRITES,)
+    await asyncio.gather(*(ask(PUT, put(b"%d" % number, b"%d" % number)) for number in range(200)))
+    before = server.store.applied_index
+    # Every tenth names a lease that does not exist.
+    requests = [
+        PutRequest(key=b"%d" % number, prev_kv=True, lease=int(number % 10 == 0)) for number in range(200)
+    ]
+    answers = await asyncio.gather(
+        *(ask(PUT, each.SerializeToString(), timeout=5 + 5 * (i % 2)) for i, each in enumerate(requests))
+    )
+    for request, (answer, *_) in zip(requests, answers, strict=True):
+        assert (
+            (answer == "NOT_FOUND")
+            if request.lease
+            else PutResponse.FromString(answer).prev_kv.value == request.key
+        )
+    assert server.store.applied_index - before < 100
+
+
 async def test_requests_of_etcds_clients_and_ours_are_answered_directly(
     taken: list[str], server: LocalServer, ask: Ask
 ) -> None:

@@ -303,7 +303,12 @@ FULL = PublishRequest(member_id=0xB, command_kinds=later_kinds(), shortage=1)
 
 
 async def test_a_new_cluster_allows_batches_and_sessions(store: Store) -> None:
-    assert await published(store, NEW) == (CommandKind.PUTS, CommandKind.TXNS, CommandKind.SESSION)
+    assert await published(store, NEW) == (
+        CommandKind.PUTS,
+        CommandKind.TXNS,
+        CommandKind.SESSION,
+        CommandKind.WRITES,
+    )
 
 
 async def test_only_what_every_member_knows_is_allowed(store: Store) -> None:
