@@ -577,7 +577,8 @@ class Leadership:
             self._maybe_time_out(reply.sender)
             return
         is_short = min(reply.hint_index, reply.reject_index - 1) < progress.match_index
-        if is_short and progress.flow is Flow.PROBE:
+        # Only answers to the present probe count: a whole window of refusals may arrive late.
+        if is_short and progress.flow is Flow.PROBE and reply.reject_index == progress.next_index - 1:
             self._fell_short(reply.sender, progress)
         probe_index = min(reply.hint_index, log.last_index)
         if reply.hint_term > 0 and probe_index >= log.first_index:

@@ -249,6 +249,22 @@ def test_a_late_goal_without_a_run_does_not_set_a_member_back():
     assert not node.core.has_ready()
 
 
+def test_a_window_of_late_refusals_is_not_taken_for_an_older_disk():
+    group = Group(3)
+    group.elect(1)
+    group[1].core.propose([b"a", b"b"])
+    group.run()
+    group.cut(3)
+    group[1].core.propose([b"x"] * 20)
+    group.run()
+    match = group[1].core._leading().progress[3].match_index
+    late = [
+        AppendEntriesReply(3, 1, 1, True, reject_index=match + ahead, hint_index=match - 1, hint_term=1)
+        for ahead in range(1, 20)
+    ]
+    assert not [sent for sent in group[1].step(*late) if isinstance(sent, RecoveryGoal)]
+
+
 def test_a_late_message_of_a_finished_recovery_changes_nothing():
     group = group_with_loss()
     group.tick(2, only=[1])
