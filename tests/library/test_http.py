@@ -16,10 +16,13 @@ import pytest
 from quorumlog import http
 from quorumlog.http import HttpClient, Reply
 from quorumlog.io import BlockingIo, LoopIo, run, run_outside_loop
+from quorumlog.tls import TlsFiles
+from quorumlog.workflows.connection import HttpTransport
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.ports import free_port
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+FROM_FOLLOWER = OK.replace(b"Content-", b"quorumlog-role: follower\r\nContent-")
 
 Answer: TypeAlias = bytes | None
 """What the server sends; None if it closes the connection without an answer."""
@@ -102,6 +105,37 @@ async def test_connections_stay_open(send: Send) -> None:
         (200, "ok"),
     ]
     assert server.connections == 2
+
+
+@pytest.mark.parametrize("other_header", [b"", b"Server: a proxy\r\n"])
+async def test_a_follower_is_recognized_by_both_parsers(send: Send, other_header: bytes) -> None:
+    server = Server(FROM_FOLLOWER.replace(b"Content-", other_header + b"Content-"), OK)
+    async with server.running() as url:
+        assert [await send(url), await send(url)] == [
+            Reply(200, "ok", is_from_follower=True),
+            Reply(200, "ok"),
+        ]
+    assert server.connections == 1
+
+
+async def test_a_connection_with_surplus_bytes_is_not_reused(send: Send) -> None:
+    server = Server(OK + OK.replace(b"ok", b"no"), OK)
+    async with server.running() as url:
+        assert [await send(url), await send(url)] == [Reply(200, "ok")] * 2
+    assert server.connections == 2
+
+
+async def test_a_worker_moves_from_a_follower_to_the_leader() -> None:
+    first, second, leader = Server(FROM_FOLLOWER), Server(FROM_FOLLOWER), Server(OK, OK)
+    batch = '{"commands": ["a step"]}'
+    async with first.running() as one, second.running() as two, leader.running() as three:
+        transport = HttpTransport([one, two, three], "", 10.0, TlsFiles())
+        await transport.post("batch", batch)
+        await transport._search
+        await transport.post("batch", batch)
+        await transport.close()
+    has_step = [["a step" in request for request in each.requests] for each in (first, second, leader)]
+    assert has_step == [[True], [False], [False, True]]
 
 
 async def test_a_connection_that_was_closed_while_idle(send: Send) -> None:

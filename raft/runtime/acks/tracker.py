@@ -14,7 +14,8 @@ the entry, so it cannot be committed.
 
 Everything else is reporting. The leader sends each member's progress in Acks messages, and each member
 evaluates its own waiting writes against that (waits.py). What a follower knows comes from the leader of this
-very term: an Acks of an older term may refer to entries that no log has any more.
+very term: an Acks of an older term may refer to entries that no log has any more. While
+the state is SYNC, only members with callers get reports between heartbeats (`AckWatch._useful_reports`).
 
 The leader changes the policy's state by a MEMBERSHIP entry. The state applies to the entries after it, and
 also to earlier ones once a majority has it. It changes no quorum, so it need not wait for a change of the
